@@ -12,9 +12,10 @@ class RateLimit:
     """Spaces the starts of attempts evenly: `RateLimit(100, per=timedelta(seconds=1))`.
 
     The limit covers all tasks of one machine that have this very object as their `rate_limit`,
-    retries included. Idle time earns no burst. A start that is up to 5 ms late does not delay the
-    next one, so stay a little below a provider's limit. The last start is known only to the node
-    that runs the tasks, so a restart or a failover forgets it.
+    retries included. Their functions take turns. Idle time earns no burst. A start that is up to 5
+    ms late does not delay the next one, so stay a little below a provider's limit. The last start
+    is known only to the node that runs the tasks, so a restart or a failover forgets it. In a
+    cluster, that node keeps renewing its task lease until the next start is allowed.
     """
 
     count: int
@@ -33,11 +34,15 @@ class RetryAfter(Exception):  # noqa: N818 - it is a request, not an error
     """Raise it in a task to run again after a delay, as when a provider answers with 429.
 
     It uses up no attempt, logs no error, and does not count as a failed call. While the task waits,
-    its state is `failing`. Other tasks of the same function do not wait.
+    its state is `failing`. Other tasks of the same function do not wait. A negative delay, as
+    from a date that has just passed, counts as none.
     """
 
+    delay: timedelta = timedelta(seconds=1)
+
     def __init__(self, delay: timedelta) -> None:
-        _require_duration("RetryAfter: delay", delay)
+        if not isinstance(delay, timedelta):
+            raise TypeError(f"RetryAfter: delay: expected a timedelta, observed {delay!r:.80}")
         super().__init__(delay)
         self.delay = delay
 

@@ -456,7 +456,8 @@ def task(
             unless given.
         max_retry_delay: the longest pause; unless given, 5 minutes or a longer `retry_delay`.
         concurrency: gives the function so many slots of its own, in the whole cluster. It is no
-            lock: a thread that has timed out, or whose node is cut off, keeps running.
+            lock: an attempt may run on after its `timeout` or its `shutdown_grace`, and while its
+            node is cut off.
         rate_limit: spaces the starts of attempts, over all functions that have the same object.
         shutdown_grace: how long a stopping node waits for a running attempt; 2 s unless given. Like
             `timeout`, it is real time in a sandbox too. When `auto_restore` hands the service to

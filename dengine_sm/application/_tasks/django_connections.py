@@ -24,6 +24,14 @@ async def renew_after(error: BaseException) -> None:
 
     All async tasks share that ORM's thread, so renewing at every task would disturb the others.
     """
-    db = sys.modules.get("django.db")
-    if isinstance(error, (getattr(db, "OperationalError", ()), getattr(db, "InterfaceError", ()))):
+    if (db := sys.modules.get("django.db.utils")) is None:
+        return
+    lost = getattr(db, "OperationalError", ()), getattr(db, "InterfaceError", ())
+    errors = [error]
+    for one in errors:  # the task may have wrapped the database's error, as in `RetryAfter`
+        members = one.exceptions if isinstance(one, BaseExceptionGroup) else ()
+        errors += [
+            it for it in (one.__cause__, one.__context__, *members) if it and it not in errors
+        ]
+    if any(isinstance(one, lost) for one in errors):
         await sys.modules["asgiref.sync"].sync_to_async(renew)()

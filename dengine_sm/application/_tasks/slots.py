@@ -178,8 +178,8 @@ class Slots:
             elif task.rate_limit in self._allowed_ms:
                 ready_ms = max(ready_ms, math.ceil(self._allowed_ms[task.rate_limit]))
             fronts.append((lane, key, task))
-            concurrency = task.concurrency if task else None
-            demands.append(Demand(task or lane, is_retry, ready_ms, running, turn, concurrency))
+            limits = (task.concurrency, task.rate_limit) if task else (None, None)
+            demands.append(Demand(task or lane, is_retry, ready_ms, running, turn, *limits))
         return fronts, demands
 
     def has(self, attempt: Attempt) -> bool:

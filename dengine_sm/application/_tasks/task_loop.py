@@ -25,10 +25,13 @@ class TaskLoop:
     def __init__(self) -> None:
         self._shared = SHARED_LOOP.get()
         self.loop = self._shared or asyncio.get_running_loop()
+        self._is_closed = asyncio.Event()
         self.is_own = False
         """Whether the loop runs nothing but tasks."""
         self._running: set[asyncio.Task[None]] = set()
         """The asyncio tasks that have not ended; their loop has only weak references to them."""
+        self._sentinel: asyncio.Task[object] | None = None
+        """Idles on a shared loop. `asyncio.run` cancels it at its end, with all other tasks."""
 
     def open(self) -> None:
         """Start the tasks' own loop if they need one; call this on the node's loop."""
@@ -36,6 +39,10 @@ class TaskLoop:
             with suppress(RuntimeError):  # Python 3.12 starts no thread at exit.
                 self.loop = loop_for_user()
                 self.is_own = self.loop is not asyncio.get_running_loop()
+
+    def is_ending(self) -> bool:
+        """Tell whether the program has begun to end the loop that it shares."""
+        return self.has_ended() or bool(self._sentinel and self._sentinel.cancelling())
 
     def has_ended(self) -> bool:
         """Tell whether the program has closed the loop that it shares."""
@@ -46,6 +53,8 @@ class TaskLoop:
         loop = self.loop
 
         def create() -> None:
+            if self._shared is not None and self._sentinel is None:
+                self._sentinel = loop.create_task(self._is_closed.wait(), name="dengine-sm-tasks")
             self._running.add(task := loop.create_task(work()))
             task.add_done_callback(self._running.discard)
 
@@ -63,15 +72,14 @@ class TaskLoop:
 
         return cancel
 
-    def is_cancelled(self) -> bool:
-        """Tell whether the calling coroutine was cancelled on a shared loop, as at its end."""
-        task = asyncio.current_task()
-        return self._shared is not None and task is not None and task.cancelling() > 0
-
-    async def wait_for_cleanup(self) -> None:
+    async def close(self) -> None:
         """Let cancelled tasks end on a shared loop, before the program closes their clients."""
+        if self._shared is None:
+            return
+        with suppress(RuntimeError):  # the loop is closed
+            self._shared.call_soon_threadsafe(self._is_closed.set)
         end_s = time.monotonic() + _CLEANUP_S
-        while self._shared is not None and self._shared.is_running() and self._running:
+        while self._shared.is_running() and self._running:
             if time.monotonic() > end_s:
                 return
             await asyncio.sleep(_POLL_S)

@@ -24,12 +24,14 @@ class Demand(NamedTuple):
     last_turn: int
     """A number that is higher the more recently one of these tasks got a slot."""
     concurrency: int | None
+    rate_limit: RateLimit | None
 
 
 def choose(demands: Sequence[Demand], now_ms: int) -> int | None:
     """Return the position of the demand that gets the next slot; None if no task may begin.
 
-    The function with the fewest running tasks wins, and equals take turns.
+    The function with the fewest running tasks wins, and equals take turns. Functions that share a
+    rate limit always take turns, or the quickest would get all its starts.
     """
     of_function: dict[Hashable, int] = {}
     shared = retries = 0
@@ -46,7 +48,11 @@ def choose(demands: Sequence[Demand], now_ms: int) -> int | None:
             has_slot = of_function[one.function] < one.concurrency
         if has_slot and one.ready_ms <= now_ms:
             candidates.append((of_function[one.function], one.last_turn, at))
-    return min(candidates)[-1] if candidates else None
+    if not candidates:
+        return None
+    if (limit := demands[best := min(candidates)[-1]].rate_limit) is None:
+        return best
+    return min((turn, at) for _, turn, at in candidates if demands[at].rate_limit is limit)[-1]
 
 
 def next_start_ms(limit: RateLimit, allowed_ms: float, now_ms: int) -> float:

@@ -59,8 +59,9 @@ def outcome_of(attempt: Attempt, error: BaseException | None) -> Outcome:
     """Return the outcome of an attempt that has returned, or has ended with an error."""
     if error is None:
         return _SUCCESS
-    if isinstance(error, RetryAfter):
-        return Outcome(_text(error), DEFERRED, max(1, -(-error.delay // MILLISECOND)))
+    if request := _retry_in(error):
+        whole_ms, rest = divmod(request.delay, MILLISECOND)
+        return Outcome(_text(request), DEFERRED, max(1, whole_ms + bool(rest)))
     if isinstance(error, DeployPending | NewerDataError | LoopBlockedError):
         return Outcome(_text(error), DEFERRED)
     is_final, task, pending = isinstance(error, PermanentError), attempt.task, attempt.pending
@@ -68,6 +69,14 @@ def outcome_of(attempt: Attempt, error: BaseException | None) -> Outcome:
         return Outcome(_text(error), FAILED * is_final)
     is_final |= task.attempts is not None and pending.failures + 1 >= task.attempts
     return Outcome(_text(error), FAILED * is_final, backoff_ms(pending.failures, *task._delays))
+
+
+def _retry_in(error: BaseException) -> RetryAfter | None:
+    """Return a `RetryAfter`, or the longest one of a group of exceptions that has nothing else."""
+    if not isinstance(error, BaseExceptionGroup):
+        return error if isinstance(error, RetryAfter) else None
+    found = [*filter(None, map(_retry_in, error.exceptions))]
+    return max(found, key=lambda one: one.delay) if len(found) == len(error.exceptions) else None
 
 
 class Verdicts:
@@ -128,7 +137,7 @@ class Verdicts:
         """
         one = attempt.pending or PendingTask("", attempt.lane[1], 0, "")
         if outcome.verdict == DEFERRED:
-            reason = "its turn" if isinstance(error, LoopBlockedError | RetryAfter) else "a deploy"
+            reason = "a deploy" if isinstance(error, DeployPending | NewerDataError) else "its turn"
             logger.info("the task %s %s waits for %s: %s", one.name, one.id, reason, error)
             return
         label = call_metrics.OK if error is None else call_metrics.FAILED

@@ -91,9 +91,9 @@ class Workers:
     def end_overdue(self) -> None:
         """Fail the attempts that are over their timeouts, and abandon their threads."""
         now_s, has_ended = time.monotonic(), self._task_loop.has_ended()
-        if has_ended and self._slots.runs_async:
+        if self._slots.runs_async and self._task_loop.is_ending():
             self._slots.runs_async = False
-            logger.warning("async tasks wait for the next serve(), because %s", _LOOP_HAS_ENDED)
+            logger.warning("async tasks wait for close() and serve(), because %s", _LOOP_HAS_ENDED)
         for one in self._slots.attempts.copy().values():
             error: Exception
             if has_ended and one.task and one.task._is_async:
@@ -114,7 +114,7 @@ class Workers:
         for one in self._slots.close():
             one.cancel()
         self._queued.put(None)
-        await self._task_loop.wait_for_cleanup()
+        await self._task_loop.close()
 
     def _start(self, attempt: Attempt) -> None:
         try:
@@ -200,7 +200,7 @@ class Workers:
         attempt.waits_for_loop, attempt.cancel = True, partial(ended.put, CancelledError())
         error: BaseException | None = LoopBlockedError(_LOOP_HAS_ENDED)
         with suppress(RuntimeError):  # the loop is closed
-            if self._slots.has(attempt):
+            if self._slots.has(attempt) and not self._task_loop.is_ending():
                 self._task_loop.start(run, copy_context())
                 error = ended.get()
         if attempt.waits_for_loop and inspect.iscoroutine(work):
@@ -216,6 +216,9 @@ class Workers:
     # `async def` tasks
 
     async def _attempt_async(self, attempt: Attempt) -> None:
+        if self._task_loop.is_ending():
+            self._slots.put_back(attempt)
+            return
         attempt.cancel = self._task_loop.canceller()
         if (begun := self._begin(attempt)) is None:
             return
@@ -247,7 +250,7 @@ class Workers:
 
     def _error_on_loop(self, error: BaseException) -> BaseException:
         """Return a coroutine's error, unless the end of the program's own loop has caused it."""
-        is_cancelled = isinstance(error, asyncio.CancelledError) and self._task_loop.is_cancelled()
+        is_cancelled = isinstance(error, asyncio.CancelledError) and self._task_loop.is_ending()
         return LoopBlockedError(_LOOP_HAS_ENDED) if is_cancelled else error
 
     # Both kinds

@@ -5,7 +5,7 @@ from support.applications import python
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 
 SERVICE = """
-import logging, sys
+import asyncio, sys
 from datetime import timedelta
 import django, psycopg
 from asgiref.sync import sync_to_async
@@ -27,7 +27,8 @@ def blocking() -> None:
 
 @task
 async def awaited() -> None:
-    await sync_to_async(use_the_database)()
+    async with asyncio.TaskGroup() as group:  # it wraps the error
+        group.create_task(sync_to_async(use_the_database)())
 
 class Shop(Machine):
     @command

@@ -223,6 +223,28 @@ def test_retry_after_is_no_failure(app_of, tmp_path, caplog, kind):
 
 
 @pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        (RetryAfter(-SECOND), []),
+        (RetryAfter(timedelta.max), [("failing", 0)]),
+        (ExceptionGroup("", [RetryAfter(SECOND), RetryAfter(9 * SECOND)]), [("failing", 0)]),
+        (ExceptionGroup("", [RetryAfter(SECOND), OSError()]), [("failed", 1)]),
+    ],
+)
+def test_retry_after_may_have_any_delay_and_be_in_a_group(app_of, tmp_path, error, expected):
+    def step(_):
+        if len(app.begun) == 1:
+            raise error
+
+    (app := app_of(bulk="attempts=1", is_open=True)).step = step
+    with sandbox(service := connect(app.App, tmp_path)) as clock:
+        service.execute(app.App.add, 1)
+        clock.advance(5 * SECOND)
+
+        assert expected == service.query(app.App.left)
+
+
+@pytest.mark.parametrize(
     ("make", "error", "text"),
     [
         (lambda f: task(concurrency=0)(f), ValueError, "send: concurrency: expected 1 or more"),

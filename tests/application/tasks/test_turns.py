@@ -20,10 +20,11 @@ from dengine_sm.application._tasks.turns import Demand, choose, next_start_ms
 from dengine_sm.storage._overlay import Overlay
 
 NOW, NONE = 100, math.inf
+RATE = RateLimit(1, timedelta(seconds=1))
 
 
-def new(function, running=0, *, ready=0, turn=0, own=None):
-    return Demand(function, False, ready, running, turn, own)
+def new(function, running=0, *, ready=0, turn=0, own=None, limit=None):
+    return Demand(function, False, ready, running, turn, own, limit)
 
 
 def retry(*args, **kwargs):
@@ -44,6 +45,7 @@ TURNS = {
     "own slots use up no shared one": ([retry("a", 200, own=200), retry("b")], 1),
     "own slots are a limit": ([new("a", 1, own=2), retry("a", 1, own=2)], None),
     "retries may take all own slots": ([retry("a", 19, own=20)], 0),
+    "sharers of a rate take turns": ([new("a", turn=2, limit=RATE), new("b", 9, limit=RATE)], 1),
     "a later task holds up no other": ([new("a", ready=NOW + 1), new("b", 9, ready=NOW)], 1),
 }
 

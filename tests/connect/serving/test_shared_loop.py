@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from support.applications import program
-from support.polling import until, until_async
+from support.polling import until, until_async, until_result
 from support.urls import url as url
 
 from dengine_sm import ConfigError, connect, connect_async, sandbox
@@ -104,15 +104,15 @@ async def test_a_task_that_is_cut_off_cleans_up_before_serving_ends(tmp_path, de
 
 
 @decorators
-def test_the_end_of_the_loop_fails_no_task(tmp_path, caplog, monkeypatch, decorator):
+def test_the_end_of_the_loop_fails_and_begins_no_task(tmp_path, caplog, monkeypatch, decorator):
     async def step():
         events.append("begun")
         await asyncio.Event().wait()
 
     async def main():
         await service.serve(share_loop=True)
-        await service.execute(cls.start)
-        await until_async(lambda: events)
+        await service.execute(cls.start, 20)
+        await until_async(lambda: len(events) == 16)
 
     monkeypatch.setattr(scheduler, "_POLL_S", 0.02)
     events, cls = [], app_with(step, 0, decorator)
@@ -120,11 +120,22 @@ def test_the_end_of_the_loop_fails_no_task(tmp_path, caplog, monkeypatch, decora
     asyncio.run(main())
     with connect(cls, tmp_path) as client:
         client.execute(cls.start)
-        until(lambda: "async tasks wait for the next serve()" in caplog.text)
+        until(lambda: "async tasks wait for close() and serve()" in caplog.text)
         until(lambda: client.status()["machine"]["tasks"]["failing"])
 
-        assert client.query(cls.failures) == [0, 0]
+        assert (client.query(cls.failures), len(events)) == ([0] * 21, 16)
     asyncio.run(service.close())
+
+
+async def test_a_task_that_cancels_itself_has_failed(tmp_path):
+    async def step():
+        asyncio.current_task().cancel()
+        await asyncio.sleep(0)
+
+    async with connect_async(cls := app_with(step), tmp_path).serve(share_loop=True) as service:
+        await service.execute(cls.start)
+
+        await until_result(lambda: service.query(cls.failures), lambda one: one == [1])
 
 
 async def test_a_share_loop_that_cannot_work_is_refused(tmp_path):
