@@ -10,7 +10,7 @@ from dengine_sm._base.codec import encode
 from dengine_sm.application._model.tasks import TASK_REPORT, Tasks, state_of
 from dengine_sm.application._tasks.attempt import Attempt, Stage
 from dengine_sm.application._tasks.lease import TaskLease
-from dengine_sm.application._tasks.slots import Slots
+from dengine_sm.application._tasks.slots import MOST_UNREPORTED, Slots
 
 
 class Reports:
@@ -49,11 +49,12 @@ class Reports:
             announced = self._unannounced()
         # Parking a task again commits its next back-off, before its retry may kill the process.
         retries = [(one.key, "", one.key[0]) for one in announced if state_of(one.key) == "parked"]
-        slots.is_reporting = True
+        # The limit keeps failed reports from making room for ever more tasks.
+        slots.is_reporting, slots.reported = True, min(len(outcomes), MOST_UNREPORTED)
         try:
             yield self._encoded([*outcomes, *retries])
         finally:
-            slots.is_reporting = False
+            slots.is_reporting, slots.reported = False, 0
             has_given_up, lease.gives_up = lease.gives_up, False
         lease.note_report(has_given_up=has_given_up)
         with slots.lock:

@@ -169,6 +169,7 @@ class TaskRunner:
             committing.add_done_callback(lambda _: self._wake.set())
             try:
                 with suppress(DEngineError):  # the next round meets the error again
+                    self._workers.fill()
                     await self._pause()
                     while not committing.done():
                         self._catch_up()

@@ -17,8 +17,8 @@ from dengine_sm.application._tasks.crash_loop import TaskNote
 from dengine_sm.application._tasks.quarantine import Quarantine
 from dengine_sm.application._tasks.turns import Demand, choose, next_start_ms
 
-_MOST_UNREPORTED = 256
-"""No task begins while so many outcomes are not committed, because a crash repeats their tasks."""
+MOST_UNREPORTED = 256
+"""No task begins while so many outcomes wait for the next report, since a crash repeats them."""
 
 
 class Slots:
@@ -44,6 +44,8 @@ class Slots:
         """The outcomes that are not committed yet, by task key."""
         self.is_reporting = False
         """Whether a report is being committed. The runner looks at everything again after that."""
+        self.reported = 0
+        """How many of the outcomes are in the report that is being committed."""
         self.moved: dict[tuple[str, str], Task[Any, Any]] = {}
         """The functions that attempts have found, by the module and name that their rows have."""
         self.runs_async = True
@@ -141,8 +143,8 @@ class Slots:
             return None
 
     def _give_slot(self, now_ms: int) -> Attempt | None:
-        quarantine = self._quarantine
-        if len(self.outcomes) >= _MOST_UNREPORTED or len(self.attempts) >= quarantine.most_running:
+        quarantine, unreported = self._quarantine, len(self.outcomes) - self.reported
+        if unreported >= MOST_UNREPORTED or len(self.attempts) >= quarantine.most_running:
             return None
         while True:
             fronts, demands = self._demands()
