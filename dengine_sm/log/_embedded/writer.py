@@ -450,13 +450,15 @@ class FileLog:
             for block in await self._worker.run(partial(self._read, first_index, last)):
                 first_index = block.last_id.index + 1
                 yield Committed(block)
+        # The log may be closed during any `yield`, and `close` then finds no follower to wake.
         while self._worker is not None:
-            while self._queue:
+            if self._queue:
                 yield self._queue.popleft()
-            if self._broken is not None:
+            elif self._broken is not None:
                 raise self._broken
-            self._arrived = asyncio.Future()
-            await self._arrived
+            else:
+                self._arrived = asyncio.Future()
+                await self._arrived
 
     def _wake_follower(self) -> None:
         if self._arrived is not None and not self._arrived.done():
