@@ -199,7 +199,7 @@ class MachineOnEngine(BaseStateMachine):
     async def apply_snapshot_from_file(
         self, metadata: SnapshotMetadata, snapshot_path: Path
     ) -> None:
-        """Write the rows of a snapshot into the empty engine."""
+        """Write the rows of a snapshot into the empty engine, and flush them."""
         self.last_applied()
         with self._storage.errors("install a snapshot"):
             await asyncio.to_thread(self._install, metadata, snapshot_path)
@@ -211,6 +211,9 @@ class MachineOnEngine(BaseStateMachine):
                 self._storage.store.write(rows)
 
         install_rows(directory / SNAPSHOT_FILE, write, self._applied_in, metadata.last_included)
+        # An engine may keep its last writes in memory. They include the row that marks the state as
+        # complete, so without a flush, the start after a kill would install the snapshot again.
+        self._storage.store.flush()
 
 
 def damage_in(machine: object) -> CorruptionError | None:
