@@ -207,6 +207,8 @@ class MemoryEngine(Engine):
             self._value_bytes += sum(map(len, filter(None, rows.values())))
             if self._unordered is not None:
                 self._unordered.update(rows)
+                if len(self._unordered) > RUN:
+                    self._drop_outdated_order()
             # Readers in other threads see this update as one step, and take None for an absent key.
             with self._updating:
                 live.update(rows)
@@ -296,6 +298,20 @@ class MemoryEngine(Engine):
             elif key not in order:
                 order.add(key)
         return order
+
+    def _drop_outdated_order(self) -> None:
+        """Drop the sorted keys once more keys than those were written; the caller holds `_lock`.
+
+        The next scan would sort all keys anew in any case. Until then, `_unordered` would grow with
+        every key that comes and goes, as those of timers and tasks do.
+        """
+        is_outdated = len(self._unordered or ()) > len(self._order or ())
+        # A scan takes the two locks in the opposite order, so a write must not wait here.
+        if is_outdated and self._ordering.acquire(blocking=False):
+            try:
+                self._order = self._unordered = None
+            finally:
+                self._ordering.release()
 
     def _build_order(self) -> SortedList[bytes]:
         """Sort all keys while writes go on; a later scan inserts the keys written meanwhile."""

@@ -63,3 +63,16 @@ def test_keys_are_sorted_in_short_parts(order):
 
     assert keys == [one for part in parts for one in part]
     assert max(map(len, parts)) < 2 * sorting.RUN
+
+
+def test_keys_that_come_and_go_after_a_scan_are_forgotten(engine):
+    engine.write(before := {key(number): b"v" for number in range(20)})
+    scan = engine.view().scan(b"", None)
+    first = next(scan)
+
+    for number in range(500):
+        engine.write({key(number): None, key(number + 20): b"v"})
+        assert len(engine._unordered or ()) <= 20
+
+    assert [*before.items()] == [first, *scan]
+    assert [*map(key, range(500, 520))] == [one for one, _ in engine.view().scan(b"", None)]
