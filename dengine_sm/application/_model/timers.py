@@ -35,7 +35,7 @@ from dengine_sm.application._types.passed_on import passed_on
 from dengine_sm.application._types.record_origins import arguments_in
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.values import Merge
-from dengine_sm.storage._deadlines import NEVER, Deadlines
+from dengine_sm.storage._deadlines import NEVER, Deadlines, DuePage
 from dengine_sm.storage._overlay import Overlay
 
 Scheduled = tuple[int, int, bytes]
@@ -51,6 +51,7 @@ _GENERATIONS, _FOLLOWERS = 64, 100_000
 _NOTHING_DUE = [[NEVER, b""], [NEVER, b""]]
 _VALUES = Column(Codec(list, tuple))
 _NO_DEFAULT = object()
+_encoded = lru_cache(16)(encode)
 MILLISECOND = timedelta(milliseconds=1)
 
 
@@ -216,6 +217,10 @@ class Timers(StateDict[int, Scheduled]):
         """
         return CrashedTimers(self._rows)
 
+    def _identity(self, key: Any) -> bytes:
+        # A due timer is looked up five times, and its number needs none of the general steps.
+        return _encoded(key) if type(key) is int and 0 < key < _ZERO else super()._identity(key)
+
     def _setting(self, key: int, value: Scheduled) -> Changes:
         changes = super()._setting(key, value)
         if old := self.get(key):
@@ -311,7 +316,16 @@ class Timers(StateDict[int, Scheduled]):
         """
         return next((number for _, number in self._heads(time_ms, elapsed_ms)), None)
 
-    def _heads(self, time_ms: int, elapsed_ms: int) -> Iterator[tuple[int, int]]:
+    def due_pages(self) -> list[DuePage]:
+        """Return an empty page for each clock, which speeds up repeated calls of `first_due_in`.
+
+        The caller tells the pages of every timer that it sets for now or for the past.
+        """
+        return [DuePage(one, self._rows) for one in _INDEXES]
+
+    def _heads(
+        self, time_ms: int, elapsed_ms: int, pages: Sequence[DuePage] = ()
+    ) -> Iterator[tuple[int, int]]:
         """Yield the most overdue timer on elapsed time, and then that on the wall clock.
 
         Each item is the due time minus the present time, in ms, and the timer's number. A clock
@@ -320,15 +334,20 @@ class Timers(StateDict[int, Scheduled]):
         bounds = layout.read(self._rows, NEXT_DUE, _NOTHING_DUE)
         for kind, now in enumerate((elapsed_ms + _ZERO, time_ms + _ZERO)):
             if bounds[kind][0] <= now:
-                due, owner = next(_INDEXES[kind].scan(self._rows, *bounds[kind]), (NEVER, b""))
+                if pages:
+                    due, owner = pages[kind].first(now, *bounds[kind])
+                else:
+                    due, owner = next(_INDEXES[kind].scan(self._rows, *bounds[kind]), (NEVER, b""))
                 bounds[kind] = [due, owner]
                 self._rows.update({NEXT_DUE: None if bounds == _NOTHING_DUE else encode(bounds)})
                 if due <= now:
                     yield due - now, int.from_bytes(owner, "big")
 
-    def first_due_in(self, backlog: Backlog, time_ms: int, elapsed_ms: int) -> int | None:
+    def first_due_in(
+        self, backlog: Backlog, pages: Sequence[DuePage], time_ms: int, elapsed_ms: int
+    ) -> int | None:
         """Return the timer of a backlog that is the longest overdue, on either clock."""
-        heads = sorted(self._heads(time_ms, elapsed_ms))
+        heads = sorted(self._heads(time_ms, elapsed_ms, pages))
         if not heads or heads[0][1] in backlog:
             return heads[0][1] if heads else None
         bounds, found = layout.read(self._rows, NEXT_DUE), []

@@ -121,8 +121,8 @@ class DueTimers:
         backlog.passed = self.passed
         if backlog.chain_end:  # another node may have continued the chain since
             self.passed.update(self._due_after(backlog.chain_end))
-        schedules = periodic.in_force(evaluation.rows)
-        while (number := timers.first_due_in(backlog, *times)) is not None:
+        schedules, pages = periodic.in_force(evaluation.rows), timers.due_pages()
+        while (number := timers.first_due_in(backlog, pages, *times)) is not None:
             if has_run and is_full():
                 self.backlog, backlog.chain_end = backlog, backlog.chain_end and timers.count()
                 return False
@@ -134,6 +134,9 @@ class DueTimers:
                         self.run(number, timer, (*seed, number))
                 finally:
                     self.note(0)
+                # Only a command sets timers that are due at once; the node sets them for later.
+                for page in pages:
+                    page.note_written(evaluation.rows.released)
             # A timer that is still stored was quarantined or postponed.
             if schedule and number not in timers:
                 periodic.set_next(timers, number, timer[2], schedule, evaluation.time_ms)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import random
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
@@ -12,7 +13,9 @@ from support.applications import application_of, builder
 from support.shared_nodes import Cluster
 
 from dengine_sm import Machine, ManualClock, command, query
+from dengine_sm.application._model.timers import Timers
 from dengine_sm.application._runtime import executor
+from dengine_sm.storage import _deadlines
 
 START = datetime(2030, 1, 1, tzinfo=UTC)
 MS, SECOND, DAY = timedelta(milliseconds=1), timedelta(seconds=1), timedelta(days=1)
@@ -189,3 +192,65 @@ async def test_a_small_step_back_does_not_take_the_time_back(start, clock, ahead
         clock.set_wall(ms(START - 5 * SECOND))
 
         assert await node.query(Alarms.peek) == await node.execute(Alarms.look) == (START, 0)
+
+
+class Meddlers(Machine):
+    """Timers on both clocks that add, cancel and move other timers, or fail after that."""
+
+    order: list[int]
+
+    @command
+    def meddle(self, seed: int, steps: int) -> None:
+        rng = random.Random(seed)
+        self.order.append(seed)
+        for _ in range(steps):
+            kind, delay = rng.randrange(6), rng.randrange(20) * SECOND
+            arguments = Meddlers.meddle, rng.getrandbits(32), rng.randrange(3)
+            if kind < 2 or not self.timers:
+                self.call_at(START + delay, *arguments)
+            elif kind < 4:
+                self.call_later(delay * (kind - 2), *arguments)
+            else:
+                clock, due_ms, call = self.timers.pop(number := rng.choice([*self.timers]))
+                if kind == 4:
+                    self.timers[number] = clock, due_ms - delay // MS, call
+        if seed % 10 == 9:
+            raise ValueError("rolled back")
+
+    @command
+    def outcome(self) -> tuple[list[int], list[int]]:
+        return [*self.order], [*self.timers]
+
+
+@pytest.mark.parametrize("page", [3, 64])
+async def test_timers_that_are_read_ahead_run_as_if_each_were_looked_up(
+    tmp_path, monkeypatch, page
+):
+    async def outcome(name):
+        clock = ManualClock(ms(START))
+        async with builder(Meddlers, tmp_path / name).clock(clock).build() as node:
+            await node.execute(Meddlers.meddle, page, 150)
+            await node.execute(Meddlers.outcome)
+            clock.advance(15)
+            return await node.execute(Meddlers.outcome)
+
+    monkeypatch.setattr(_deadlines, "_PAGE", page)
+    observed = await outcome("ahead")
+    monkeypatch.setattr(Timers, "due_pages", lambda self: [])
+
+    assert await outcome("singly") == observed
+    assert len(observed[0]) > 64
+
+
+async def test_due_timers_share_the_scans_of_their_index(start, clock, monkeypatch):
+    scans, scan = [], _deadlines.Deadlines.scan
+    monkeypatch.setattr(_deadlines.Deadlines, "scan", lambda *args: scans.append(1) or scan(*args))
+    monkeypatch.setattr(
+        executor, "time", SimpleNamespace(perf_counter=float, thread_time=float, monotonic=float)
+    )
+    async with start() as node:
+        await node.execute(Alarms.at, START + DAY, 200)
+        clock.advance(86400)
+
+        assert (await node.execute(Alarms.look))[1] == 200
+        assert len(scans) < 20
