@@ -113,5 +113,5 @@ def _without_other_tests(request: pytest.FixtureRequest) -> Iterator[None]:
     tests = {name for name in [*sys.modules] if name.rpartition(".")[2].startswith("test_")}
     with pytest.MonkeyPatch.context() as patch:
         hidden = tests - {request.module.__name__}
-        patch.setattr("dengine_sm._connect.election.loaded_code.sys", _SysWithout(hidden))
+        patch.setattr("dengine_sm._base.module_digests.sys", _SysWithout(hidden))
         yield

@@ -93,6 +93,7 @@ import attrs
 
 from dengine_sm._base.defaults import keeps_defaults
 from dengine_sm._base.deprecation import loaded
+from dengine_sm._base.module_digests import note_definition
 from dengine_sm._base.signatures import attribute, mismatches
 from dengine_sm._base.threads import awaited
 from dengine_sm._identity import is_copy
@@ -760,6 +761,10 @@ class BaseStateMachine:
     logged and applied, and its rejection becomes the error `UNIMPLEMENTED`. A machine that was
     given to its node as an instance cannot be tried, and gets every command.
     """
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        note_definition(cls)
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any
 import attrs
 
 from dengine_sm._base.format_names import MachineKind, as_declared
+from dengine_sm._base.module_digests import digest
 from dengine_sm._base.scratch import scratch_directory
 from dengine_sm._base.signatures import attribute, class_of
 from dengine_sm._connect.custom_connection import AsyncCustomConnection, CustomConnection
 from dengine_sm._connect.election.fingerprint import FORMAT, Description
-from dengine_sm._connect.election.loaded_code import digest
 from dengine_sm._connect.machine_for_connect import Settings
 from dengine_sm._connect.opener import Opener
 from dengine_sm._connect.primary.machine_part import Sockets

@@ -8,6 +8,7 @@ from enum import IntEnum
 
 import attrs
 
+from dengine_sm._base.module_digests import digest
 from dengine_sm._base.platform import boot_time_ns
 from dengine_sm._connect.election import loaded_code
 from dengine_sm._connect.target import Directory
@@ -101,6 +102,11 @@ class CodeFingerprint:
     """
     is_served: bool = False
     """Whether the process with this code has called `serve()`."""
+    is_replaced: bool = False
+    """Whether the code's files had been replaced when the process connected.
+
+    `loaded_ns` is then the time of the import, so that a late connection does not undo the deploy.
+    """
 
     @classmethod
     def from_json(cls, text: str | bytes) -> CodeFingerprint:
@@ -114,7 +120,8 @@ class CodeFingerprint:
 
     def served(self) -> CodeFingerprint:
         """Return this fingerprint, marked as having called `serve()` just now."""
-        return attrs.evolve(self, is_served=True, loaded_ns=boot_time_ns())
+        loaded_ns = self.loaded_ns if self.is_replaced else boot_time_ns()
+        return attrs.evolve(self, is_served=True, loaded_ns=loaded_ns)
 
     def is_edit_of(self, other: CodeFingerprint) -> bool:
         """Tell whether this code and `other` differ in their version, class or modules."""
@@ -177,7 +184,7 @@ class CodeFingerprint:
         Unlike `modules`, the digest stays the same when a notebook's cell defines the class again.
         """
         modules = self.modules | {CLASS: self._schema()}
-        return loaded_code.digest(repr(sorted(modules.items())).encode())
+        return digest(repr(sorted(modules.items())).encode())
 
     def _schema(self) -> str:
         return self.modules.get(CLASS, "").partition(" ")[0]
@@ -190,7 +197,13 @@ def fingerprint_of(machine: Description, directory: Directory) -> CodeFingerprin
     # The token and the backup's target are left out of the configuration's repr.
     settings = repr((config, config.server.root_token, config.backup.target)) + machine.options
     has_settings = directory.is_configured or config.backup.target or not config.node.run_tasks
-    digest = loaded_code.digest(settings.encode()) if has_settings else ""
+    imported_ns = loaded_code.replaced_code_loaded_ns(machine.cls)
     return CodeFingerprint(
-        machine.data_name, machine.version, boot_time_ns(), modules, digest, has_commanded=False
+        machine.data_name,
+        machine.version,
+        imported_ns or boot_time_ns(),
+        modules,
+        digest(settings.encode()) if has_settings else "",
+        has_commanded=False,
+        is_replaced=imported_ns is not None,
     )

@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import os
 import sys
-import sysconfig
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
-from functools import cache
-from hashlib import sha256
 from pathlib import Path
 from typing import Any
-from zipimport import zipimporter
 
-MAIN = ("__main__", "__mp_main__")
+from dengine_sm._base.module_digests import MAIN, digest, is_frozen, loaded, modules_of
+
 CLASS = "<class>"
 """The key under which the result of `digests_of` has the digest of the schema."""
 METHODS = "<methods>"
@@ -27,7 +23,6 @@ that adds or overrides methods.
 def digests_of(cls: type, schema: str, methods: Iterable[str], defined_at: str) -> dict[str, str]:
     """Return a digest of each loaded module that may affect a machine, by module name.
 
-    These are the modules of the class's package, and all others that are not installed libraries.
     The result also has the keys `CLASS` and `METHODS`.
 
     Args:
@@ -37,15 +32,7 @@ def digests_of(cls: type, schema: str, methods: Iterable[str], defined_at: str) 
         defined_at: the file and line that define the class.
     """
     package = cls.__module__.partition(".")[0]
-    standard = sysconfig.get_path("stdlib") + os.sep
-    modules = {}
-    for name, module in sys.modules.copy().items():  # another thread may import meanwhile
-        top = name.partition(".")[0]
-        with suppress(AttributeError, KeyError, OSError, TypeError):  # a module without a file
-            file = object.__getattribute__(module, "__dict__")["__file__"]  # loads no lazy module
-            is_library = file.startswith(standard) or "-packages/" in file or _is_frozen()
-            if top == package or not (is_library or top in (*MAIN, "dengine_sm")):
-                modules[MAIN[0] if name in MAIN else name] = digest(_source_in(file))
+    modules = {name: one.digest for name, one in modules_of(cls).items()}
     # The fields may come from an installed library. A notebook's cell has no file to compare, so
     # each run of it counts as an edit.
     is_known = is_file(defined_at) and (MAIN[0] if package in MAIN else cls.__module__) in modules
@@ -54,6 +41,16 @@ def digests_of(cls: type, schema: str, methods: Iterable[str], defined_at: str) 
     # loaded.
     modules[METHODS] = " ".join(sorted([*_classes_of(cls), *methods]))
     return modules
+
+
+def replaced_code_loaded_ns(cls: type) -> int | None:
+    """Return when a machine's module was loaded, if any file of its code was replaced since.
+
+    The result is None if the files still have the loaded code, or if the class has no file.
+    """
+    own = loaded(cls.__module__)
+    is_replaced = any(one.is_replaced() for one in modules_of(cls).values())
+    return own.read_ns if own and is_replaced else None
 
 
 def differences(own: Mapping[str, str], other: Mapping[str, str]) -> list[str]:
@@ -73,30 +70,7 @@ def extends(own: Mapping[str, str], other: Mapping[str, str]) -> bool:
 def is_file(defined_at: str) -> bool:
     """Tell whether a class was defined in a file, and not in a notebook's cell or the like."""
     path = Path(defined_at.rpartition(":")[0])
-    return _is_frozen() or any(map(os.path.isfile, (path, *path.parents)))  # or in a zip file
-
-
-def _source_in(file: str) -> bytes:
-    """Return the content of a module's file, which may be in a zip file.
-
-    In a frozen program, such as one of PyInstaller, return the digest of the executable instead.
-    """
-    if _is_frozen():
-        return _executable_digest()
-    with suppress(NotADirectoryError):
-        return Path(file).read_bytes()
-    with suppress(ImportError):
-        return zipimporter(os.path.dirname(file)).get_data(file)
-    raise FileNotFoundError(file)
-
-
-def _is_frozen() -> bool:
-    return hasattr(sys, "frozen")  # PyInstaller and its like set this
-
-
-@cache
-def _executable_digest() -> bytes:
-    return sha256(Path(sys.executable).read_bytes()).digest()
+    return is_frozen() or any(map(os.path.isfile, (path, *path.parents)))  # or in a zip file
 
 
 def program_names(machine: type[Any]) -> list[str]:
@@ -129,12 +103,5 @@ def _classes_of(machine: type) -> Iterator[str]:
         members = vars(cls)["__body__"].members if "__body__" in vars(cls) else vars(cls)
         is_ours = "__backend__" in vars(cls)  # `Machine` and `Part`, which differ between releases
         if not is_ours and any(not name.startswith("__") for name in members):
-            source = b""
-            with suppress(KeyError, OSError, TypeError):  # a module without a file
-                source = _source_in(vars(sys.modules[cls.__module__])["__file__"])
-            yield f"{cls.__qualname__}@{digest(source)}"
-
-
-def digest(data: bytes) -> str:
-    """Return a short hash."""
-    return sha256(data).hexdigest()[:16]
+            module = loaded(cls.__module__)
+            yield f"{cls.__qualname__}@{module.digest if module else digest(b'')}"

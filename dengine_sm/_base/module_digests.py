@@ -1,0 +1,116 @@
+"""Remembers a digest of the file from which each module of an application was loaded.
+
+A deploy may replace the files while a process runs, and Python keeps no module's source. So the
+files are read when a machine's class is defined, which is just after its module's imports. A module
+that is loaded later is read at the next such definition, or at the next `connect`.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import sysconfig
+import zlib
+from contextlib import suppress
+from functools import cache
+from hashlib import sha256
+from pathlib import Path
+from typing import NamedTuple
+from zipimport import zipimporter
+
+from dengine_sm._base.platform import boot_time_ns
+
+MAIN = ("__main__", "__mp_main__")
+
+
+class Loaded(NamedTuple):
+    """A module's file, as it was when this process first read it."""
+
+    file: str
+    digest: str
+    read_ns: int
+    """The time since the computer booted."""
+    origin: object
+    """The module's spec, which a reload replaces; for a script, the module itself."""
+
+    def is_replaced(self) -> bool:
+        """Tell whether the file has another content now, or is gone."""
+        return _digest_of(self.file) != self.digest
+
+
+_known: dict[str, Loaded] = {}
+
+
+def note_definition(cls: type) -> None:
+    """Read the files of the modules that a new class of an application may use."""
+    if not cls.__module__.startswith("dengine_sm."):
+        modules_of(cls)
+
+
+def modules_of(cls: type) -> dict[str, Loaded]:
+    """Return the loaded modules that may affect a machine, by name.
+
+    These are the modules of the class's package, and all others that are not installed libraries.
+    """
+    package = cls.__module__.partition(".")[0]
+    standard, is_bundled, modules = _standard_library(), is_frozen(), {}
+    for name, module in sys.modules.copy().items():  # another thread may import meanwhile
+        top = name.partition(".")[0]
+        try:
+            file = object.__getattribute__(module, "__dict__")["__file__"]  # loads no lazy module
+            is_library = file.startswith(standard) or "-packages/" in file or is_bundled
+        except (AttributeError, KeyError, TypeError):  # a module without a file
+            continue
+        is_own = top == package or not (is_library or top in (*MAIN, "dengine_sm"))
+        if is_own and (one := loaded(name)):
+            modules[MAIN[0] if name in MAIN else name] = one
+    return modules
+
+
+def loaded(name: str) -> Loaded | None:
+    """Return what a module was loaded from; None if it has no file that can be read."""
+    with suppress(AttributeError, KeyError, TypeError):
+        members = object.__getattribute__(module := sys.modules[name], "__dict__")
+        file, origin = members["__file__"], members.get("__spec__") or module
+        # IPython's `%run` uses a script's module again, but gives it a new string as `__file__`.
+        if (known := _known.get(name)) and known.origin is origin and known.file is file:
+            return known
+        if found := _digest_of(file):
+            _known[name] = known = Loaded(file, found, boot_time_ns(), origin)
+            return known
+    return None
+
+
+def _digest_of(file: str) -> str | None:
+    """Return the digest of a module's file, which may be in a zip file.
+
+    In a frozen program, such as one of PyInstaller, return the digest of the executable instead.
+    """
+    # A replaced zip file is read with its old table of contents, which can fail in many ways.
+    with suppress(EOFError, ImportError, OSError, zlib.error):
+        if is_frozen():
+            return _executable_digest()
+        with suppress(NotADirectoryError):
+            return digest(Path(file).read_bytes())
+        return digest(zipimporter(os.path.dirname(file)).get_data(file))
+    return None
+
+
+def is_frozen() -> bool:
+    """Tell whether the modules are bundled into the executable, as by PyInstaller."""
+    return hasattr(sys, "frozen")
+
+
+@cache
+def _standard_library() -> str:
+    return sysconfig.get_path("stdlib") + os.sep
+
+
+@cache
+def _executable_digest() -> str:
+    return digest(sha256(Path(sys.executable).read_bytes()).digest())
+
+
+def digest(data: bytes) -> str:
+    """Return a short hash."""
+    return sha256(data).hexdigest()[:16]
