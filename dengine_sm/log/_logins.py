@@ -46,7 +46,7 @@ class TlsFiles:
     """The TLS files of a client, which may be replaced while it runs.
 
     Args:
-        ca: the CA bundle for verifying servers; None for that of the system.
+        ca: the root or intermediate CAs for verifying servers; None for those of the system.
         cert: the client's certificate, if it has one.
         key: the certificate's key, unless the certificate's file has it.
 
@@ -84,6 +84,11 @@ class TlsFiles:
         what = f"tls_ca {str(self._ca)!r}"
         try:
             context = ssl.create_default_context(cafile=self._ca)
+            if self._ca:
+                # As in the clients of etcd and NATS, an intermediate CA is enough, and a CA needs
+                # no optional extensions. Python's defaults for both flags depend on its version.
+                context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+                context.verify_flags &= ~ssl.VERIFY_X509_STRICT
             if self._cert:
                 what = f"tls_cert {str(self._cert)!r} or its key"
                 context.load_cert_chain(self._cert, self._key, _refuse_passphrase)
