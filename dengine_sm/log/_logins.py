@@ -10,6 +10,7 @@ from pathlib import Path
 from dengine_sm._base.retries import doubled_s
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.1, 5.0
+UNKNOWN_PAUSE_S = 1.0
 
 logger = logging.getLogger("dengine_sm.log")
 
@@ -23,7 +24,7 @@ class LoginBackoff:
 
     def __init__(self) -> None:
         self._refusal: Exception | None = None
-        self._due_s, self._repetitions = 0.0, 0
+        self._due_s, self._repetitions, self._is_known = 0.0, 0, True
 
     def check(self) -> None:
         """Raise the server's latest refusal again, unless it is time for another login."""
@@ -32,14 +33,24 @@ class LoginBackoff:
         if (now_s := time.monotonic()) < self._due_s:
             raise self._refusal.with_traceback(None)
         # The next pause begins now, so that concurrent callers do not all log in.
-        self._repetitions += 1
-        self._due_s = now_s + doubled_s(FIRST_PAUSE_S, self._repetitions, LONGEST_PAUSE_S)
+        if self._is_known:
+            self._repetitions += 1
+            self._due_s = now_s + doubled_s(FIRST_PAUSE_S, self._repetitions, LONGEST_PAUSE_S)
+        else:
+            self._due_s = now_s + UNKNOWN_PAUSE_S
 
-    def note(self, refusal: Exception | None) -> None:
-        """Note the server's refusal of a login, or None if it has not refused the login."""
+    def note(self, refusal: Exception | None, *, is_known: bool = True) -> None:
+        """Note the server's refusal of a login, or None if it has not refused the login.
+
+        Args:
+            refusal: None also for a server that is unreachable or starting.
+            is_known: False for a refusal that the plugin does not recognize, such as a proxy's.
+                That may end with a failover, so the logins stay 1 s apart.
+        """
         if self._refusal is None:
-            self._due_s, self._repetitions = time.monotonic() + FIRST_PAUSE_S, 0
-        self._refusal = refusal
+            pause_s = FIRST_PAUSE_S if is_known else UNKNOWN_PAUSE_S
+            self._due_s, self._repetitions = time.monotonic() + pause_s, 0
+        self._refusal, self._is_known = refusal, is_known
 
 
 class TlsFiles:

@@ -151,6 +151,7 @@ class ClientConnection(Connection[Response]):
     """A connection to a server."""
 
     preface = _frames.PREFACE
+    _is_malformed = False  # whether the server has sent something that is no valid frame
 
     def __init__(self, limits: Limits, total: Total) -> None:
         super().__init__(limits, total, parse_response)
@@ -246,7 +247,8 @@ class ClientConnection(Connection[Response]):
         self.is_draining = True
         if not self._is_greeted:
             doubt = "do both sides use TLS, and does the server accept your certificate?"
-            text = f"{exc or 'closed'}; {doubt}"
+            cause = "the answer is not HTTP/2" if self._is_malformed else exc or "closed"
+            text = f"{cause}; {doubt}"
             if _is_tls_refusal(exc):  # with TLS 1.3, a refusal comes after the client's handshake
                 for call in [*self.streams.values()]:
                     call.refuse(NotSentError(Status.UNAVAILABLE, text, is_lasting=True))
@@ -254,6 +256,10 @@ class ClientConnection(Connection[Response]):
         super().connection_lost(exc)
         for _ in range(len(self._waiting)):
             self._wake_next()
+
+    def _fail(self, error: FrameError) -> None:
+        self._is_malformed = True
+        super()._fail(error)
 
     def _wake_next(self) -> None:
         while self._waiting:

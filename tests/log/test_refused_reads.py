@@ -88,7 +88,7 @@ async def test_a_node_that_falls_behind_a_purge_outlasts_each_refusal(tmp_path, 
 
 
 def test_refused_logins_come_less_and_less_often_until_one_is_accepted(monkeypatch):
-    def attempts_s(first_ms, last_ms):
+    def attempts_s(first_ms, last_ms, **kind):
         made = []
         for now_ms in range(first_ms, last_ms):
             clock.now_s = now_ms / 1000
@@ -97,7 +97,7 @@ def test_refused_logins_come_less_and_less_often_until_one_is_accepted(monkeypat
             except OSError:
                 continue
             made.append(round((now_ms - first_ms) / 1000, 1))
-            backoff.note(OSError("refused"))
+            backoff.note(OSError("refused"), **kind)
         return made
 
     backoff, clock = LoginBackoff(), SimpleNamespace(monotonic=lambda: clock.now_s)
@@ -106,6 +106,8 @@ def test_refused_logins_come_less_and_less_often_until_one_is_accepted(monkeypat
     assert attempts_s(0, 17_000) == [0, 0.1, 0.3, 0.7, 1.5, 3.1, 6.3, 11.3, 16.3]
     backoff.note(None)
     assert attempts_s(17_000, 17_400) == [0, 0.1, 0.3]
+    backoff.note(None)
+    assert attempts_s(18_000, 23_000, is_known=False) == [0, 1, 2, 3, 4]
 
 
 def test_tls_files_forget_an_authority_and_outlast_their_deletion(tmp_path, monkeypatch, caplog):

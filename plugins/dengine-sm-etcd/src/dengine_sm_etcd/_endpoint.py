@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from typing import Any
 
 from dengine_sm.errors import CommitLogError, ConfigError
@@ -36,6 +37,11 @@ _ONLY_ROOT = (
     "start the members with --auto-compaction-retention=5m, or grant that role"
 )
 LEARNER = "not supported for learner"
+_ABSENT = re.compile(
+    r"cannot connect to (?!.*\[SSL: (?!UNEXPECTED_EOF))|connection lost: (?!the answer is not)"
+    "|etcdserver: (.*leader|server stopped|not capable)"
+)
+"""The texts for a member that is unreachable, starts or stops, or waits for an election."""
 
 logger = logging.getLogger("dengine_sm.log")
 
@@ -87,11 +93,19 @@ class Endpoint:
                 await self._authenticate()
             response = await self._send(request, self.metadata)
         except RpcError as exc:
-            # A lasting error of the channel is a refused certificate.
-            self._logins.note(exc if exc.is_lasting or _WRONG_PASSWORD in exc.message else None)
+            self._note_failed_login(exc)
             raise
         self._logins.note(None)
         return response
+
+    def _note_failed_login(self, cause: RpcError) -> None:
+        # A lasting error of the channel is a refused certificate.
+        if cause.is_lasting or _WRONG_PASSWORD in cause.message:
+            self._logins.note(cause)
+            return
+        is_repeated = isinstance(self.error(cause), StoreUnavailableError)
+        is_refusal = is_repeated and not _ABSENT.search(cause.message)
+        self._logins.note(cause if is_refusal else None, is_known=False)
 
     async def open(self, request: Any) -> ClientCall:
         """Start a stream with its first request; the caller cancels it."""

@@ -116,25 +116,37 @@ class Link(Client):
 
     async def _process_connect_init(self) -> None:
         """Log in, and note whether the server has refused."""
-        greeting = self._server_info
+        assert self._transport is not None
+        greeting, transport, line = self._server_info, self._transport, b""
+        read_line = transport.readline
+
+        # The library raises the same error for a proxy that refuses in place of the greeting, and
+        # for one that only hangs up because its server is down.
+        async def read_and_keep() -> bytes:
+            nonlocal line
+            return (line := await read_line())
+
+        vars(transport)["readline"] = read_and_keep
         try:
             await super()._process_connect_init()
         except (OSError, NatsError) as exc:
-            is_silent = isinstance(exc, TimeoutError) or self._server_info is greeting
-            self._note_login(None if is_silent else exc)
+            is_silent = isinstance(exc, TimeoutError) or not line
+            self._note_login(None if is_silent else exc, is_known=self._server_info is not greeting)
             if isinstance(exc, PermissionError):  # the library would never connect again
                 raise ConnectionError(str(exc)) from exc
             raise
+        finally:
+            vars(transport).pop("readline", None)
         if self.is_connected:
             self._refusal, self._logged_in_s = "", time.monotonic()
         else:  # with TLS 1.3, a server that refuses the certificate may only close the connection
             self._note_login(ConnectionError())
 
-    def _note_login(self, refusal: Exception | None) -> None:
+    def _note_login(self, refusal: Exception | None, *, is_known: bool = True) -> None:
         assert self._current_server is not None
         self._refusal = _HUNG_UP if isinstance(refusal, ConnectionError) else str(refusal or "")
         logins = self._logins[self._current_server.uri.netloc]
-        logins.note(None if refusal is None else PostponedError())
+        logins.note(None if refusal is None else PostponedError(), is_known=is_known)
 
     @property
     def absence(self) -> str:

@@ -35,10 +35,16 @@ _CONNECT_STATES = {
     "|alert (unknown ca|access denied|decrypt error)",
     "22023": "unrecognized configuration parameter|invalid .*value|cannot be changed",
 }
-"""libpq gives no SQLSTATE for a failed connection. A text that is not listed is retried at once.
+"""libpq gives no SQLSTATE for a failed connection. Any other text is a `ConnectionError`.
 
 PgBouncer's "no such database" counts as a refused login: a reload in a failover may omit one.
 """
+_ABSENT = re.compile(
+    "Is the server running|Connection refused|connection (unexpectedly|was closed|not open)"
+    "|closed unexpectedly|no connection to|could not (send|receive)|SSL SYSCALL|unexpected eof"
+    "|the database system is|terminating connection|is not confirmed"
+)
+"""The texts for a server that is unreachable, starts or stops, or a proxy that only hangs up."""
 _integer = partial(int.from_bytes, signed=True)
 _DECODERS: dict[int, Callable[[bytes], Any]] = {
     16: any,  # bool
@@ -57,6 +63,11 @@ class ServerError(Exception):
     def __init__(self, message: str, sqlstate: str) -> None:
         super().__init__(message)
         self.sqlstate = sqlstate
+
+
+def is_unknown_refusal(error: BaseException) -> bool:
+    """Tell whether a server has refused or ended a session, in words that are not listed here."""
+    return type(error) is ConnectionError and not _ABSENT.search(str(error))
 
 
 class Address(NamedTuple):

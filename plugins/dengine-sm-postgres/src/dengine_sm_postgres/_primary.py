@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import re
 import secrets
 import time
@@ -18,7 +19,14 @@ from dengine_sm.errors import CommitLogError, DataLossError
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import MissingLogError, StoreFullError, StoreUnavailableError
 from dengine_sm.plugin_support import LoginBackoff
-from dengine_sm_postgres._connection import Address, Connection, ServerError, addresses_of, connect
+from dengine_sm_postgres._connection import (
+    Address,
+    Connection,
+    ServerError,
+    addresses_of,
+    connect,
+    is_unknown_refusal,
+)
 from dengine_sm_postgres._dsn import SETTINGS
 from dengine_sm_postgres._settings import for_session, for_transaction
 
@@ -33,6 +41,9 @@ _MISSING = ("3D000", "3F000", "42P01", "42883")
 """SQLSTATEs: the database, the schema, a table or a function does not exist."""
 _OF_SETTINGS = ("23505", "25P03", "25P04", "40001", "55P03", "57014")
 """SQLSTATEs that come of an isolation level or a timeout."""
+_OF_LOAD = ("08", "53300", "55P03", "57014")
+"""The transient SQLSTATEs with which a busy server, or a proxy, fails a statement."""
+_DISK_FULL = "53100"
 _OWN: dict[str, type[Exception]] = {"DS002": DataLossError, "DS003": PurgedError}
 _SERVER = """SELECT pg_is_in_recovery(), pg_backend_pid(),
     CASE WHEN current_setting('default_transaction_read_only') = 'on'
@@ -61,8 +72,12 @@ The server has no timeout for that state. Their transactions are rolled back, an
 _PROBE_S, _STALLED_S, _IDLE_PROBE_S = 0.1, 0.25, 5.0
 _FIRST_LIMIT_S, _EXAMINED_STALL_S, _REPORTED_STALL_S, _REPORT_AGAIN_S = 5.0, 1.0, 2.0, 60.0
 _CONNECT_S, _FIRST_CONNECT_S, _PROBE_LIMIT_S = 3.0, 10.0, 3.0
-_AFTER_UNKNOWN_S, _AFTER_POOLER_S = 0.5, 2.0
+_AFTER_POOLER_S = 2.0
+_STALL_LOGIN_S = 1.0
+"""The time between the logins at a server while statements stall. Each login starts a process."""
 _CONNECTIONS, _IDLE_CONNECTIONS, _SURPLUS_S = 5, 2, 2.0
+
+Logins = defaultdict[tuple[str, Address], LoginBackoff]
 
 logger = logging.getLogger("dengine_sm.log")
 
@@ -73,8 +88,8 @@ class _DiskFullError(StoreFullError):
     is_of_records = False
 
 
-class _UnknownError(StoreUnavailableError):
-    """The server has failed in a way that may pass, as when it is out of memory."""
+class _NotPrimaryError(ConnectionError):
+    """The server works, but is a standby, fenced or deposed."""
 
 
 class Primary:
@@ -85,6 +100,7 @@ class Primary:
         listen: a channel, and what to call when another node has notified it, or a notification
             may have been missed; None through a pooler.
         timeout_s: of the log; limits the first connection to a server.
+        logins: the back-offs by server and address, which an earlier instance may have begun.
     """
 
     def __init__(
@@ -92,6 +108,7 @@ class Primary:
         servers: dict[str, dict[str, str]],
         listen: tuple[str, Callable[[], None]] | None,
         timeout_s: float,
+        logins: Logins,
     ):
         self.name, self._servers, self._listen = "", servers, listen
         self._timelines: dict[int, int] = {}
@@ -103,7 +120,11 @@ class Primary:
         """What the last probe of each address has found; None before the first."""
         self._addresses: dict[str, Address] = {}
         """Where a name last led to the primary. Its other addresses may be dead, or standbys."""
-        self._logins = defaultdict[tuple[str, Address], LoginBackoff](LoginBackoff)
+        self._logins = logins
+        self._last_login_s = self._next_login_s = 0.0
+        """When the primary got a login, and when it may get another if its statements stall."""
+        self._is_probe_next = False
+        """Probes and statements take turns then, so that a failover is still noticed."""
         self._was_writable = False
         """Whether any server has let this role write. If so, one that does not was fenced."""
         self._unasked = set(servers)
@@ -167,7 +188,7 @@ class Primary:
 
     def _use(self, name: str) -> None:
         self._condemn_all()
-        self.name, self.stall = name, ""
+        self.name, self.stall, self._next_login_s = name, "", 0.0
         (self._found.set if name else self._found.clear)()
         self._raise_alarm()
 
@@ -195,15 +216,25 @@ class Primary:
 
     async def _connect(self, name: str, address: Address | None = None) -> Connection:
         """Connect, unless the server has refused a login a moment ago."""
-        address = address or self._addresses[name]
+        is_for_statement, address = address is None, address or self._addresses[name]
         (logins := self._logins[name, address]).check()
+        if name == self.name and address == self._addresses[name]:
+            self._last_login_s = time.monotonic()
+            self._next_login_s = self._last_login_s + _STALL_LOGIN_S
+            self._is_probe_next = is_for_statement
         try:
             connection = await self._reach(name, address)
         except _FAILURES as exc:
-            logins.note(exc if isinstance(exc, ServerError) else None)
+            is_known = isinstance(exc, ServerError)
+            logins.note(exc if is_known or is_unknown_refusal(exc) else None, is_known=is_known)
             raise
         logins.note(None)
         return connection
+
+    def _note_failed_session(self, name: str, address: Address, error: Exception) -> None:
+        """Space out the logins if the server refuses statements, since each failure needs one."""
+        if _is_unknown(error) or _state(error).startswith(_OF_LOAD) or is_unknown_refusal(error):
+            self._logins[name, address].note(error, is_known=False)
 
     async def _reach(self, name: str, address: Address) -> Connection:
         """Connect. While the first attempt has no answer, make a new one beside it now and then.
@@ -248,6 +279,25 @@ class Primary:
         now_s = time.monotonic()
         return now_s - min(self._busy.values(), default=now_s) - self._distances_s.get(self.name, 0)
 
+    def _login_wait_s(self, name: str, address: Address) -> float:
+        """Return the time until the next login is due, which is positive only at a slow primary.
+
+        A primary whose last probe has failed may be gone, so nothing waits for that one.
+        """
+        is_primary = name == self.name and address == self._addresses[name]
+        if not is_primary or self._problems[name].get(address):
+            return -math.inf
+        is_slow = self._stalled_s() > _STALLED_S
+        return self._next_login_s - time.monotonic() if is_slow else -math.inf
+
+    async def _wait_for_login(self) -> None:
+        """Wait for a statement's turn to log in, unless a connection becomes idle first."""
+        while self.name and not self._idle:
+            wait_s = self._login_wait_s(self.name, self._addresses[self.name])
+            if (wait_s := wait_s + 2 * _PROBE_S * self._is_probe_next) <= 0:
+                return
+            await asyncio.sleep(min(wait_s, _PROBE_S))
+
     def _is_quiet(self) -> bool:
         """Tell whether there is a primary, no statement under way, and no surplus connection."""
         return bool(self.name) and not self._busy and len(self._idle) <= _IDLE_CONNECTIONS
@@ -267,7 +317,7 @@ class Primary:
                     addresses = await self._look_up(name)
                     probes = {one: task for one, task in probes.items() if not task.done()}
                     for one in addresses:
-                        if one not in probes:
+                        if one not in probes and self._login_wait_s(name, one) <= 0:
                             probes[one] = asyncio.create_task(self._ask_address(name, one))
                 if self._is_quiet():
                     due_s = _SURPLUS_S if name == self.name else asked_s + _IDLE_PROBE_S - now_s
@@ -314,6 +364,7 @@ class Primary:
         if "unsupported startup parameter" in str(error) and (
             settings := self._servers[name].pop(SETTINGS, "")
         ):
+            self._logins.clear()  # the next login differs, so it need not wait
             names = ", ".join(re.findall(r"(?:^| )-c ([^=]+)=", settings))
             self._report(
                 f"{name} refuses settings of the session, so these have no effect: {names}"
@@ -322,17 +373,20 @@ class Primary:
     async def _probe(self, name: str, address: Address) -> None:
         connection = await self._connect(name, address)
         try:
-            [(is_standby, pid, read_only_by, is_isolated)] = await _ask(connection, _SERVER)
+            is_standby, pid, read_only_by, is_isolated = await self._role_of(connection)
             if is_standby:
-                raise ConnectionError("it is a standby")
+                raise _NotPrimaryError("it is a standby")
             if read_only_by and read_only_by not in _OF_THE_CLIENT:
-                raise ConnectionError(_READ_ONLY)
+                raise _NotPrimaryError(_READ_ONLY)
             timeline = await self._optional(name, connection, _TIMELINE)
             system = await self._optional(name, connection, _SYSTEM)
             if self._is_direct(name) and pid != connection.pid:
                 await self._examine_pooler(name, address, connection)
             if name == self.name and self._stalled_s() > _EXAMINED_STALL_S:
                 await self._examine_stall(name, connection)
+        except _FAILURES as exc:
+            self._note_failed_session(name, address, exc)
+            raise
         finally:
             connection.close()
         if read_only_by:
@@ -341,7 +395,7 @@ class Primary:
         highest = self._timelines.setdefault(system, timeline)
         timeline = timeline or highest
         if timeline < highest:
-            raise ConnectionError(f"it was deposed: its timeline is {timeline}, not {highest}")
+            raise _NotPrimaryError(f"it was deposed: its timeline is {timeline}, not {highest}")
         self._timelines[system], self._addresses[name] = timeline, address
         self._needs_transactions |= is_isolated
         if not self.name or (system == self._system and timeline > highest):
@@ -349,13 +403,27 @@ class Primary:
         if name == self.name:
             self._system = system
 
+    async def _role_of(self, connection: Connection) -> Any:
+        """Return the row of `_SERVER`; while the primary stalls, wait a moment for a promotion.
+
+        Asking a standby again in the same session finds that as soon as new logins would.
+        """
+        due_s = time.monotonic() + _STALL_LOGIN_S
+        waits = self._stalled_s() > _STALLED_S
+        while True:
+            [row] = await _ask(connection, _SERVER)
+            is_standby = row[0]
+            if not (is_standby and waits and self.name) or time.monotonic() > due_s:
+                return row
+            await asyncio.sleep(_PROBE_S)
+
     async def _admit_reader(self, name: str) -> None:
         """Accept a primary on which this role only reads, unless it may write on another."""
         self._unasked.discard(name)
         while self._unasked:  # noqa: ASYNC110 - once, at the start
             await asyncio.sleep(0.01)
         if self._was_writable:
-            raise ConnectionError(_READ_ONLY)
+            raise _NotPrimaryError(_READ_ONLY)
 
     async def _optional(self, name: str, connection: Connection, sql: str) -> int:
         """Return a number, or 0 from a service that withholds it; safety rests on none of them."""
@@ -451,12 +519,10 @@ class Primary:
         """Run a statement as a transaction, and return its rows once it is committed."""
         if not self.name:
             await self._wait()
-        try:
-            async with self._slots:
-                return await self._attempt(sql, arguments)
-        except _UnknownError:
-            await asyncio.sleep(_AFTER_UNKNOWN_S)  # each repetition costs the server a new session
-            raise
+        async with self._slots:
+            if not self._idle:
+                await self._wait_for_login()
+            return await self._attempt(sql, arguments)
 
     async def _attempt(self, sql: str, arguments: tuple[Any, ...]) -> list[Any]:
         name, connection, began_s = self.name, None, time.monotonic()
@@ -497,6 +563,9 @@ class Primary:
                         self._condemn_all()
             if not isinstance(exc, _FAILURES):
                 raise
+            # A session that has worked may end in a failover, so the next login is made at once.
+            if connection is not None and (not connection.used_s or _is_unknown(exc)):
+                self._note_failed_session(name, self._addresses[name], exc)
             raise self._failure(name, exc, is_in_doubt=connection is not None) from None
         finally:
             alarm.cancel()
@@ -516,6 +585,8 @@ class Primary:
             self._listening = None
         if took_s > 1:  # the others may be as dead
             self._close_idle()
+        if took_s > _STALLED_S:  # the request to cancel starts a process too, so it takes a turn
+            self._next_login_s = self._last_login_s + 2 * _STALL_LOGIN_S
         self._end_later(asyncio.create_task(connection.cancel_and_close()))
 
     def _failure(self, name: str, error: Exception, *, is_in_doubt: bool) -> Exception:
@@ -526,13 +597,13 @@ class Primary:
         if self._may_be_rotation(error):  # the connections that this node has still work
             self._report(text)
             return StoreUnavailableError(text, is_in_doubt=is_in_doubt)
-        if state == "53100":
+        if state == _DISK_FULL:
             advice = "enlarge its disk, or VACUUM the log's tables after history was deleted"
             return _DiskFullError(f"{text}; the database is full: {advice}")
         if _is_lasting(error):
             return self._refusal(text, [error])
-        if state and not state.startswith(_TRANSIENT):
-            return _UnknownError(text, is_in_doubt=is_in_doubt)
+        if _is_unknown(error):
+            return StoreUnavailableError(text, is_in_doubt=is_in_doubt)
         self._needs_transactions |= state in _OF_SETTINGS
         if is_reader := state == "25006" and not self._was_writable:
             text += f"; {_READ_ONLY} for this role, which suits only readonly=True"
@@ -541,9 +612,14 @@ class Primary:
             text = self.stall or text
         if state == "53300":  # the connections that this node has still work
             self._report(f"{text}; a node uses up to {_CONNECTIONS + 1}")
+        elif not is_in_doubt and is_unknown_refusal(error) and self._has_connections():
+            self._report(text)  # a proxy may limit the connections in words of its own
         elif name == self.name and not isinstance(error, TimeoutError):
             self._use("")
         return StoreUnavailableError(text, is_in_doubt=is_in_doubt, is_lasting=is_reader)
+
+    def _has_connections(self) -> bool:
+        return any(not one.is_closed for one in self._connections)
 
     def _take_idle(self) -> Connection | None:
         while self._idle:
@@ -581,6 +657,12 @@ def _state(error: BaseException | None) -> str:
 def _is_lasting(error: BaseException | None) -> bool:
     """Tell whether a repetition would fail too. An unknown error of the server may pass."""
     return _state(error).startswith(_LASTING) or isinstance(error, UnicodeError)  # as in a name
+
+
+def _is_unknown(error: BaseException) -> bool:
+    """Tell whether the server has failed in a way that may pass, as when it is out of memory."""
+    state = _state(error)
+    return bool(state) and not state.startswith((*_TRANSIENT, *_LASTING, *_OWN, _DISK_FULL))
 
 
 def _text(name: str, error: BaseException | None) -> str:

@@ -21,10 +21,11 @@ from dengine_sm.log.store import (
     StoreFullError,
     StoreUnavailableError,
 )
+from dengine_sm.plugin_support import LoginBackoff
 from dengine_sm_postgres import PostgresLogOptions
 from dengine_sm_postgres._dsn import search_path_of, servers_of
 from dengine_sm_postgres._polling import PollSchedule
-from dengine_sm_postgres._primary import MARK, Primary
+from dengine_sm_postgres._primary import MARK, Logins, Primary
 from dengine_sm_postgres._schema import creation, upgrade
 from dengine_sm_postgres._settings import FSYNC_OFF_ALLOWED, HEARD, SYNCED
 
@@ -46,6 +47,8 @@ class PostgresStore:
         self.name = f"the PostgreSQL log {options.schema!r}"
         self._options, self._servers = options, servers_of(options.dsn)
         self._primary: Primary | None = None
+        self._logins = Logins(LoginBackoff)
+        """The back-offs for the next `open`."""
         self._poll: tuple[Place, asyncio.Task[None]] | None = None
         """It outlasts a `read` whose records an append has brought."""
         self._statements: dict[str, str] = {}
@@ -102,10 +105,15 @@ class PostgresStore:
         """By query: when it began, and its rows."""
         # The functions of every release notify the schema's name with its quotes.
         listen = f'"""{options.schema}"""', self._hint
+        logins, self._logins = self._logins, Logins(LoginBackoff)
         self._primary = Primary(
-            self._servers, None if options.pgbouncer else listen, options.timeout_s
+            self._servers, None if options.pgbouncer else listen, options.timeout_s, logins
         )
-        found: dict[str, str | None] = dict(await self._fetch(_RELATIONS))
+        try:
+            found: dict[str, str | None] = dict(await self._fetch(_RELATIONS))
+        except StoreUnavailableError:
+            self._logins = logins  # the node opens the store again in a moment
+            raise
         if identity and not found:
             raise MissingLogError(
                 f"{self.name} does not exist, but this node has data of it: the database has "

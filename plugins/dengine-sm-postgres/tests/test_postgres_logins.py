@@ -1,0 +1,58 @@
+"""A server that is slow, or that fails statements, gets about one login a second."""
+
+import asyncio
+import time
+from contextlib import suppress
+
+import pytest
+from dengine_sm_postgres import _primary
+from postgres_machinery import opened
+from support.polling import until_async
+from support.variants import usually
+
+from dengine_sm.log.store import StoreUnavailableError
+
+pytestmark = pytest.mark.slow
+
+
+def note_logins(monkeypatch):
+    """Return a dict that gets the times of the logins, by port."""
+
+    def note_and_connect(parameters):
+        times_s.setdefault(int(parameters["port"]), []).append(time.monotonic())
+        return connect(parameters)
+
+    times_s, connect = {}, _primary.connect
+    monkeypatch.setattr(_primary, "connect", note_and_connect)
+    return times_s
+
+
+async def test_stalled_statements_spare_the_primary_and_its_standby(pair, monkeypatch):
+    monkeypatch.setattr(_primary, "_FIRST_LIMIT_S", 1000)
+    async with opened(**pair.options()) as store:
+        primary, sleep = store._primary, "SELECT pg_sleep(1000)"
+        calls = [asyncio.create_task(primary.fetch(sleep))]
+        await until_async(lambda: primary._stalled_s() > _primary._STALLED_S)
+        times_s = note_logins(monkeypatch)
+        calls += [asyncio.create_task(primary.fetch(sleep)) for _ in range(3)]
+        await until_async(lambda: len(times_s) == 2 and min(map(len, times_s.values())) > 1)
+    await asyncio.gather(*calls, return_exceptions=True)
+
+    for one in times_s.values():
+        assert len(one) < 2 + one[-1] - one[0]
+        assert one[-1] - one[0] > 0.5
+
+
+@pytest.mark.parametrize("state", usually(["53200", "08P01", "57014"], "53200"))
+async def test_failing_statements_space_out_the_logins(database, monkeypatch, state):
+    async def has_logged_in_again():
+        with suppress(StoreUnavailableError):
+            await store._primary.fetch(f"DO $$BEGIN RAISE SQLSTATE '{state}'; END$$")
+        return len(times_s.get(database.primary.port, ())) >= logins
+
+    logins = 1 if state == "53200" else 3  # a transient error is first taken for a failover
+    async with opened(**database.options()) as store:
+        times_s, began_s = note_logins(monkeypatch), time.monotonic()
+        await until_async(has_logged_in_again)
+
+        assert time.monotonic() - began_s >= 1
