@@ -50,9 +50,10 @@ async def test_failing_statements_space_out_the_logins(database, monkeypatch, st
             await store._primary.fetch(f"DO $$BEGIN RAISE SQLSTATE '{state}'; END$$")
         return len(times_s.get(database.primary.port, ())) >= logins
 
-    logins = 1 if state == "53200" else 3  # a transient error is first taken for a failover
+    logins = 2 if state == "53200" else 3  # a transient error is first taken for a failover
     async with opened(**database.options()) as store:
-        times_s, began_s = note_logins(monkeypatch), time.monotonic()
+        times_s = note_logins(monkeypatch)
         await until_async(has_logged_in_again)
 
-        assert time.monotonic() - began_s >= 1
+    first_s, *_, last_s = times_s[database.primary.port]
+    assert last_s - first_s >= 1

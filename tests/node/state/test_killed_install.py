@@ -12,6 +12,7 @@ import pytest
 from support.nodes import ENGINES, node_on, put
 from support.variants import usually
 
+from dengine_sm.log._embedded import FileLog
 from dengine_sm.storage import _machine, _rows
 
 KEYS = [b"%d" % number for number in range(40)]
@@ -64,9 +65,17 @@ async def test_a_killed_install_leaves_a_whole_state(tmp_path, case, monkeypatch
     victim = await asyncio.create_subprocess_exec(*words, env=variables)
     assert await victim.wait() == -signal.SIGKILL
 
+    # A replay from entry 1 would mean that the node has taken a part of a state for an empty one.
+    def note_and_follow(log, first_index):
+        starts.append(first_index)
+        return follow(log, first_index)
+
+    starts, follow = [], FileLog.follow
+    monkeypatch.setattr(FileLog, "follow", note_and_follow)
     caplog.set_level(logging.INFO, "dengine_sm")
     async with node_on(tmp_path, backend) as node:
         assert expected == await node.read_many(KEYS)
+    assert min(starts) > len(KEYS)
     assert ("rebuilding" in caplog.text) == (moment != "started" or backend == "file")
 
 
