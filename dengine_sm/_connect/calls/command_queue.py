@@ -47,6 +47,8 @@ from dengine_sm.node._session import (
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.01, 0.2
 _MOST_OVERLAPPING = 64
+_MOST_SOCKETS = 24
+"""How many batches may wait in the primary worker. Each takes a thread of the event loop's pool."""
 _GATHER_S = 0.002
 """The longest pause after a batch of several commands. Their callers are likely to call again at
 once, and the pause lets those new commands share one batch.
@@ -56,8 +58,7 @@ once, and the pause lets those new commands share one batch.
 class CommandQueue:
     """The commands of one connection that wait to be sent.
 
-    Any thread may add and abandon calls. `run` sends them from the background thread, one batch at
-    a time.
+    Any thread may add and abandon calls. `run` sends them from the background thread, in batches.
     """
 
     def __init__(self, sender: Sender) -> None:
@@ -70,6 +71,10 @@ class CommandQueue:
         """The calls that have left the queue for a separate asyncio task, by that task. The task
         either sends them, or waits before it queues them for a retry.
         """
+        self._handed: dict[asyncio.Task[object], int] = {}
+        """The sizes of the batches that wait in the node after `Sender.hand_over`, by their tasks.
+        """
+        self._hands_over = sender.hands_over
         self._is_asleep = False
         """Whether the sending coroutine `run` is waiting for new calls, so that `add` may have to
         wake it.
@@ -165,6 +170,8 @@ class CommandQueue:
             while True:
                 if not (calls := self._take()):
                     await self._arrived
+                elif self._hands_over:
+                    await self._hand_over(calls)
                 elif self.sender.overlaps_batches and len(self._aside) < _MOST_OVERLAPPING:
                     self._set_aside(self._attempt(calls), calls)
                 elif (answered := await self._attempt(calls)) > 1:
@@ -180,6 +187,24 @@ class CommandQueue:
             single = [call for call in calls if not call.series]
             tell((call.waiter, closed(is_known=not call.may_have_run)) for call in single)
             await cancel_all([*self._aside])
+
+    async def _hand_over(self, calls: list[Call]) -> None:
+        """Give the node a batch, and return when it may get the next one.
+
+        The calls thus keep their order, and all of them join their host's next turn to write.
+        """
+        assert self._worker is not None
+        is_queued, handed = self._loop.create_future(), self._handed
+        task = self._set_aside(self._attempt(calls, is_queued), calls)
+        handed[task] = len(calls)
+        task.add_done_callback(handed.pop)
+        task.add_done_callback(lambda _: _resume(is_queued))
+        await is_queued
+        # Further calls wait here, where their callers can still take them back.
+        while sum(handed.values()) >= MAX_BATCH_COMMANDS or (
+            len(handed) >= _MOST_SOCKETS and not self._worker.node
+        ):
+            await asyncio.wait(handed, return_when=asyncio.FIRST_COMPLETED)
 
     async def _gather(self, count: int) -> None:
         """Wait briefly until `count` more calls are queued, so that they share the next batch.
@@ -229,10 +254,16 @@ class CommandQueue:
                 self._arrived, self._is_asleep = self._loop.create_future(), True
         return calls
 
-    async def _attempt(self, calls: list[Call]) -> int:
-        """Send a batch once, and return how many callers of `execute` it has answered."""
+    async def _attempt(
+        self, calls: list[Call], is_queued: asyncio.Future[None] | None = None
+    ) -> int:
+        """Send a batch once, and return how many callers of `execute` it has answered.
+
+        With `is_queued`, the batch is handed over, and that future is done once the node has it.
+        """
         sender, was_in_doubt, in_order = self.sender, calls[0].may_have_run, False
         outcomes: Outcomes
+        handed = None
         try:
             node = sender.route(calls)
             # An answer from this process's own node cannot get lost, so it needs no session.
@@ -251,7 +282,11 @@ class CommandQueue:
                         call.may_have_run = True
                         in_order |= call.series is not None
             commands = [call.encoded() for call in calls]
-            outcomes = await sender.send(node, commands, in_order) if calls else []
+            if is_queued and calls and (handed := await sender.hand_over(node, commands)):
+                outcomes = handed.outcomes
+                _resume(is_queued)
+            else:
+                outcomes = await sender.send(node, commands, in_order) if calls else []
         except Exception as exc:
             outcomes = [exc] * len(calls)
         while True:  # a `Machine` answers a batch of slow commands part by part
@@ -274,7 +309,8 @@ class CommandQueue:
             if not calls:
                 return len(ended)
             lost = ProposalOutcomeUnknown("the node has stopped")
-            outcomes = await sender.send(node, []) or [lost] * len(calls)
+            further = handed.further() if handed else sender.send(node, [])
+            outcomes = await further or [lost] * len(calls)
 
     def _advance(self, series: Series) -> None:
         """Tell the caller of a series about its progress; after an attempt, queue the next one."""
@@ -299,13 +335,16 @@ class CommandQueue:
         with self._lock:
             self._append([call for call in calls if not call.is_abandoned])
 
-    def _set_aside(self, work: Coroutine[Any, Any, object], calls: list[Call]) -> None:
+    def _set_aside(
+        self, work: Coroutine[Any, Any, object], calls: list[Call]
+    ) -> asyncio.Task[object]:
         """Run `work`, which sends or retries `calls`, in an asyncio task of its own.
 
         The queue goes on sending other calls meanwhile.
         """
         self._aside[task := asyncio.create_task(work)] = calls
         task.add_done_callback(self._aside.pop)
+        return task
 
     # The rules of retries
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Sequence
-from typing import ClassVar, cast
+from collections.abc import Awaitable, Callable, Sequence
+from typing import ClassVar, NamedTuple, cast
 
 from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.command_socket import CommandClient, Outcomes, send_batch
@@ -20,6 +20,15 @@ from dengine_sm._connect.election.loop import ElectionLoop
 from dengine_sm.client import Client
 from dengine_sm.contract import ApplyResult
 from dengine_sm.node import Node
+
+
+class Handed(NamedTuple):
+    """A batch that the node has got."""
+
+    outcomes: Outcomes
+    """The outcomes that its first commands have already."""
+    further: Callable[[], Awaitable[Outcomes]]
+    """Waits for the next outcomes; an empty result means that the connection was lost."""
 
 
 class Sender(ABC):
@@ -53,6 +62,18 @@ class Sender(ABC):
         self.timeout_s = client.servers.timeout_s
         self.socket_path = "" if worker is None else str(worker.directory.command_socket)
         self._socket = CommandClient(self.socket_path, self.timeout_s)
+
+    @property
+    def hands_over(self) -> bool:
+        """Whether batches go to the node with `hand_over`, while earlier ones still wait there."""
+        return False
+
+    async def hand_over(self, node: Node | None, commands: Sequence[bytes]) -> Handed | None:
+        """Begin an attempt, and return as soon as the node has queued the commands.
+
+        The result is None if nothing was sent, so that the caller has to use `send`.
+        """
+        return None
 
     def route(self, calls: Sequence[Call]) -> Node | None:
         """Tell the election of the calls; return the node if this process runs it, or else None.

@@ -7,6 +7,7 @@ import logging
 import math
 import time
 from collections.abc import Sequence
+from inspect import isbuiltin
 from itertools import takewhile
 from typing import Any, Protocol
 
@@ -23,7 +24,7 @@ from dengine_sm.errors import (
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS
 from dengine_sm.node._commands.proposer import all_or_unknown, behind_failure, not_bytes
 
-_RETRY_S = 1.0
+_RETRY_S, _GATHER_S = 1.0, 0.002
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -39,9 +40,16 @@ class Committer:
     """Queues the commands of a `Machine`, and hands them to its evaluator a batch at a time.
 
     For a `Machine`, clients send their commands here and not to the `Proposer`.
+
+    Args:
+        evaluator: runs the commands, and commits their effects.
+        gathers: whether to pause briefly after a batch, so that its callers can join the next one.
     """
 
-    def __init__(self, evaluator: Evaluator) -> None:
+    def __init__(self, evaluator: Evaluator, *, gathers: bool = False) -> None:
+        self._gathers = gathers
+        self._expected = 0
+        """The number of requests that ends the pause of `_gather`; 0 outside that pause."""
         self.evaluator = evaluator
         self.durations = Durations()
         self.failed = 0
@@ -67,7 +75,7 @@ class Committer:
             raise self._refusal.with_traceback(None)
         if running_loop() is not self._loop:
             require_loop(self._loop)
-        if self._wake is not None:
+        if self._wake is not None and len(self._requests) + 1 >= self._expected:
             self._wake_up()
         caller = self._loop.create_future()
         self._requests.append(request)
@@ -130,6 +138,24 @@ class Committer:
             self._resolve(outcomes)
             # Requests that got no outcome are tried again, and their measured duration goes on.
             if outcomes or not requests:
+                self._began_s = began_s
+            if self._gathers and len(outcomes) == len(requests):
+                await self._gather(sum(type(one) is not bytes for one in requests))
+
+    async def _gather(self, count: int) -> None:
+        """Wait briefly for the next commands of the `count` callers that were just answered.
+
+        Without this wait, busy callers form two groups that wait for each other.
+        """
+        expected, began_s = len(self._requests) + count, self._began_s
+        # On a clock that a test has replaced, as freezegun does, the timer may never expire.
+        if count and 1 < expected < MAX_BATCH_COMMANDS and isbuiltin(time.monotonic):
+            self._expected, self._wake = expected, self._loop.create_future()
+            timer = self._loop.call_later(_GATHER_S, self._wake_up)
+            await self._wake
+            timer.cancel()
+            self._expected = 0
+            if expected > count:  # the duration of the requests that waited already goes on
                 self._began_s = began_s
 
     async def _wait(self, timeout_s: float) -> None:

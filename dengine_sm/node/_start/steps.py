@@ -256,7 +256,7 @@ async def _start_evaluator(core: NodeCore) -> None:
     if core.role.is_copy:
         core.applier.at_mark = core.snapshotter.at_mark
         return
-    core.committer = Committer(open_evaluator(NodeContext(core)))
+    core.committer = Committer(open_evaluator(NodeContext(core)), gathers=core.shared is not None)
     index = await core.committer.evaluator.start()
     core.applier.at_mark = core.snapshotter.at_mark
     core.committing = core.spawn(core.committer.run())

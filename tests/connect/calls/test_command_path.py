@@ -12,6 +12,7 @@ from connect.variants import connecting as connecting
 from connect.variants import machine as machine
 from connect.variants import new_worker as new_worker
 from support.polling import skip_time, until, until_async
+from support.urls import url as url
 
 from dengine_sm import ClientError, connect, connect_async
 from dengine_sm._connect.calls import sender
@@ -118,6 +119,36 @@ def test_a_command_is_sent_to_a_server_while_another_waits_there(workers, new_wo
     client = new_worker(f"unix:{workers[0].dispatcher.worker.directory.socket}")
 
     assert asyncio.run(calls()) == (HOLD, HOLD + 1)
+
+
+@only_async
+@pytest.mark.parametrize("machine", [Counter])
+@in_both_places
+def test_commands_reach_a_waiting_node_of_a_shared_log_in_order(new_worker, url, place):
+    async def calls():
+        await asyncio.gather(*await as_one_batch(worker, *[0] * 60))  # opens the sessions
+        tasks = await as_one_batch(worker, HOLD)
+        await until_async(entered.is_set)
+        for count in 40, 1, 10, 1:
+            tasks += await as_one_batch(worker, *[1] * count)
+        await until_async(lambda: committer.pending >= len(tasks), timeout_s=20)
+        gate.set()
+        return await asyncio.gather(*tasks)
+
+    workers = new_worker(url).serve(), new_worker(url).serve()
+    worker, committer = workers[place], core_of(workers[0].dispatcher.worker.node).committer
+
+    assert asyncio.run(calls()) == [*range(HOLD, HOLD + 53)]
+
+
+@only_async
+@pytest.mark.parametrize("machine", [Counter])
+def test_a_batch_commits_once_if_the_answer_to_its_handover_is_lost(new_worker, url, monkeypatch):
+    _, other = new_worker(url).serve(), new_worker(url).serve()
+    other.add(0)
+    sent = after_next_send(monkeypatch, lambda: sent[0][0].close())
+
+    assert (other.add(5), other.add(0), len(sent)) == (5, 5, 1)
 
 
 @only_async

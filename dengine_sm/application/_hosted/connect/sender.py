@@ -9,9 +9,9 @@ from contextlib import suppress
 from typing import cast
 
 from dengine_sm._connect.calls.call import Call
-from dengine_sm._connect.calls.command_socket import Outcomes
+from dengine_sm._connect.calls.command_socket import CommandClient, Outcomes, send_batch
 from dengine_sm._connect.calls.errors import command_error
-from dengine_sm._connect.calls.sender import Sender
+from dengine_sm._connect.calls.sender import Handed, Sender
 from dengine_sm._connect.election.fingerprint import CodeFingerprint, GivesWay
 from dengine_sm._connect.election.loop import ElectionLoop
 from dengine_sm._connect.election.rules import Action, Happened
@@ -41,6 +41,12 @@ class Pending(deque[asyncio.Future[ApplyResult]]):
             self.append(caller)
         if queued[1:] and (committer := core_of(node).committer) is not None:
             committer.keep_order(queued)
+
+    async def next_outcomes(self) -> Outcomes:
+        """Wait until the first command has ended, and then do what `take_ended` does."""
+        with suppress(Exception):  # `take_ended` reads the error
+            await self[0]
+        return self.take_ended()
 
     def take_ended(self) -> Outcomes:
         """Remove the commands before the first one that still runs, and return their outcomes."""
@@ -73,6 +79,45 @@ class MachineSender(Sender):
         self._pending = Pending()
         # A server answers a batch only as a whole, so slow commands must not pile up in one batch.
         self.overlaps_batches = election is None
+        self._idle_sockets: list[CommandClient] = []
+        """The connections for `hand_over` on which no batch is under way."""
+
+    @property
+    def hands_over(self) -> bool:
+        """Whether hosts take turns to write, so that calls have to reach a node while it waits."""
+        return self.worker is not None and not self.worker.directory.has_own_log
+
+    async def hand_over(self, node: Node | None, commands: Sequence[bytes]) -> Handed | None:
+        """Queue commands in this process's node, or in the primary worker on a separate socket."""
+        if node is not None:
+            (pending := Pending()).submit(node, commands)
+            return Handed([], pending.next_outcomes)
+        idle, left = self._idle_sockets, len(commands) + 1
+        socket = idle.pop() if idle else CommandClient(self.socket_path, self.timeout_s)
+
+        async def ask(batch: Sequence[bytes] = ()) -> Outcomes:
+            nonlocal left
+            outcomes = None
+            try:
+                outcomes = await asyncio.to_thread(send_batch, socket, self.socket_prefix, batch)
+            finally:
+                if not outcomes:
+                    socket.close()
+                elif not (left := left - len(outcomes)):
+                    idle.append(socket)
+            return outcomes or []
+
+        # The prefix is no valid command, so a primary worker, also of 0.8.0, refuses it at once.
+        # That answer shows that the batch is queued, and that the next one cannot overtake it.
+        first = await ask([self.socket_prefix, *commands])
+        return Handed(first[1:], ask) if first else None
+
+    def disconnect(self) -> None:
+        """Close the connections to the command socket, and forget the rest of the last batch."""
+        super().disconnect()
+        self._pending.clear()
+        for socket in self._idle_sockets:
+            socket.close()
 
     def route(self, calls: Sequence[Call]) -> Node | None:
         """Return the node if it runs in this process; None if the commands must be sent to it.
@@ -119,9 +164,7 @@ class MachineSender(Sender):
     async def commit_here(self, node: Node, commands: Sequence[bytes]) -> Outcomes:
         """Commit commands on the node in this process; return their outcomes as `send` does."""
         self._pending.submit(node, commands)
-        with suppress(Exception):  # `take_ended` reads the error
-            await self._pending[0]
-        return self._pending.take_ended()
+        return await self._pending.next_outcomes()
 
     def _send_over_grpc(self, command: bytes) -> Awaitable[ApplyResult]:
         return send_keyed(self.client, command)
