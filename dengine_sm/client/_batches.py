@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Generic, TypeVar
 
+from dengine_sm._base.library_errors import catchable
 from dengine_sm._base.loop_guard import settle
 from dengine_sm.errors import ClientError
 
@@ -76,7 +77,8 @@ class Batcher(Generic[A]):
 
     async def _run(self, batch: list[_Caller[A]]) -> None:
         try:
-            answers = await self._send([item for items, _ in batch for item in items])
+            with catchable():
+                answers = await self._send([item for items, _ in batch for item in items])
         except Exception as exc:
             if len(batch) > 1 and isinstance(exc, ClientError) and self._may_be_of_one(exc):
                 for caller in batch:

@@ -19,14 +19,15 @@ from collections.abc import Coroutine, Iterable
 from contextvars import Context
 from inspect import isbuiltin
 from itertools import count, islice
-from typing import Any
+from typing import Any, cast
 
 from dengine_sm._base.call_errors import as_wrong_call, lasting_like
+from dengine_sm._base.library_errors import LibraryError
 from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._base.retries import doubled_s, sleep
 from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.command_socket import CommandClient, Outcomes, send_batch
-from dengine_sm._connect.calls.errors import TEMPORARY, closed, failure
+from dengine_sm._connect.calls.errors import TEMPORARY, closed, crashed, failure
 from dengine_sm._connect.calls.sender import Sender
 from dengine_sm._connect.calls.series import Series
 from dengine_sm._connect.calls.waiters import tell
@@ -261,6 +262,32 @@ class CommandQueue:
 
         With `is_queued`, the batch is handed over, and that future is done once the node has it.
         """
+        try:
+            return await self._send(calls, is_queued)
+        except BaseException as exc:
+            if isinstance(exc, GeneratorExit) or _is_cancelled():
+                raise
+            self._fail(calls, exc)
+            # The rest of this batch must not answer the next one. A batch that was handed over has
+            # a socket of its own, while the next attempt may be using the sender's.
+            if not (is_queued and is_queued.done()):
+                self.sender.disconnect()
+            return 0
+
+    def _fail(self, calls: list[Call], cause: BaseException) -> None:
+        """End the calls of an attempt that has raised, so that the queue can go on with others."""
+        error = crashed(cause, is_known=not any(call.may_have_run for call in calls))
+        tell((call.waiter, error) for call in calls if not call.series)
+        for call in calls:
+            self._release_session(call)
+            if call.series:
+                call.series.note(call, error, error)
+        for series in {call.series for call in calls if call.series}:
+            self._advance(series)
+        calls.clear()
+
+    async def _send(self, calls: list[Call], is_queued: asyncio.Future[None] | None) -> int:
+        """Do the work of `_attempt`, and remove each call from the list once it has its outcome."""
         sender, was_in_doubt, in_order = self.sender, calls[0].may_have_run, False
         outcomes: Outcomes
         handed = None
@@ -290,27 +317,35 @@ class CommandQueue:
         except Exception as exc:
             outcomes = [exc] * len(calls)
         while True:  # a `Machine` answers a batch of slow commands part by part
-            ended, repeated, advanced = [], [], set[Series]()
-            for call, outcome in zip(calls, outcomes, strict=False):
-                if (series := call.series) is not None:
-                    call.began_s = series.progress_s  # the time limit counts from there
-                    series.note(call, outcome, self._conclude(call, outcome, was_in_doubt))
-                    advanced.add(series)
-                elif (final := self._conclude(call, outcome, was_in_doubt)) is not None:
-                    ended.append((call.waiter, final))
-                elif not call.is_abandoned:
-                    repeated.append(call)
-            tell(ended)
-            if repeated:
-                self._set_aside(self._repeat(repeated), repeated)
-            for series in advanced:
-                self._advance(series)
+            answered = self._deliver(calls, outcomes, was_in_doubt)
             del calls[: len(outcomes)]
             if not calls:
-                return len(ended)
+                return answered
             lost = ProposalOutcomeUnknown("the node has stopped")
             further = handed.further() if handed else sender.send(node, [])
             outcomes = await further or [lost] * len(calls)
+
+    def _deliver(self, calls: list[Call], outcomes: Outcomes, was_in_doubt: bool) -> int:
+        """End or repeat the first calls; return how many callers of `execute` are answered."""
+        ended, repeated, rows = [], [], []
+        # No call ends within this loop, so that `_fail` can end all of them if the loop raises.
+        for call, outcome in zip(calls, outcomes, strict=False):
+            if (series := call.series) is not None:
+                call.began_s = series.progress_s  # the time limit counts from there
+                rows.append((series, call, outcome, self._conclude(call, outcome, was_in_doubt)))
+            elif (final := self._conclude(call, outcome, was_in_doubt)) is not None:
+                ended.append((call.waiter, final))
+            elif not call.is_abandoned:
+                repeated.append(call)
+        tell(ended)
+        if repeated:
+            self._set_aside(self._repeat(repeated), repeated)
+        if rows:
+            for series, call, outcome, final in rows:
+                series.note(call, outcome, final)
+            for series in {row[0] for row in rows}:
+                self._advance(series)
+        return len(ended)
 
     def _advance(self, series: Series) -> None:
         """Tell the caller of a series about its progress; after an attempt, queue the next one."""
@@ -376,6 +411,10 @@ class CommandQueue:
 
     def _conclude_error(self, call: Call, error: Exception, was_in_doubt: bool) -> Exception | None:
         """Return the caller's error after a failed attempt, or None to make another attempt."""
+        if isinstance(error, LibraryError) or not isinstance(cast("object", error), Exception):
+            # A call over gRPC has raised this, perhaps after the command was sent.
+            self._release_session(call)
+            return crashed(error, is_known=not call.may_have_run)
         if isinstance(error, ProposalOutcomeUnknown):
             unknown = ClientError(str(error), code="UNAVAILABLE", outcome_known=False)
             error = lasting_like(error, unknown)
@@ -436,7 +475,7 @@ class CommandQueue:
         for one in outcomes:
             if isinstance(one, ApplyResult):
                 self.add_session(int.from_bytes(one.value or b"", "big"))
-        if error := next((one for one in outcomes if isinstance(one, Exception)), None):
+        if error := next((one for one in outcomes if isinstance(one, BaseException)), None):
             if isinstance(error, ProposalOutcomeUnknown) or not getattr(
                 error, "outcome_known", True
             ):
@@ -475,6 +514,12 @@ class CommandQueue:
         if call.session is not None:
             self._idle_sessions.append(call.session)
             call.session = None
+
+
+def _is_cancelled() -> bool:
+    """Tell whether the running task was cancelled; a library may raise `CancelledError` unasked."""
+    task = asyncio.current_task()
+    return task is None or task.cancelling() > 0
 
 
 def _resume(arrived: asyncio.Future[None]) -> None:

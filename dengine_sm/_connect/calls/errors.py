@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import logging
+
 from dengine_sm._base.call_errors import lasting_like
+from dengine_sm._base.short_traceback import one_line
 from dengine_sm.client._client import SERVICE
 from dengine_sm.client._servers import NOTHING_DONE
 from dengine_sm.errors import ClientError, ProposalOutcomeUnknown
@@ -10,6 +13,8 @@ from dengine_sm.server._server import refusal_for
 
 TEMPORARY = ("UNAVAILABLE", "DEADLINE_EXCEEDED", "FAILED_PRECONDITION")
 """The codes of the errors after which another attempt may succeed."""
+
+logger = logging.getLogger("dengine_sm.connect")
 
 
 def failure(text: str, code: str, *, is_known: bool = True) -> ClientError:
@@ -24,6 +29,14 @@ def failure(text: str, code: str, *, is_known: bool = True) -> ClientError:
 def closed(*, is_known: bool = True) -> ClientError:
     """Return the error of a call whose connection was closed before the call had a result."""
     return failure("the connection was closed", "CLOSED", is_known=is_known)
+
+
+def crashed(cause: BaseException, *, is_known: bool) -> ClientError:
+    """Log an exception that nothing expects, such as a library's panic; return a call's error."""
+    logger.error("a command has failed on its way to the node, or back", exc_info=cause)
+    error = failure(one_line(cause), "INTERNAL", is_known=is_known)
+    error.__cause__ = cause
+    return error
 
 
 def not_sent() -> ClientError:

@@ -15,12 +15,13 @@ from support.polling import skip_time, until, until_async
 from support.urls import url as url
 
 from dengine_sm import ClientError, connect, connect_async
-from dengine_sm._connect.calls import sender
+from dengine_sm._connect.calls import command_socket, sender
 from dengine_sm._connect.calls.command_socket import CommandClient
 from dengine_sm.api.node_pb2 import PurgeRequest, PurgeResponse
-from dengine_sm.client import Client
+from dengine_sm.client import Client, _client
 from dengine_sm.client._client import call_service
 from dengine_sm.errors import ProposalOutcomeUnknown, ResultLostError
+from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of
 
 in_both_places = pytest.mark.parametrize("place", [0, 1], ids=["primary worker", "other worker"])
@@ -162,6 +163,71 @@ def test_concurrent_commands_outlast_a_frozen_clock(workers, monkeypatch):
         asyncio.run(calls())
 
     assert workers[0].add() == 5
+
+
+# Exceptions that `except Exception` misses
+
+
+class Panic(BaseException):
+    """What an extension module in Rust raises."""
+
+
+def raise_once(monkeypatch, owner, name, kind):
+    def panic(*args, **kwargs):
+        monkeypatch.undo()
+        raise kind("out of bounds")
+
+    monkeypatch.setattr(owner, name, panic)
+
+
+@only_async
+@pytest.mark.parametrize("kind", [Panic, SystemExit, asyncio.CancelledError])
+@pytest.mark.parametrize("is_sent", [False, True])
+def test_a_panic_fails_only_its_attempt(workers, monkeypatch, caplog, kind, is_sent):
+    place = (command_socket, "decode") if is_sent else (sender.Sender, "route")
+    raise_once(monkeypatch, *place, kind)
+
+    with pytest.raises(ClientError, match="out of bounds") as raised:
+        workers[1].add(5)
+
+    assert raised.value.outcome_known != is_sent
+    assert workers[1].add(1) == 1 + 5 * is_sent
+    assert "a command has failed on its way" in caplog.text
+
+
+@only_async
+@pytest.mark.parametrize("machine", [Counter])
+@in_both_places
+def test_a_panic_in_the_check_of_a_command_spares_its_batch(workers, monkeypatch, place):
+    async def calls():
+        await asyncio.gather(*await as_one_batch(workers[place], 0, 0))  # opens the sessions
+        raise_once(monkeypatch, Node, "submit", Panic)
+        batch = await as_one_batch(workers[place], 5, 1)
+        return await asyncio.gather(*batch, return_exceptions=True)
+
+    error, total = asyncio.run(calls())
+
+    assert (error.code, error.outcome_known, total) == ("INTERNAL", True, 1)
+
+
+@pytest.mark.parametrize("connecting", [connect])
+@pytest.mark.parametrize("is_batch", [False, True])
+def test_a_panic_in_the_answer_of_a_server_leaves_the_outcome_unknown(
+    workers, new_worker, monkeypatch, is_batch
+):
+    client = new_worker(f"unix:{workers[0].dispatcher.worker.directory.socket}")
+    rows = (Counter.add, [(5,)]) if client.is_typed else ([b"5"],)
+    client.add(0)
+    raise_once(monkeypatch, _client, "apply_result", Panic)
+
+    if is_batch:
+        [error] = client.connection.execute_many(*rows, return_exceptions=True)
+    else:
+        with pytest.raises(ClientError) as raised:
+            client.add(5)
+        error = raised.value
+
+    assert (error.code, error.outcome_known, client.add(1)) == ("INTERNAL", False, 6)
 
 
 # Lost answers

@@ -10,7 +10,7 @@ from typing import cast
 
 from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.command_socket import CommandClient, Outcomes, send_batch
-from dengine_sm._connect.calls.errors import command_error
+from dengine_sm._connect.calls.errors import command_error, crashed
 from dengine_sm._connect.calls.sender import Handed, Sender
 from dengine_sm._connect.election.fingerprint import CodeFingerprint, GivesWay
 from dengine_sm._connect.election.loop import ElectionLoop
@@ -36,8 +36,9 @@ class Pending(deque[asyncio.Future[ApplyResult]]):
         for command in commands:
             try:
                 queued.append(caller := node.submit(command))
-            except Exception as exc:
-                (caller := asyncio.Future[ApplyResult]()).set_exception(exc)
+            except BaseException as exc:
+                error = exc if isinstance(exc, Exception) else crashed(exc, is_known=True)
+                (caller := asyncio.Future[ApplyResult]()).set_exception(error)
             self.append(caller)
         if queued[1:] and (committer := core_of(node).committer) is not None:
             committer.keep_order(queued)
@@ -56,6 +57,8 @@ class Pending(deque[asyncio.Future[ApplyResult]]):
                 outcomes.append(self.popleft().result())
             except TypeError as exc:  # the call does not fit the class
                 outcomes.append(command_error(InvalidRequestError(str(exc))))
+            except ClientError as exc:
+                outcomes.append(exc)
             except Exception as exc:
                 outcomes.append(command_error(exc))
         return outcomes
