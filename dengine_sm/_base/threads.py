@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import math
 import os
 import queue
 import threading
@@ -15,12 +16,17 @@ from typing import Any, TypeVar
 
 from dengine_sm._base.greenlets import stay_in
 from dengine_sm._base.library_errors import raise_catchable
+from dengine_sm._base.overload.shed import LIMIT
 
 T = TypeVar("T")
 
 _USUAL_THREADS, _MOST_THREADS = 4, 256
 _WAIT_S, _QUICK_S = 0.05, 0.005
 _QUERY = "dengine-sm-query"
+_BUSY_SHARE, _STUCK_S = 0.25, 1.0
+"""In an overload, the pool grows only if the process uses less than this part of a core, or if no
+query has ended for this time.
+"""
 
 
 def start_in_empty_context(thread: threading.Thread) -> None:
@@ -159,23 +165,36 @@ class QueryThreads:
     A query may take any time, so it does not use the event loop's thread pool, which other work
     needs. A query that has to wait behind slow queries gets an additional thread. A burst of quick
     queries gets none, because more threads would not speed it up.
+
+    In an overload, queries that compute get no additional threads, which would take the GIL from
+    the event loop. They run in a second pool, since the first has grown by then.
     """
 
     def __init__(self) -> None:
         self._worker = Worker(_QUERY, _USUAL_THREADS)
+        self._few = Worker(_QUERY, _USUAL_THREADS)
+        self._usage = -math.inf, 0.0, True
+        """When the process's CPU time was last read, that time, and whether it had grown fast."""
         self._lock, self._is_closed = threading.Lock(), False
         self._mean_s = self._finished_s = 0.0
         """The mean duration of recent queries, and when the last query ended. Both are estimates,
         so they need no lock.
         """
 
-    async def run(self, query: Callable[[], T]) -> T:
-        """Run a query in a thread; the query runs on even if the caller is cancelled."""
+    async def run(self, query: Callable[[], T], *, must_run: bool = False) -> T:
+        """Run a query in a thread.
+
+        If the caller is cancelled, a query that has begun runs on. Any other is skipped, unless
+        `must_run` is set.
+        """
         began_s: float | None = None
+        is_wanted = True
 
         def timed() -> T:
             nonlocal began_s
             began_s = time.monotonic()
+            if not is_wanted:
+                raise asyncio.CancelledError
             try:
                 return query()
             finally:
@@ -183,25 +202,39 @@ class QueryThreads:
                 self._mean_s += (min(self._finished_s - began_s, _WAIT_S) - self._mean_s) / 32
 
         def unblock() -> None:
-            if began_s is not None:
+            if began_s is not None or not is_wanted:
                 return
             if self._mean_s < _QUICK_S and time.monotonic() - self._finished_s < _WAIT_S:
                 loop.call_later(_WAIT_S, unblock)
+            elif limit and limit.is_overloaded and self._is_computing():
+                loop.call_later(_STUCK_S, unblock)
             else:
-                self._worker.unblock(_MOST_THREADS)
+                worker.unblock(_MOST_THREADS)
 
-        loop = asyncio.get_running_loop()
+        loop, limit = asyncio.get_running_loop(), None if must_run else LIMIT.get()
+        worker = self._few if limit and limit.is_overloaded else self._worker
         with self._lock:
-            result = in_daemon(timed, _QUERY) if self._is_closed else self._worker.run(timed)
+            result = in_daemon(timed, _QUERY) if self._is_closed else worker.run(timed)
         timer = loop.call_later(_WAIT_S, unblock)
         try:
             return await result
         finally:
-            if not result.cancelled():
+            if not (is_wanted := must_run and result.cancelled()):
                 timer.cancel()
+
+    def _is_computing(self) -> bool:
+        """Tell whether the process has lately been busy, and queries still end."""
+        now_s, (since_s, cpu_s, is_busy) = time.monotonic(), self._usage
+        if (took_s := now_s - since_s) > _STUCK_S / 2:
+            # A sample from an earlier overload says nothing, and a thread cannot be taken back.
+            is_old = took_s > 2 * _STUCK_S
+            is_busy = is_old or time.process_time() - cpu_s > _BUSY_SHARE * took_s
+            self._usage = now_s, time.process_time(), is_busy
+        return is_busy and now_s - self._finished_s < _STUCK_S
 
     def close(self) -> None:
         """End the threads, without waiting for a query that is still running."""
         with self._lock:
             self._is_closed = True
             self._worker.close(wait=False)
+            self._few.close(wait=False)

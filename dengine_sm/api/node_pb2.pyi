@@ -314,10 +314,12 @@ class QueryDurations(_message.Message):
     def __init__(self, name: _Optional[str] = ..., outcome: _Optional[str] = ..., counts: _Optional[_Iterable[int]] = ..., sum_s: _Optional[float] = ...) -> None: ...
 
 class ReportQueriesRequest(_message.Message):
-    __slots__ = ("queries",)
+    __slots__ = ("queries", "shed_calls")
     QUERIES_FIELD_NUMBER: _ClassVar[int]
+    SHED_CALLS_FIELD_NUMBER: _ClassVar[int]
     queries: _containers.RepeatedCompositeFieldContainer[QueryDurations]
-    def __init__(self, queries: _Optional[_Iterable[_Union[QueryDurations, _Mapping]]] = ...) -> None: ...
+    shed_calls: int
+    def __init__(self, queries: _Optional[_Iterable[_Union[QueryDurations, _Mapping]]] = ..., shed_calls: _Optional[int] = ...) -> None: ...
 
 class ReportQueriesResponse(_message.Message):
     __slots__ = ()

@@ -8,6 +8,10 @@ from typing import Generic, TypeVar
 
 from dengine_sm._base.library_errors import catchable
 from dengine_sm._base.loop_guard import settle
+from dengine_sm._base.overload.shed import (
+    is_spared,
+    was_shed,
+)
 from dengine_sm.errors import ClientError
 
 A = TypeVar("A")
@@ -31,7 +35,10 @@ class Batcher(Generic[A]):
     ) -> None:
         self._send = send
         self._of_one_caller = _OF_ONE_CALLER | {"INTERNAL"} if is_read else _OF_ONE_CALLER
-        self._waiting: list[_Caller[A]] = []
+        self._waiting: dict[bool, list[_Caller[A]]] = {}
+        """The callers, by whether they are spared. A server sheds a request only as a whole, and
+        each request is sent in the context of its first caller.
+        """
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def ask(self, items: Sequence[bytes]) -> Sequence[A]:
@@ -48,14 +55,15 @@ class Batcher(Generic[A]):
                 raise TypeError(f"expected bytes, observed {item!r}")
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Sequence[A]] = loop.create_future()
-        if not self._waiting:
-            loop.call_soon(self._begin)
-        self._waiting.append((items, future))
+        if (kind := is_spared()) not in self._waiting:
+            self._waiting[kind] = []
+            loop.call_soon(self._begin, kind)
+        self._waiting[kind].append((items, future))
         return await future
 
-    def _begin(self) -> None:
-        """Send all waiting items, in as few requests as the size limits allow."""
-        waiting, self._waiting = self._waiting, []
+    def _begin(self, kind: bool) -> None:
+        """Send the waiting items of one kind, in as few requests as the size limits allow."""
+        waiting = self._waiting.pop(kind)
         batch: list[_Caller[A]] = []
         count = size_bytes = 0
         for caller in waiting:
@@ -94,6 +102,8 @@ class Batcher(Generic[A]):
             start = stop
 
     def _may_be_of_one(self, error: ClientError) -> bool:
+        if was_shed(error):
+            return False
         return error.code in self._of_one_caller or (error.is_lasting and error.outcome_known)
 
 

@@ -15,6 +15,10 @@ from google.protobuf.message import Message
 
 from dengine_sm._base.call_errors import REFUSED_BY_VALIDATORS, InvalidCallError
 from dengine_sm._base.loop_guard import require_loop
+from dengine_sm._base.overload.shed import (
+    SPARED_HEADER,
+    is_spared,
+)
 from dengine_sm._base.retries import Backoff
 from dengine_sm.errors import ClientError
 from dengine_sm.rpc import Channel, ClientCall, Limits, NotSentError, RpcError, Status
@@ -229,6 +233,8 @@ class Servers:
             channel = self._channels[index]
             limit_s = left_s if writes and not in_session else left_s / (len(order) - asked)
             metadata = self._with_leader if asked < count and count > 1 else self.metadata
+            if is_spared():
+                metadata = {**metadata, SPARED_HEADER: "true"}
             try:
                 answer = await channel.call(path, data, limit_s, metadata)
                 return response_type.FromString(answer)

@@ -20,6 +20,7 @@ from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of
 from dengine_sm.rpc import Status
 from dengine_sm.server._http import Traffic
+from dengine_sm.server._overload import shed_calls
 from dengine_sm.server._part import part_of
 
 
@@ -115,6 +116,11 @@ def _node_metrics(node: Node, is_ready: bool) -> Iterator[Metric]:
         yield GaugeMetricFamily(name, text, value)
     yield CounterMetricFamily(
         "etcd_server_proposals_failed", "Commands that ended with an error.", counted.failed
+    )
+    yield CounterMetricFamily(
+        "dengine_sm_shed_calls",
+        "Commands and queries shed in an overload.",
+        shed_calls.get(node, 0),
     )
     yield _histogram(
         "dengine_sm_command_duration_seconds",

@@ -40,6 +40,7 @@ from dengine_sm.server._calls import Calls, InvalidRequestError
 from dengine_sm.server._http import Counts, Traffic
 from dengine_sm.server._machine import MachinePages
 from dengine_sm.server._monitoring import Monitoring
+from dengine_sm.server._overload import SHEDDABLE, GatedMethod
 
 _OWN_SERVICES = (
     client_pb2.DESCRIPTOR.services_by_name["RaftClientService"],
@@ -229,6 +230,8 @@ class NodeServer:
         parse = GetMessageClass(method.input_type).FromString
         check, traffic, counted = self._access.check, self._traffic, self._count(method)
         node, needs_leader = self._node, _needs_leader(method)
+        may_shed = method.name in SHEDDABLE and method.containing_service in _OWN_SERVICES
+        gated = GatedMethod(node, method.name, run) if may_shed else None
 
         def answer(data: bytes, call: Call) -> bytes | Awaitable[bytes]:
             counted.started += 1
@@ -238,8 +241,10 @@ class NodeServer:
                 if may_refuse and node.outage and (needs_leader or _asks_for_leader(call)):
                     raise CommitLogError(_CUT_OFF)
                 request = parse(data)
-                checking = check(call, request)
-                response = run(request) if checking is None else run_after(checking, request)
+                if (checking := check(call, request)) is not None:
+                    response: Any = run_after(checking, request, call)
+                else:
+                    response = gated(request, call) if gated else run(request)
                 if type(response) is bytes:
                     return finish(response)
                 if type(response) is Later:
@@ -261,9 +266,9 @@ class NodeServer:
             except Exception as exc:
                 raise refuse(exc) from exc
 
-        async def run_after(checking: Awaitable[None], request: Any) -> Any:
+        async def run_after(checking: Awaitable[None], request: Any, call: Call) -> Any:
             await checking
-            response = run(request)
+            response = gated(request, call) if gated else run(request)
             return response if type(response) is bytes else await response
 
         async def wait(work: Awaitable[Any], checked: Callable[[], Any]) -> bytes:

@@ -6,7 +6,10 @@ import time
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, ClassVar
 
-from dengine_sm._connect.calls.waiters import Waiter
+from dengine_sm._base.overload.shed import (
+    is_spared,
+)
+from dengine_sm._base.waiters import Waiter
 
 if TYPE_CHECKING:
     from dengine_sm._connect.calls.series import Series
@@ -47,6 +50,10 @@ class Call(ABC):
 
     def __init__(self, command: bytes) -> None:
         self.command, self.began_s = command, time.monotonic()
+        self.is_spared = is_spared()
+        """Whether an overload neither holds the call back nor sheds it. That is so for a task's
+        call, a row of a batch, and a call that is sent again because it may have run.
+        """
 
     @abstractmethod
     def encoded(self) -> bytes:

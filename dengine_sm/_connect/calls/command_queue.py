@@ -8,29 +8,39 @@ commits once (Ongaro's dissertation §6.3). The node remembers one result for ea
 command of a batch borrows a session of its own.
 
 The commands of `execute_many` are calls like any other, and `series.py` keeps them in order.
+
+In an overload, `_base/overload/rule.py` limits the batches, and sheds calls that still wait here.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 import time
 from collections.abc import Coroutine, Iterable
 from contextvars import Context
 from inspect import isbuiltin
-from itertools import count, islice
+from itertools import count, islice, takewhile
 from typing import Any, cast
 
 from dengine_sm._base.call_errors import as_wrong_call, lasting_like
 from dengine_sm._base.library_errors import LibraryError
 from dengine_sm._base.loop_guard import cancel_all
+from dengine_sm._base.loop_thread import limit_of
+from dengine_sm._base.overload.rule import Attempt, Overload, after_attempt
+from dengine_sm._base.overload.shed import (
+    SPARED,
+    shed_error,
+)
 from dengine_sm._base.retries import doubled_s, sleep
+from dengine_sm._base.waiters import tell
 from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.command_socket import CommandClient, Outcomes, send_batch
 from dengine_sm._connect.calls.errors import TEMPORARY, closed, crashed, failure
 from dengine_sm._connect.calls.sender import Sender
 from dengine_sm._connect.calls.series import Series
-from dengine_sm._connect.calls.waiters import tell
+from dengine_sm._connect.calls.shed_report import ShedReport
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, ProposalOutcomeUnknown
 from dengine_sm.log._envelopes import SEQUENCE_PASSED, SESSION_UNKNOWN
@@ -54,6 +64,18 @@ _GATHER_S = 0.002
 """The longest pause after a batch of several commands. Their callers are likely to call again at
 once, and the pause lets those new commands share one batch.
 """
+
+
+class _Batch:
+    """What the rule of an overload needs to know of an attempt.
+
+    Args:
+        counted: its calls that are not spared, and have no outcome yet.
+        answers: how many such calls the node had answered before.
+    """
+
+    def __init__(self, counted: set[Call], answers: int) -> None:
+        self.counted, self.answers, self.sent_s = counted, answers, time.monotonic()
 
 
 class CommandQueue:
@@ -92,6 +114,13 @@ class CommandQueue:
         self._idle_sessions: list[tuple[int, int]] = []
         """The id and the last sequence number of each session that no call has borrowed."""
         self.is_closing = False
+        self.overload: Overload | None = None
+        self.shed, self._limit_s = ShedReport(sender), limit_of(self._timeout_s)
+        self._spared: dict[Call, None] = {}
+        """The waiting calls that are spared. In an overload, they pass the others."""
+        self._under_way = self._answers = 0
+        """How many calls that are not spared are in attempts, and how many were answered."""
+        self._direct_after_s = -math.inf
 
     @property
     def is_idle(self) -> bool:
@@ -109,7 +138,7 @@ class CommandQueue:
 
     def add_to(self, series: Series, call: Call) -> None:
         """Queue a call behind the other calls of a series, unless that has stopped."""
-        call.series = series
+        call.series, call.is_spared = series, True
         with self._lock:
             series.is_stopped |= self.is_closing
             series.waiting.append(call)
@@ -125,6 +154,8 @@ class CommandQueue:
             self._is_asleep = False
         for call in calls:
             self._waiting[call] = None
+            if call.is_spared:
+                self._spared[call] = None
 
     def abandon(self, call: Call) -> None:
         """Make no further attempt at a call.
@@ -133,6 +164,7 @@ class CommandQueue:
         """
         with self._lock:
             call.is_abandoned = True
+            self._spared.pop(call, None)
             self._waiting.pop(call, None)
 
     def stop(self, series: Series, calls: Iterable[Call]) -> None:
@@ -148,7 +180,7 @@ class CommandQueue:
         Returns:
             What the caller gets, or None if the caller has to add the call to the queue.
         """
-        if not self._lend_session(call):
+        if self.overload or call.began_s < self._direct_after_s or not self._lend_session(call):
             return None
         try:
             outcomes = send_batch(socket, self.sender.socket_prefix, [call.encoded()])
@@ -160,6 +192,12 @@ class CommandQueue:
         if outcomes is None:
             self._release_session(call)
             return None
+        if (
+            isinstance(outcomes[0], Exception)
+            and time.monotonic() >= call.began_s + self._timeout_s
+        ):
+            # The queue can notice an overload only in the calls that pass through it.
+            self._direct_after_s = time.monotonic() + 3 * self._limit_s
         return self._conclude(call, outcomes[0], was_in_doubt=False)
 
     # In the background thread
@@ -230,10 +268,12 @@ class CommandQueue:
 
         A batch does not mix calls that may have run already with calls that have certainly not run.
         A batch for a server does not mix a series with other calls, which need not keep an order.
+        Nor does it mix spared calls with others, since a server sheds a request as a whole.
         """
         calls, size_bytes, room = list[Call](), 0, MAX_BATCH_COMMANDS
         with self._lock:
-            for call in [*islice(self._waiting, MAX_BATCH_COMMANDS)]:
+            first = self._within(self.overload) if self.overload else self._waiting
+            for call in [*islice(first, MAX_BATCH_COMMANDS)]:
                 size_bytes += len(call.command)
                 is_full = size_bytes > MAX_BATCH_BYTES  # a large command is refused alone
                 if calls and (
@@ -241,9 +281,14 @@ class CommandQueue:
                     or not room
                     or call.may_have_run != calls[0].may_have_run
                     or (self._worker is None and call.series is not calls[0].series)
+                    or (self._worker is None and call.is_spared != calls[0].is_spared)
                 ):
                     break
                 del self._waiting[call]
+                if call.is_spared:
+                    self._spared.pop(call, None)
+                else:
+                    self._under_way += 1
                 if call.series is None:
                     calls.append(call)
                     room -= 1
@@ -253,6 +298,8 @@ class CommandQueue:
                     room -= len(taken)
             if not calls:
                 self._arrived, self._is_asleep = self._loop.create_future(), True
+                if not self._under_way:
+                    self.overload = None
         return calls
 
     async def _attempt(
@@ -262,8 +309,10 @@ class CommandQueue:
 
         With `is_queued`, the batch is handed over, and that future is done once the node has it.
         """
+        # `_take` has counted the same calls. A call can become spared only after its outcome.
+        batch = _Batch({call for call in calls if not call.is_spared}, self._answers)
         try:
-            return await self._send(calls, is_queued)
+            return await self._send(calls, batch, is_queued)
         except BaseException as exc:
             if isinstance(exc, GeneratorExit) or _is_cancelled():
                 raise
@@ -273,6 +322,9 @@ class CommandQueue:
             if not (is_queued and is_queued.done()):
                 self.sender.disconnect()
             return 0
+        finally:
+            if batch.counted:  # these calls were abandoned before they were sent, or have failed
+                self._free(len(batch.counted))
 
     def _fail(self, calls: list[Call], cause: BaseException) -> None:
         """End the calls of an attempt that has raised, so that the queue can go on with others."""
@@ -286,12 +338,15 @@ class CommandQueue:
             self._advance(series)
         calls.clear()
 
-    async def _send(self, calls: list[Call], is_queued: asyncio.Future[None] | None) -> int:
+    async def _send(
+        self, calls: list[Call], batch: _Batch, is_queued: asyncio.Future[None] | None
+    ) -> int:
         """Do the work of `_attempt`, and remove each call from the list once it has its outcome."""
         sender, was_in_doubt, in_order = self.sender, calls[0].may_have_run, False
         outcomes: Outcomes
         handed = None
         try:
+            SPARED.set(len(batch.counted) < len(calls))  # for the requests over gRPC
             node = sender.route(calls)
             # An answer from this process's own node cannot get lost, so it needs no session.
             if was_in_doubt or node is None or sender.uses_sessions_here:
@@ -318,7 +373,10 @@ class CommandQueue:
             outcomes = [exc] * len(calls)
         while True:  # a `Machine` answers a batch of slow commands part by part
             answered = self._deliver(calls, outcomes, was_in_doubt)
+            ended = calls[: len(outcomes)]
             del calls[: len(outcomes)]
+            if ended:
+                self._measure(batch, ended, outcomes[0])
             if not calls:
                 return answered
             lost = ProposalOutcomeUnknown("the node has stopped")
@@ -381,6 +439,53 @@ class CommandQueue:
         task.add_done_callback(self._aside.pop)
         return task
 
+    # Overload
+
+    def _within(self, overload: Overload) -> list[Call]:
+        """Return the calls that may be sent now: the spared ones, and the oldest that have room."""
+        room = min(max(0, overload.room - self._under_way), MAX_BATCH_COMMANDS)
+        others = (call for call in self._waiting if call not in self._spared)
+        return [*self._spared, *islice(others, room)]
+
+    def _free(self, count: int) -> None:
+        """Note that calls are no longer under way, and wake `run` if others wait for their room."""
+        self._under_way -= count
+        if self.overload:
+            with self._lock:
+                self._append([])
+
+    def _measure(self, batch: _Batch, ended: list[Call], outcome: ApplyResult | Exception) -> None:
+        """Apply the rule of an overload, after some calls of a batch have got their outcomes."""
+        if not (ended := [*filter(batch.counted.__contains__, ended)]):
+            return
+        batch.counted.difference_update(ended)
+        self._free(size := len(ended))
+        now_s, is_answered = time.monotonic(), isinstance(outcome, ApplyResult)
+        self._answers += size * is_answered
+        is_late = now_s - ended[0].began_s >= (self._limit_s if is_answered else self._timeout_s)
+        if not (is_late or self.overload):
+            return
+        # An attempt that has used all its time cannot tell a busy node from a lost one.
+        has_failed = not is_answered and now_s - batch.sent_s < 0.9 * self._timeout_s
+        is_outage = not is_answered and is_late and self.sender.is_outage()
+        with self._lock:
+            waiting = len(self._waiting) - len(self._spared)
+            counts = size, self._answers - batch.answers, waiting + self._under_way
+            flags = is_answered, is_late and not has_failed, is_outage
+            attempt = Attempt(batch.sent_s, now_s, *counts, *flags)
+            self.overload = overload = after_attempt(self.overload, attempt, self._timeout_s)
+            if overload is None:
+                return
+            # A call is shed under the lock while it is in the queue, so no attempt can have it.
+            others = (one for one in self._waiting if not (one.is_spared or one.may_have_run))
+            surplus = islice(others, max(0, waiting - overload.room))
+            shed = [*takewhile(lambda one: one.began_s < overload.shed_before_s, surplus)]
+            for call in shed:
+                self.abandon(call)
+        if shed:
+            self.shed.add(len(shed))
+            tell((call.waiter, shed_error()) for call in shed)
+
     # The rules of retries
 
     def _conclude(
@@ -420,6 +525,7 @@ class CommandQueue:
             error = lasting_like(error, unknown)
         is_unknown = isinstance(error, ClientError) and not error.outcome_known
         call.may_have_run, call.failures = was_in_doubt or is_unknown, call.failures + 1
+        call.is_spared |= call.may_have_run
         if not call.may_have_run:
             self._release_session(call)
             if not isinstance(error, ClientError):  # the reason why the node cannot start

@@ -105,7 +105,7 @@ class CommandClient:
             if connection is None:
                 connection = _unix.connect(self._path)
                 connection.settimeout(self._timeout_s)
-            if timeout_s is not None:
+            if timeout_s is not None and timeout_s != connection.gettimeout():
                 connection.settimeout(timeout_s)
             self._asking = connection if is_query else None
             head = SIZE.pack(len(command) | QUERY_BIT * is_query | _STALE_BIT * may_be_stale)

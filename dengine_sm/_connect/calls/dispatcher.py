@@ -9,11 +9,12 @@ from contextlib import suppress
 from typing import Any, Protocol
 
 from dengine_sm._base.loop_thread import LoopThread, limit_of, too_late
+from dengine_sm._base.overload.gate import Gate
+from dengine_sm._base.waiters import Deadlines
 from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.command_socket import SocketPool
 from dengine_sm._connect.calls.router import FINISH_S, Router
 from dengine_sm._connect.calls.unreachable_log import add_cause
-from dengine_sm._connect.calls.waiters import Deadlines
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError
 
@@ -84,6 +85,8 @@ class Dispatcher(LoopThread):
         path, self._sender = router.queue.sender.socket_path, router.queue.sender
         self._command_socket = SocketPool(path, router.timeout_s, self._sender.direct_sockets)
         self.query_sockets = SocketPool(path, router.timeout_s, _QUERY_SOCKETS)
+        self.gate = Gate(self._queue.shed.add, self._sender.is_outage)
+        """Every query with a time limit passes this gate, which limits them in an overload."""
         self.start()
         self.call_soon(router.start)
 
@@ -226,4 +229,4 @@ class Dispatcher(LoopThread):
         The background thread does not know about such calls, so `close` waits for them separately.
         """
         is_sending = self._command_socket.is_in_use or self.query_sockets.is_in_use
-        return is_sending or bool(self.running_series)
+        return is_sending or bool(self.running_series or self.gate.waiting)

@@ -52,6 +52,7 @@ class Router:
     def start(self) -> None:
         """Allow calls, and start the tasks of the election and of the queue of commands."""
         self.client.servers.open()
+        self.queue.shed.start()
         if self.election is not None:
             self._electing = asyncio.create_task(self.election.run())
         self._sending = asyncio.create_task(self.queue.run())
@@ -63,6 +64,7 @@ class Router:
         while self.has_calls and finishing.left_s() > 0:  # an event would slow every call
             await finishing.pause()
         try:
+            await self.queue.shed.send_last()
             await self._disconnect()
         finally:
             try:
@@ -78,6 +80,7 @@ class Router:
 
     async def scrape(self) -> str:
         """Return the node's metrics."""
+        await self.queue.shed.send()
         request, kind = node_pb.MetricsRequest(), node_pb.MetricsResponse
         return (await call_service(self.client, request, kind, writes=False)).text
 

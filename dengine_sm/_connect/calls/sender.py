@@ -19,6 +19,7 @@ from dengine_sm._connect.election.fingerprint import CodeFingerprint
 from dengine_sm._connect.election.loop import ElectionLoop
 from dengine_sm.client import Client
 from dengine_sm.contract import ApplyResult
+from dengine_sm.log._outage import noted_cause
 from dengine_sm.node import Node
 
 
@@ -74,6 +75,14 @@ class Sender(ABC):
         The result is None if nothing was sent, so that the caller has to use `send`.
         """
         return None
+
+    def is_outage(self) -> bool:
+        """Tell whether the node or its log is known to be out of reach; for any thread."""
+        if (worker := self.worker) is None:
+            return False
+        if not (worker.node or worker.own.primary):
+            return True
+        return not worker.directory.has_own_log and bool(noted_cause(worker.directory.path))
 
     def route(self, calls: Sequence[Call]) -> Node | None:
         """Tell the election of the calls; return the node if this process runs it, or else None.

@@ -12,9 +12,9 @@ import time
 from collections import deque
 from typing import TypeAlias
 
+from dengine_sm._base.waiters import Waiter
 from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.errors import failure
-from dengine_sm._connect.calls.waiters import Waiter
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ResultLostError
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS

@@ -12,11 +12,14 @@ from functools import partial
 from typing import Any, TypeVar
 
 from dengine_sm._base.loop_thread import too_late
+from dengine_sm._base.overload.shed import (
+    is_spared,
+)
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm._base.threads import QueryThreads
+from dengine_sm._base.waiters import Waiter, tell
 from dengine_sm._connect.calls.command_socket import CommandClient
 from dengine_sm._connect.calls.dispatcher import Dispatcher
-from dengine_sm._connect.calls.waiters import Waiter, tell
 from dengine_sm._connect.custom.router import CustomRouter
 from dengine_sm._simple.adapter import has_thread
 from dengine_sm._simple.local_query import LocalQueries
@@ -78,21 +81,26 @@ class CustomDispatcher(Dispatcher):
 
     def query(self, query: bytes) -> bytes:
         """Return the machine's answer to a query, blocking the caller until it arrives."""
-        began_s, outcome, left_s = time.monotonic(), None, self._limit_s
+        began_s = time.monotonic()
         may_be_stale = 0 <= began_s - self._barrier_s < self._max_staleness_s
-        if self.local is not None:
-            outcome = self._query_here(query, may_be_stale, began_s)
-            if outcome is not None:
-                return self._answer_of(outcome, may_be_stale, began_s)
-            left_s = max(0.0, began_s + left_s - time.monotonic())
+        outcome = None if self.local is None else self._query_here(query, may_be_stale, began_s)
+        if outcome is None:
+            outcome = self.gate.run(self._ask, self.router.timeout_s, query, may_be_stale, began_s)
+        return self._answer_of(outcome, may_be_stale, began_s)
+
+    def _ask(
+        self, query: bytes, may_be_stale: bool, began_s: float, waited_s: float
+    ) -> bytes | QueryError:
+        """Have the node answer a blocking query, which has waited for `waited_s` at the gate."""
+        outcome = None
         route: queue.SimpleQueue[Any] | CommandClient | None = self._begin(
             query, may_be_stale, queue.SimpleQueue
         )
         if isinstance(route, CommandClient):
-            outcome = self._ask_primary(route, query, may_be_stale)
+            outcome = self._ask_primary(route, query, may_be_stale, waited_s)
         elif route is not None:
             try:
-                outcome = route.get(timeout=left_s)
+                outcome = route.get(timeout=max(0.0, began_s + self._limit_s - time.monotonic()))
             except queue.Empty:
                 raise self._too_late() from None
             finally:
@@ -100,16 +108,20 @@ class CustomDispatcher(Dispatcher):
         if not isinstance(outcome, _FINAL):
             work = self._repeat(query, may_be_stale, began_s)
             outcome = self.run(work, self.router.timeout_s, False, began_s)
-        return self._answer_of(outcome, may_be_stale, began_s)
+        return outcome
 
     async def query_async(self, query: bytes) -> bytes:
         """Return the machine's answer to a query, without blocking the caller's event loop."""
+        return await self.gate.run_async(partial(self._ask_async, query), self.router.timeout_s)
+
+    async def _ask_async(self, query: bytes) -> bytes:
         began_s, outcome = time.monotonic(), None
         may_be_stale = 0 <= began_s - self._barrier_s < self._max_staleness_s
         route = self._begin(query, may_be_stale, asyncio.get_running_loop().create_future)
         if isinstance(route, CommandClient):
             outcome = await self._threads.run(
-                partial(self._ask_primary, route, query, may_be_stale)
+                partial(self._ask_primary, route, query, may_be_stale),
+                must_run=True,  # it puts the socket back
             )
         elif route is not None:
             try:
@@ -208,12 +220,13 @@ class CustomDispatcher(Dispatcher):
         )
 
     def _ask_primary(
-        self, socket: CommandClient, query: bytes, may_be_stale: bool
+        self, socket: CommandClient, query: bytes, may_be_stale: bool, waited_s: float = 0.0
     ) -> bytes | QueryError | None:
         assert self.worker is not None
         primary = self.router.asked_primary
         try:
-            result = socket.send(query, is_query=True, may_be_stale=may_be_stale)
+            left_s = self.router.timeout_s - waited_s
+            result = socket.send(query, left_s, is_query=True, may_be_stale=may_be_stale)
         except ProposalOutcomeUnknown:
             return None
         finally:
@@ -233,7 +246,7 @@ class CustomDispatcher(Dispatcher):
         """Return a coroutine in which the router retries a query; raise if no time is left."""
         if (spent_s := time.monotonic() - began_s) >= self.router.timeout_s:
             raise self._too_late()
-        return self.router.query(query, spent_s, may_be_stale)
+        return self.router.query(query, spent_s, may_be_stale, is_spared())
 
     def _too_late(self) -> Exception:
         return self.for_caller(too_late(self.router.timeout_s, False))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any
 
+from dengine_sm._base.overload.shed import SPARED
 from dengine_sm._capabilities import Capabilities
 from dengine_sm._connect.calls.errors import as_from_server, closed
 from dengine_sm._connect.calls.router import Router
@@ -75,8 +76,11 @@ class CustomRouter(Router):
 
         return await self.retry(ask, spent_s=spent_s)
 
-    async def query(self, query: bytes, spent_s: float, may_be_stale: bool) -> bytes:
+    async def query(
+        self, query: bytes, spent_s: float, may_be_stale: bool, is_spared: bool
+    ) -> bytes:
         """Wait for a node, and have it answer a query that has used `spent_s` of its timeout."""
+        SPARED.set(is_spared)  # the background thread does not see the caller's context
         consistency = consistency_for(may_be_stale)
 
         async def ask(node: Node | None) -> bytes:

@@ -8,11 +8,12 @@ import math
 import time
 from collections.abc import Sequence
 from inspect import isbuiltin
-from itertools import takewhile
+from itertools import compress, takewhile
 from typing import Any, Protocol
 
 from dengine_sm._base.histogram import Durations
 from dengine_sm._base.loop_guard import require_loop, running_loop
+from dengine_sm._base.overload.shed import LIMIT, Limit
 from dengine_sm.contract import ApplyResult, Evaluator
 from dengine_sm.errors import (
     CommitLogError,
@@ -60,6 +61,8 @@ class Committer:
         """The callers whose requests must not run if the request before them has failed."""
         self._handed = 0
         """How many requests at the front of `_requests` the evaluator is working on."""
+        self._limits: dict[asyncio.Future[Any], Limit] = {}
+        """The limits of the calls that a server's clients have sent with a deadline, by caller."""
         self._began_s = 0.0
         self._wake: asyncio.Future[None] | None = None
         self._refusal: DEngineError | None = None
@@ -80,6 +83,9 @@ class Committer:
         caller = self._loop.create_future()
         self._requests.append(request)
         self._callers.append(caller)
+        # The node's own requests are bytes, and have to run even if nothing waits for them.
+        if (limit := LIMIT.get()) is not None and type(request) is not bytes:
+            self._limits[caller] = limit
         return caller
 
     def keep_order(self, callers: Sequence[asyncio.Future[Any]]) -> None:
@@ -126,6 +132,8 @@ class Committer:
                 # Let the callers of the previous batch run first, because the next batch may be
                 # slow.
                 await asyncio.sleep(0)
+            if self._limits:
+                self._drop_abandoned()
             requests, began_s = self._requests[:MAX_BATCH_COMMANDS], time.perf_counter()
             self._handed = len(requests)
             try:
@@ -141,6 +149,20 @@ class Committer:
                 self._began_s = began_s
             if self._gathers and len(outcomes) == len(requests):
                 await self._gather(sum(type(one) is not bytes for one in requests))
+
+    def _drop_abandoned(self) -> None:
+        """In an overload, drop the oldest calls whose clients have given up; none of them has run.
+
+        Nothing has limited the calls before the overload, so they may fill many time limits.
+        """
+        abandoned = takewhile(asyncio.Future.cancelled, self._limits)
+        if gone := {caller for caller in abandoned if self._limits[caller].is_overloaded}:
+            kept = [caller not in gone for caller in self._callers]
+            self._requests = [*compress(self._requests, kept)]
+            self._callers = [*compress(self._callers, kept)]
+            self._followers -= gone
+            for caller in gone:
+                del self._limits[caller]
 
     async def _gather(self, count: int) -> None:
         """Wait briefly for the next commands of the `count` callers that were just answered.
@@ -176,6 +198,8 @@ class Committer:
             self._followers.difference_update(self._callers[: len(outcomes)])
         count, self._handed = len(outcomes), 0
         for caller, outcome in zip(self._callers, outcomes, strict=False):
+            if self._limits:
+                self._limits.pop(caller, None)
             if caller.done():
                 continue
             if isinstance(outcome, BaseException):

@@ -21,6 +21,9 @@ from typing import (
     overload,
 )
 
+from dengine_sm._base.overload.shed import (
+    is_spared,
+)
 from dengine_sm._base.threads import in_daemon
 from dengine_sm._base.unawaited import watched_call, watched_command
 from dengine_sm._connect.base_connection import AsyncBase, BaseConnection, BlockingBase
@@ -376,15 +379,21 @@ class AsyncConnection(_Base[M], AsyncBase):
     async def query(self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run a query; it sees every command that has returned, in any process."""
         with spans.of_call(call, "caller"):
-            try:
-                local = self._local_at_once() or await self._local()
-                return await local.run_async(self._local_query(call, args, kwargs), self._timeout_s)
-            except NotLocalError as exc:
-                schema_error = exc.schema_error
-            call, asked = self._forwarded_query(call, args, kwargs, schema_error)
-            dispatcher = self._dispatcher()
-            result = await dispatcher.run_async(dispatcher.router.query(*asked), self._timeout_s)
-            return self._answered(dispatcher, call, result)
+            ask = partial(self._query, call, args, kwargs)
+            if self._opener.is_readonly:  # its queries have no time limit
+                return await ask()
+            return await self._dispatcher().gate.run_async(ask, self._timeout_s)
+
+    async def _query(self, call: Query[M, Any, R], args: Any, kwargs: Any) -> R:
+        try:
+            local = self._local_at_once() or await self._local()
+            return await local.run_async(self._local_query(call, args, kwargs), self._timeout_s)
+        except NotLocalError as exc:
+            schema_error = exc.schema_error
+        call, asked = self._forwarded_query(call, args, kwargs, schema_error)
+        dispatcher = self._dispatcher()
+        work = dispatcher.router.query(*asked, is_spared())
+        return self._answered(dispatcher, call, await dispatcher.run_async(work, self._timeout_s))
 
     async def watch(
         self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs

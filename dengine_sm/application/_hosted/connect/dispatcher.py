@@ -5,6 +5,9 @@ from __future__ import annotations
 import time
 
 from dengine_sm._base.loop_thread import too_late
+from dengine_sm._base.overload.shed import (
+    is_spared,
+)
 from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.dispatcher import Dispatcher
 from dengine_sm._connect.election.fingerprint import CodeFingerprint
@@ -42,15 +45,20 @@ class MachineDispatcher(Dispatcher):
 
     def query(self, query: bytes, decode: Decode, schema_error: Exception | None) -> ApplyResult:
         """Have the node run a query, and block until it has a result; see `MachineRouter.query`."""
-        router, began_s = self.router, time.monotonic()
-        if schema_error is None and (result := self._try_query(query)) is not None:
+        return self.gate.run(self._ask, self.router.timeout_s, query, decode, schema_error)
+
+    def _ask(
+        self, query: bytes, decode: Decode, schema_error: Exception | None, waited_s: float
+    ) -> ApplyResult:
+        router, began_s = self.router, time.monotonic() - waited_s
+        if schema_error is None and (result := self._try_query(query, waited_s)) is not None:
             return result
         if (spent_s := time.monotonic() - began_s) >= router.timeout_s:
             raise self.for_caller(too_late(router.timeout_s, False))
-        work = router.query(query, decode, schema_error, spent_s)
+        work = router.query(query, decode, schema_error, is_spared(), spent_s)
         return self.run(work, router.timeout_s, False, began_s)
 
-    def _try_query(self, query: bytes) -> ApplyResult | None:
+    def _try_query(self, query: bytes, waited_s: float) -> ApplyResult | None:
         """Send a query over the command socket, if the primary worker has the same code.
 
         Return None if the router has to send the query instead.
@@ -67,7 +75,7 @@ class MachineDispatcher(Dispatcher):
         if not takes_queries or (socket := self.query_sockets.take()) is None:
             return None
         try:
-            result = socket.send(query, is_query=True)
+            result = socket.send(query, self.router.timeout_s - waited_s, is_query=True)
         except ProposalOutcomeUnknown as exc:
             # Without a timeout, the primary worker has hung up: it has stopped, or is of 0.4.0.
             if not isinstance(exc.__cause__, TimeoutError):

@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeAlias
 
+from dengine_sm._base.overload.shed import SPARED
 from dengine_sm._connect.calls.errors import as_from_server, closed
 from dengine_sm._connect.calls.router import Router
 from dengine_sm._connect.calls.sender import Sender
@@ -64,9 +65,15 @@ class MachineRouter(Router):
         return await super().scrape()
 
     async def query(
-        self, query: bytes, decode: Decode, schema_error: Exception | None, spent_s: float = 0.0
+        self,
+        query: bytes,
+        decode: Decode,
+        schema_error: Exception | None,
+        is_spared: bool,
+        spent_s: float = 0.0,
     ) -> ApplyResult:
         """Have the node run a query; an earlier attempt has used `spent_s` of the timeout."""
+        SPARED.set(is_spared)  # the background thread does not see the caller's context
 
         async def ask(node: Node | None) -> ApplyResult:
             if node is None:

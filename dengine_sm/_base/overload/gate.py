@@ -1,0 +1,202 @@
+"""Applies the rule of an overload to calls that are independent of each other, such as queries."""
+
+from __future__ import annotations
+
+import asyncio
+import queue
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from dengine_sm._base.loop_thread import too_late
+from dengine_sm._base.overload.rule import Attempt, Overload, after_attempt
+from dengine_sm._base.overload.shed import LIMIT, is_spared, shed_error
+from dengine_sm._base.waiters import Waiter, tell
+from dengine_sm.errors import ClientError, CommitLogError, NotRunningError, ProposalOutcomeUnknown
+
+T = TypeVar("T")
+
+_LATE_SHARE = 2 / 3
+"""A call without an answer has timed out if it has used this part of its time. A busy server sees
+a request only some time after the client has begun to count.
+"""
+_UNANSWERED = (ClientError, CommitLogError, NotRunningError, ProposalOutcomeUnknown)
+
+
+class Ticket:
+    """A request that carries `size` calls, on its way through a gate."""
+
+    waiter: Waiter
+    """Gets True when the request may begin, and False when it is shed."""
+
+    def __init__(self, gate: Gate, limit_s: float, size: int) -> None:
+        self._gate, self.limit_s, self.size = gate, limit_s, size
+        self.began_s = self.sent_s = time.monotonic()
+        self.answers = gate._answers
+        """How many calls the gate had seen answered at `sent_s`."""
+
+    @property
+    def is_overloaded(self) -> bool:
+        """Whether the gate is limiting its calls, or the time of this request has run out."""
+        return self._gate.overload is not None or time.monotonic() > self.began_s + self.limit_s
+
+
+class Gate:
+    """Counts the calls that pass, and holds the surplus back in an overload; for any thread.
+
+    The newest waiting call passes first, because it has the most time left.
+
+    Args:
+        on_shed: gets the number of calls that were just shed.
+        is_outage: tells whether the node or its log is out of reach.
+    """
+
+    def __init__(self, on_shed: Callable[[int], object], is_outage: Callable[[], object]) -> None:
+        self._on_shed, self._is_outage = on_shed, is_outage
+        self.overload: Overload | None = None
+        self._lock = threading.RLock()  # a signal handler may make a call
+        self._passed: set[Ticket] = set()
+        """The requests under way that began without an overload. They take no lock."""
+        self._riders = 0
+        """How many calls these carry besides their first. Only a server's one thread has any."""
+        self._admitted: set[Ticket] = set()
+        self.waiting: OrderedDict[Ticket, None] = OrderedDict()
+        self._admitted_size = self._waiting_size = 0
+        self._answers = 0
+        """The number of answered calls. It is only for estimates, so it needs no lock."""
+
+    def run(self, call: Callable[..., T], limit_s: float, *args: Any) -> T:
+        """Wait for room, and return `call(*args, waited_s)`; raise if the call is shed or late."""
+        ticket, waited_s = Ticket(self, limit_s, 1), 0.0
+        try:
+            if self.overload is None or is_spared():
+                self._passed.add(ticket)
+            else:
+                self._enter(ticket, waiter := queue.SimpleQueue[bool]())
+                verdict = None
+                with suppress(queue.Empty):
+                    verdict = waiter.get(timeout=limit_s)
+                if (waited_s := time.monotonic() - ticket.began_s) >= limit_s or not verdict:
+                    raise shed_error() if verdict is False else too_late(limit_s, False)
+            result = call(*args, waited_s)
+        except BaseException as exc:
+            self.leave(ticket, exc)
+            raise
+        self.leave(ticket, None)
+        return result
+
+    async def run_async(self, call: Callable[[], Awaitable[T]], limit_s: float, size: int = 1) -> T:
+        """Wait for room, and await `call()`; raise if the call is shed or late."""
+        LIMIT.set(ticket := Ticket(self, limit_s, size))
+        try:
+            if self.overload is None or is_spared():
+                self.count(ticket)
+                result = await call()
+            else:
+                result = await self._run_limited(call, ticket)
+        except GeneratorExit:  # the garbage collector may raise this within the gate's own code
+            self._passed.discard(ticket)
+            raise
+        except BaseException as exc:
+            self.leave(ticket, exc)
+            raise
+        finally:
+            LIMIT.set(None)
+        self.leave(ticket, None)
+        return result
+
+    async def _run_limited(self, call: Callable[[], Awaitable[T]], ticket: Ticket) -> T:
+        self._enter(ticket, waiter := asyncio.get_running_loop().create_future())
+        try:
+            async with asyncio.timeout(ticket.limit_s) as timer:
+                if not await waiter:
+                    raise shed_error()
+                return await call()
+        except TimeoutError:
+            if not timer.expired():
+                raise
+            raise too_late(ticket.limit_s, False) from None
+
+    def count(self, ticket: Ticket) -> Ticket:
+        """Count a request that begins without waiting; the caller has to call `leave`."""
+        self._passed.add(ticket)
+        self._riders += ticket.size - 1
+        return ticket
+
+    def _enter(self, ticket: Ticket, waiter: Waiter) -> None:
+        ticket.waiter = waiter
+        with self._lock:
+            self.waiting[ticket] = None
+            self._waiting_size += ticket.size
+            self._admit()
+
+    def leave(self, ticket: Ticket, error: BaseException | None) -> None:
+        """Note that a request has ended, and let the rule decide about those that wait."""
+        if error is None and self.overload is None and ticket in self._passed:
+            self._answers += ticket.size
+            self._passed.discard(ticket)
+            self._riders -= ticket.size - 1
+            return
+        now_s = time.monotonic()
+        is_answered = isinstance(error, Exception | None) and not isinstance(error, _UNANSWERED)
+        is_late = not is_answered and now_s - ticket.began_s >= _LATE_SHARE * ticket.limit_s
+        is_unreachable = isinstance(error, ClientError) and error.code == "UNAVAILABLE"
+        is_outage = is_late and bool(is_unreachable or self._is_outage())
+        with self._lock:
+            size = ticket.size if ticket in self._admitted else 0
+            if not self._remove(ticket):
+                return  # it was shed
+            if is_late:
+                self._forget_lost(now_s)
+            self._answers += ticket.size * is_answered
+            pending = len(self._passed) + self._riders + self._admitted_size + self._waiting_size
+            counts = size, self._answers - ticket.answers, pending
+            attempt = Attempt(ticket.sent_s, now_s, *counts, is_answered, is_late, is_outage)
+            self.overload = after_attempt(self.overload, attempt, ticket.limit_s)
+            shed = self._take_surplus()
+            self._admit()
+        if shed:
+            self._on_shed(sum(one.size for one in shed))
+            tell((one.waiter, False) for one in shed)
+
+    def _remove(self, ticket: Ticket) -> bool:
+        """Forget a request; return False if the gate did not have it."""
+        if ticket in self._admitted:
+            self._admitted.discard(ticket)
+            self._admitted_size -= ticket.size
+        elif ticket in self.waiting:
+            del self.waiting[ticket]
+            self._waiting_size -= ticket.size
+        elif ticket in self._passed:
+            self._passed.discard(ticket)
+            self._riders -= ticket.size - 1
+        else:
+            return False
+        return True
+
+    def _forget_lost(self, now_s: float) -> None:
+        """Free the room of callers that never left, as after Ctrl-C or in a stopped event loop."""
+        self._admitted = {one for one in [*self._admitted] if now_s < one.began_s + 2 * one.limit_s}
+        self._admitted_size = sum(one.size for one in [*self._admitted])
+
+    def _take_surplus(self) -> list[Ticket]:
+        surplus: list[Ticket] = []
+        while (overload := self.overload) and (oldest := next(iter(self.waiting), None)):
+            if oldest.began_s >= overload.shed_before_s or self._waiting_size <= overload.room:
+                break
+            self._remove(oldest)
+            surplus.append(oldest)
+        return surplus
+
+    def _admit(self) -> None:
+        admitted = []
+        while self.waiting and (not self.overload or self._admitted_size < self.overload.room):
+            self._remove(ticket := next(reversed(self.waiting)))
+            ticket.sent_s, ticket.answers = time.monotonic(), self._answers
+            self._admitted.add(ticket)
+            self._admitted_size += ticket.size
+            admitted.append((ticket.waiter, True))
+        tell(reversed(admitted))

@@ -1,0 +1,107 @@
+"""Takes the commands and queries of clients that send a deadline through the gates of an overload.
+
+A shed request has not reached the node. Its status is RESOURCE_EXHAUSTED, at which the clients of
+all releases know that nothing was committed, and try no other server.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from dengine_sm._base.overload.gate import Gate, Ticket
+from dengine_sm._base.overload.shed import (
+    LIMIT,
+    OVERLOADED,
+    SPARED_HEADER,
+    warn_of_shedding,
+    was_shed,
+)
+from dengine_sm._base.threads import awaited
+from dengine_sm.errors import ClientError
+from dengine_sm.node import Node
+from dengine_sm.rpc import Call, Later, RpcError, Status
+
+SHEDDABLE = {
+    *("ApplyCommands", "ApplyInSession", "CallMachine", "Query", "Get", "Scan"),
+    *("HandleClientWrite", "HandleClientRead", "HandleClientScan"),
+}
+"""The methods whose requests may be shed. Operators need the others, and locks need etcd's."""
+
+shed_calls = WeakKeyDictionary[Node, int]()
+"""How many calls for each node its servers and its workers have shed."""
+
+
+def count_shed(node: Node, count: int) -> None:
+    """Add shed calls to the metrics of a node."""
+    shed_calls[node] = shed_calls.get(node, 0) + count
+
+
+class GatedMethod:
+    """Calls the function `run` of a gRPC method for the requests that a gate lets pass.
+
+    Only requests with similar time limits share a gate. So the timeouts of an impatient client do
+    not hold back those of a patient one.
+    """
+
+    def __init__(self, node: Node, name: str, run: Callable[[Any], Any]) -> None:
+        self._node, self._run, self._has_many = node, run, name == "ApplyCommands"
+        self._gates = defaultdict[int, Gate](lambda: Gate(self._note_shed, lambda: node.outage))
+
+    def __call__(self, request: Any, call: Call) -> Any:
+        """Return what `run` returns for a request, or an awaitable of that."""
+        if (limit_s := call.time_left()) is None or SPARED_HEADER in call.headers:
+            return self._run(request)
+        gate = self._gates[round(math.log2(limit_s + 0.001))]
+        size = max(1, len(request.commands)) if self._has_many else 1
+        if gate.overload is not None:
+            return self._run_later(gate, request, limit_s, size)
+        if type(response := self._run(request)) is bytes:
+            return response
+        if type(response) is Later:
+            ticket = gate.count(Ticket(gate, limit_s, size))
+            response.future.add_done_callback(partial(_leave, gate, ticket))
+            return response
+        return _counted(response, gate, limit_s, size)
+
+    async def _run_later(self, gate: Gate, request: Any, limit_s: float, size: int) -> Any:
+        has_begun = False
+
+        def begin() -> Awaitable[Any]:
+            nonlocal has_begun
+            has_begun = True
+            return awaited(self._run(request))
+
+        try:
+            return await gate.run_async(begin, limit_s, size)
+        except ClientError as exc:
+            if was_shed(exc) and not has_begun:
+                raise RpcError(Status.RESOURCE_EXHAUSTED, OVERLOADED) from None
+            if exc.code == "DEADLINE_EXCEEDED":
+                raise RpcError(Status.DEADLINE_EXCEEDED, "the call's time is over") from None
+            raise
+
+    def _note_shed(self, count: int) -> None:
+        count_shed(self._node, count)
+        warn_of_shedding("dengine_sm.server", "the server")
+
+
+async def _counted(response: Awaitable[Any], gate: Gate, limit_s: float, size: int) -> Any:
+    """Await the response to a request that has begun without an overload, in the request's task."""
+    LIMIT.set(ticket := gate.count(Ticket(gate, limit_s, size)))
+    try:
+        result = await response
+    except (Exception, asyncio.CancelledError) as exc:
+        gate.leave(ticket, exc)
+        raise
+    gate.leave(ticket, None)
+    return result
+
+
+def _leave(gate: Gate, ticket: Ticket, done: asyncio.Future[Any]) -> None:
+    gate.leave(ticket, asyncio.CancelledError() if done.cancelled() else done.exception())
