@@ -11,6 +11,7 @@ import math
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from functools import partial
+from operator import countOf
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -24,6 +25,7 @@ from dengine_sm._base.overload.shed import (
 )
 from dengine_sm._base.threads import awaited
 from dengine_sm.errors import ClientError
+from dengine_sm.kv import OpenSession, encode_command
 from dengine_sm.node import Node
 from dengine_sm.rpc import Call, Later, RpcError, Status
 
@@ -32,6 +34,7 @@ SHEDDABLE = {
     *("HandleClientWrite", "HandleClientRead", "HandleClientScan"),
 }
 """The methods whose requests may be shed. Operators need the others, and locks need etcd's."""
+_OPEN_SESSION = encode_command(OpenSession())
 
 shed_calls = WeakKeyDictionary[Node, int]()
 """How many calls for each node its servers and its workers have shed."""
@@ -50,15 +53,16 @@ class GatedMethod:
     """
 
     def __init__(self, node: Node, name: str, run: Callable[[Any], Any]) -> None:
-        self._node, self._run, self._has_many = node, run, name == "ApplyCommands"
+        self._node, self._run, self._name = node, run, name
         self._gates = defaultdict[int, Gate](lambda: Gate(self._note_shed, lambda: node.outage))
 
     def __call__(self, request: Any, call: Call) -> Any:
         """Return what `run` returns for a request, or an awaitable of that."""
         if (limit_s := call.time_left()) is None or SPARED_HEADER in call.headers:
             return self._run(request)
+        if not (size := self._size_of(request)):
+            return self._run(request)
         gate = self._gates[round(math.log2(limit_s + 0.001))]
-        size = max(1, len(request.commands)) if self._has_many else 1
         if gate.overload is not None:
             return self._run_later(gate, request, limit_s, size)
         if type(response := self._run(request)) is bytes:
@@ -68,6 +72,15 @@ class GatedMethod:
             response.future.add_done_callback(partial(_leave, gate, ticket))
             return response
         return _counted(response, gate, limit_s, size)
+
+    def _size_of(self, request: Any) -> int:
+        """Count the calls of a request, without those that open sessions.
+
+        Clients open many sessions when an overload begins, which would make the node look fast.
+        """
+        if self._name == "ApplyCommands":
+            return len(request.commands) - countOf(request.commands, _OPEN_SESSION)
+        return int(self._name != "ApplyInSession" or request.session_id > 0)
 
     async def _run_later(self, gate: Gate, request: Any, limit_s: float, size: int) -> Any:
         has_begun = False

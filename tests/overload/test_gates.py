@@ -98,7 +98,7 @@ async def test_a_held_call_keeps_its_time_limit_and_a_lost_one_frees_its_room(cl
     callers.gate.overload = Overload(clock.now_s)
     assert await callers.step(begin="abcd") == "a"
     with pytest.raises(ClientError, match=r"^no result within 0.001 s$"):
-        callers.gate.run(pytest.fail, 0.001)
+        callers.gate.run(pytest.fail, 0.001, None)
     with pytest.raises(ClientError, match=r"^no result within 0.001 s$"):
         await callers.gate.run_async(pytest.fail, 0.001)
 
@@ -106,6 +106,20 @@ async def test_a_held_call_keeps_its_time_limit_and_a_lost_one_frees_its_room(cl
 
     assert await callers.step(give_up="b") == "ad"
     await callers.step(give_up="acd")
+
+
+async def test_the_timeout_of_a_blocking_call_begins_an_overload(clock):
+    def time_out(*_):
+        clock.now_s += 30
+        raise ClientError("no result", code="DEADLINE_EXCEEDED")
+
+    callers = Callers()
+    await callers.step(begin="ab")
+    with pytest.raises(ClientError):
+        callers.gate.run(time_out, 30, None)
+
+    assert await callers.step(begin="cd") == "abc"
+    await callers.step(give_up="abcd")
 
 
 @pytest.fixture
@@ -181,13 +195,16 @@ async def test_a_server_sheds_the_calls_of_clients_but_not_of_tasks(gates, new_w
     async with Client(address_of(worker), timeout_s=32) as client:
         await asyncio.gather(add(0), add(0), add(0), read())
         fill(gates)
+        await client.open_session()
         held = asyncio.gather(add(1), add(2), read(), return_exceptions=True)
         for call in add(100), read():
             await asyncio.create_task(call, context=task_context())
         await until_async(lambda: all(one.waiting for one in gates))
         for one in gates:
-            task_context().run(one.run, id, 30)
+            task_context().run(one.run, max, 30, 0)
         errors = await held
+        for one in gates:  # the client closes its sessions
+            one.overload = None
         assert (await client.status())["ready"]
 
     assert {(was_shed(one), one.outcome_known) for one in errors} == {(True, True)}
@@ -207,6 +224,8 @@ def test_a_server_holds_no_spared_call_of_a_connection_and_no_more_patient_one(g
 
     assert (task_context().run(client.add), task_context().run(client.total)) == (5, 5)
     assert new_worker(address, timeout_s=128).add() == 6
+    for one in gates:  # the connections close their sessions
+        one.overload = None
 
 
 async def test_a_session_spares_a_command_that_may_have_run():

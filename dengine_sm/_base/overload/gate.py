@@ -9,7 +9,7 @@ import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from dengine_sm._base.loop_thread import too_late
 from dengine_sm._base.overload.rule import Attempt, Overload, after_attempt
@@ -17,6 +17,7 @@ from dengine_sm._base.overload.shed import LIMIT, is_spared, shed_error
 from dengine_sm._base.waiters import Waiter, tell
 from dengine_sm.errors import ClientError, CommitLogError, NotRunningError, ProposalOutcomeUnknown
 
+A = TypeVar("A")
 T = TypeVar("T")
 
 _LATE_SHARE = 2 / 3
@@ -58,7 +59,7 @@ class Gate:
         self._on_shed, self._is_outage = on_shed, is_outage
         self.overload: Overload | None = None
         self._lock = threading.RLock()  # a signal handler may make a call
-        self._passed: set[Ticket] = set()
+        self._passed: set[object] = set()
         """The requests under way that began without an overload. They take no lock."""
         self._riders = 0
         """How many calls these carry besides their first. Only a server's one thread has any."""
@@ -68,20 +69,45 @@ class Gate:
         self._answers = 0
         """The number of answered calls. It is only for estimates, so it needs no lock."""
 
-    def run(self, call: Callable[..., T], limit_s: float, *args: Any) -> T:
-        """Wait for room, and return `call(*args, waited_s)`; raise if the call is shed or late."""
-        ticket, waited_s = Ticket(self, limit_s, 1), 0.0
+    def run(self, call: Callable[[A, float], T], limit_s: float, argument: A) -> T:
+        """Wait for room, and return `call(argument, waited_s)`; raise if it is shed or late."""
+        if self.overload is not None:
+            return self._run_in_overload(call, Ticket(self, limit_s, 1), argument)
+        # A ticket would slow every query down, so only a call that the rule has to see gets one.
+        token, began_s, answers = object(), time.monotonic(), self._answers
         try:
-            if self.overload is None or is_spared():
-                self._passed.add(ticket)
+            self._passed.add(token)
+            result = call(argument, 0.0)
+            self._passed.discard(token)
+        except BaseException as exc:
+            self._passed.discard(token)
+            self._leave_unticketed(limit_s, began_s, answers, exc)
+            raise
+        if self.overload is None:
+            self._answers += 1
+        else:
+            self._leave_unticketed(limit_s, began_s, answers, None)  # type: ignore[unreachable]  # another thread has set it
+        return result
+
+    def _leave_unticketed(
+        self, limit_s: float, began_s: float, answers: int, error: BaseException | None
+    ) -> None:
+        ticket = Ticket(self, limit_s, 1)
+        ticket.began_s, ticket.sent_s, ticket.answers = began_s, began_s, answers
+        self.leave(self.count(ticket), error)
+
+    def _run_in_overload(self, call: Callable[[A, float], T], ticket: Ticket, argument: A) -> T:
+        limit_s, waited_s, verdict = ticket.limit_s, 0.0, None
+        try:
+            if is_spared():
+                self.count(ticket)
             else:
                 self._enter(ticket, waiter := queue.SimpleQueue[bool]())
-                verdict = None
                 with suppress(queue.Empty):
                     verdict = waiter.get(timeout=limit_s)
                 if (waited_s := time.monotonic() - ticket.began_s) >= limit_s or not verdict:
                     raise shed_error() if verdict is False else too_late(limit_s, False)
-            result = call(*args, waited_s)
+            result = call(argument, waited_s)
         except BaseException as exc:
             self.leave(ticket, exc)
             raise

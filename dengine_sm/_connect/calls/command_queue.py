@@ -70,12 +70,16 @@ class _Batch:
     """What the rule of an overload needs to know of an attempt.
 
     Args:
-        counted: its calls that are not spared, and have no outcome yet.
-        answers: how many such calls the node had answered before.
+        calls: the calls of the attempt.
+        answers: how many calls that are not spared the node had answered before.
     """
 
-    def __init__(self, counted: set[Call], answers: int) -> None:
-        self.counted, self.answers, self.sent_s = counted, answers, time.monotonic()
+    def __init__(self, calls: list[Call], answers: int) -> None:
+        self.answers, self.sent_s = answers, time.monotonic()
+        self.spared = {call for call in calls if call.is_spared}
+        """The calls that `_take` has not counted. Others may become spared by their outcome."""
+        self.left = len(calls) - len(self.spared)
+        """How many counted calls have no outcome yet."""
 
 
 class CommandQueue:
@@ -309,8 +313,7 @@ class CommandQueue:
 
         With `is_queued`, the batch is handed over, and that future is done once the node has it.
         """
-        # `_take` has counted the same calls. A call can become spared only after its outcome.
-        batch = _Batch({call for call in calls if not call.is_spared}, self._answers)
+        batch = _Batch(calls, self._answers)
         try:
             return await self._send(calls, batch, is_queued)
         except BaseException as exc:
@@ -323,8 +326,8 @@ class CommandQueue:
                 self.sender.disconnect()
             return 0
         finally:
-            if batch.counted:  # these calls were abandoned before they were sent, or have failed
-                self._free(len(batch.counted))
+            if batch.left:  # these calls were abandoned before they were sent, or have failed
+                self._free(batch.left)
 
     def _fail(self, calls: list[Call], cause: BaseException) -> None:
         """End the calls of an attempt that has raised, so that the queue can go on with others."""
@@ -346,7 +349,7 @@ class CommandQueue:
         outcomes: Outcomes
         handed = None
         try:
-            SPARED.set(len(batch.counted) < len(calls))  # for the requests over gRPC
+            SPARED.set(bool(batch.spared))  # for the requests over gRPC
             node = sender.route(calls)
             # An answer from this process's own node cannot get lost, so it needs no session.
             if was_in_doubt or node is None or sender.uses_sessions_here:
@@ -456,9 +459,9 @@ class CommandQueue:
 
     def _measure(self, batch: _Batch, ended: list[Call], outcome: ApplyResult | Exception) -> None:
         """Apply the rule of an overload, after some calls of a batch have got their outcomes."""
-        if not (ended := [*filter(batch.counted.__contains__, ended)]):
+        if batch.spared and not (ended := [call for call in ended if call not in batch.spared]):
             return
-        batch.counted.difference_update(ended)
+        batch.left -= len(ended)
         self._free(size := len(ended))
         now_s, is_answered = time.monotonic(), isinstance(outcome, ApplyResult)
         self._answers += size * is_answered

@@ -85,14 +85,14 @@ class CustomDispatcher(Dispatcher):
         may_be_stale = 0 <= began_s - self._barrier_s < self._max_staleness_s
         outcome = None if self.local is None else self._query_here(query, may_be_stale, began_s)
         if outcome is None:
-            outcome = self.gate.run(self._ask, self.router.timeout_s, query, may_be_stale, began_s)
+            outcome = self.gate.run(
+                self._ask, self.router.timeout_s, (query, may_be_stale, began_s)
+            )
         return self._answer_of(outcome, may_be_stale, began_s)
 
-    def _ask(
-        self, query: bytes, may_be_stale: bool, began_s: float, waited_s: float
-    ) -> bytes | QueryError:
+    def _ask(self, asked: tuple[bytes, bool, float], waited_s: float) -> bytes | QueryError:
         """Have the node answer a blocking query, which has waited for `waited_s` at the gate."""
-        outcome = None
+        (query, may_be_stale, began_s), outcome = asked, None
         route: queue.SimpleQueue[Any] | CommandClient | None = self._begin(
             query, may_be_stale, queue.SimpleQueue
         )
@@ -100,7 +100,8 @@ class CustomDispatcher(Dispatcher):
             outcome = self._ask_primary(route, query, may_be_stale, waited_s)
         elif route is not None:
             try:
-                outcome = route.get(timeout=max(0.0, began_s + self._limit_s - time.monotonic()))
+                left_s = began_s + self._limit_s - time.monotonic()
+                outcome = route.get(timeout=left_s if left_s > 0 else 0)
             except queue.Empty:
                 raise self._too_late() from None
             finally:

@@ -45,11 +45,10 @@ class MachineDispatcher(Dispatcher):
 
     def query(self, query: bytes, decode: Decode, schema_error: Exception | None) -> ApplyResult:
         """Have the node run a query, and block until it has a result; see `MachineRouter.query`."""
-        return self.gate.run(self._ask, self.router.timeout_s, query, decode, schema_error)
+        return self.gate.run(self._ask, self.router.timeout_s, (query, decode, schema_error))
 
-    def _ask(
-        self, query: bytes, decode: Decode, schema_error: Exception | None, waited_s: float
-    ) -> ApplyResult:
+    def _ask(self, asked: tuple[bytes, Decode, Exception | None], waited_s: float) -> ApplyResult:
+        query, decode, schema_error = asked
         router, began_s = self.router, time.monotonic() - waited_s
         if schema_error is None and (result := self._try_query(query, waited_s)) is not None:
             return result
