@@ -15,7 +15,7 @@ import json
 import math
 import re
 from html import escape
-from itertools import groupby
+from itertools import cycle, groupby
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
@@ -47,6 +47,8 @@ _COUNTED = re.compile(r"^(?P<title>.+?) +count (?P<rate>[\d.]+)$", re.M)
 _REPORTED = re.compile(r"^\[(?P<table>\w+)\] (?P<row>.+?) \| (?P<cells>.+)$", re.M)
 _UNMEASURED = "This has not been measured yet.\n"
 _WIDTH, _LEFT, _RIGHT, _LINE = 720, 270, 660, 20
+_TIMES = "\N{MULTIPLICATION SIGN}"
+_COLOURS = "#0072b2", "#56b4e9", "#009e73", "#e69f00", "#d55e00", "#cc79a7", "#888"
 # The chart has a background of its own, since a page's theme may differ from the system's.
 _STYLE = """
 svg { color: #1f2328; font: 13px system-ui, sans-serif }
@@ -158,15 +160,52 @@ def _svg(rows: list[Row]) -> str:
         text(one + 12, y + 2 * _LINE, "faster →", "start"),
         text(12, y + 2 * _LINE, "log scale; lines show the range", "start"),
     ]
-    height = y + 3 * _LINE
+    return _picture("Throughput ratios", _alt_text(rows), y + 3 * _LINE, shapes)
+
+
+def _picture(title: str, description: str, height: int, shapes: list[str]) -> str:
     head = [
         f'<svg xmlns="http://www.w3.org/2000/svg" role="img" width="{_WIDTH}" height="{height}"'
         f' viewBox="0 0 {_WIDTH} {height}">',
-        f"<title>Throughput ratios</title><desc>{escape(_alt_text(rows))}</desc>",
+        f"<title>{title}</title><desc>{escape(description)}</desc>",
         f"<style>{_STYLE}</style>",
         '<rect class="paper" width="100%" height="100%" rx="6"/>',
     ]
     return "\n".join([*head, *shapes, "</svg>\n"])
+
+
+def _overload_svg(table: dict[str, Row]) -> str:
+    """Plot the answers of each workload against the offered load, as shares of the capacity."""
+
+    def point(load: float, percent: float) -> tuple[int, int]:
+        return round(64 + math.log(load / 0.5, 20) * 620), round(250 - percent * 1.9)
+
+    def text(x: int, y: int, words: str, anchor: str = "start") -> str:
+        return f'<text x="{x}" y="{y + 4}" text-anchor="{anchor}">{escape(words)}</text>'
+
+    def path(points: list[tuple[int, int]], colour: str, style: str = 'stroke-width="2"') -> str:
+        places = " ".join(f"{x},{y}" for x, y in points)
+        return f'<polyline points="{places}" fill="none" stroke="{colour}" {style}/>'
+
+    shapes = [text(12, 18, "Answers, as a share of the capacity")]
+    shapes.append(
+        text(374, 288, "Offered load, as a multiple of the capacity (log scale)", "middle")
+    )
+    for percent in range(0, 101, 25):
+        ends = [point(0.5, percent), point(10, percent)]
+        shapes += [
+            path(ends, "currentColor", 'opacity="0.2"'),
+            text(56, ends[0][1], f"{percent}%", "end"),
+        ]
+    shapes += [text(point(one, 0)[0], 266, f"{one}{_TIMES}", "middle") for one in (0.5, 1, 3, 10)]
+    for number, ((name, row), colour) in enumerate(zip(table.items(), cycle(_COLOURS))):
+        points = [point(float(key[:-1]), float(row[key][:-1])) for key in row if key[-1] == _TIMES]
+        x, y = 64 + number % 2 * 310, 316 + number // 2 * _LINE
+        shapes += [path(points, colour), path([(x, y), (x + 20, y)], colour)]
+        shapes += [f'<circle cx="{cx}" cy="{cy}" r="3" fill="{colour}"/>' for cx, cy in points]
+        shapes.append(text(x + 28, y, name.replace("`", "")))
+    height = 316 + (len(table) + 1) // 2 * _LINE
+    return _picture("Overload", "Answers against offered load.", height, shapes)
 
 
 def _headline(rows: list[Row]) -> str:
@@ -230,6 +269,7 @@ def generated(rows: list[Row], figures: Figures) -> dict[Path, str]:
 
     headline = f"\n\n{_headline(measured)}\n"
     texts = {ROOT / "docs/ratios.svg": _svg(charted)}
+    texts[ROOT / "docs/overload.svg"] = _overload_svg(figures.get("overload", {}))
     for page in (ROOT / name for name in _PAGES):
         text = re.sub(r"(?s)<!-- ratios: (\w+) -->.*?<!-- end -->", fill, page.read_text("utf-8"))
         text = re.sub(r"(?s)(?<=<!-- headline -->).*?(?=<!-- end -->)", headline, text)
