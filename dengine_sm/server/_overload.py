@@ -60,29 +60,27 @@ class GatedMethod:
         """Return what `run` returns for a request, or an awaitable of that."""
         if (limit_s := call.time_left()) is None or SPARED_HEADER in call.headers:
             return self._run(request)
-        if not (size := self._size_of(request)):
-            return self._run(request)
         gate = self._gates[round(math.log2(limit_s + 0.001))]
         if gate.overload is not None:
-            return self._run_later(gate, request, limit_s, size)
+            return self._run_later(gate, request, limit_s)
         if type(response := self._run(request)) is bytes:
             return response
+        ticket = Ticket(gate, limit_s, *self._count(request))
         if type(response) is Later:
-            ticket = gate.count(Ticket(gate, limit_s, size))
-            response.future.add_done_callback(partial(_leave, gate, ticket))
+            response.future.add_done_callback(partial(_leave, gate, gate.count(ticket)))
             return response
-        return _counted(response, gate, limit_s, size)
+        return _counted(response, gate, ticket)
 
-    def _size_of(self, request: Any) -> int:
-        """Count the calls of a request, without those that open sessions.
+    def _count(self, request: Any) -> tuple[int, int]:
+        """Count the calls of a request, and those of them that only open sessions.
 
         Clients open many sessions when an overload begins, which would make the node look fast.
         """
         if self._name == "ApplyCommands":
-            return len(request.commands) - countOf(request.commands, _OPEN_SESSION)
-        return int(self._name != "ApplyInSession" or request.session_id > 0)
+            return max(1, len(request.commands)), countOf(request.commands, _OPEN_SESSION)
+        return 1, int(self._name == "ApplyInSession" and not request.session_id)
 
-    async def _run_later(self, gate: Gate, request: Any, limit_s: float, size: int) -> Any:
+    async def _run_later(self, gate: Gate, request: Any, limit_s: float) -> Any:
         has_begun = False
 
         def begin() -> Awaitable[Any]:
@@ -91,7 +89,7 @@ class GatedMethod:
             return awaited(self._run(request))
 
         try:
-            return await gate.run_async(begin, limit_s, size)
+            return await gate.run_async(begin, limit_s, *self._count(request))
         except ClientError as exc:
             if was_shed(exc) and not has_begun:
                 raise RpcError(Status.RESOURCE_EXHAUSTED, OVERLOADED) from None
@@ -104,9 +102,9 @@ class GatedMethod:
         warn_of_shedding("dengine_sm.server", "the server")
 
 
-async def _counted(response: Awaitable[Any], gate: Gate, limit_s: float, size: int) -> Any:
+async def _counted(response: Awaitable[Any], gate: Gate, ticket: Ticket) -> Any:
     """Await the response to a request that has begun without an overload, in the request's task."""
-    LIMIT.set(ticket := gate.count(Ticket(gate, limit_s, size)))
+    LIMIT.set(gate.count(ticket))
     try:
         result = await response
     except (Exception, asyncio.CancelledError) as exc:

@@ -122,6 +122,18 @@ async def test_the_timeout_of_a_blocking_call_begins_an_overload(clock):
     await callers.step(give_up="abcd")
 
 
+@pytest.mark.parametrize(("trivial", "room"), [(0, 2), (1, 1)])
+async def test_a_trivial_call_makes_no_more_room(clock, trivial, room):
+    callers = Callers()
+    await callers.step(begin="abc")
+    callers.gate.overload = Overload(clock.now_s)
+
+    await callers.gate.run_async(partial(asyncio.sleep, 0), 30, 1, trivial)
+
+    assert callers.gate.overload.room == room
+    await callers.step(answer="abc")
+
+
 @pytest.fixture
 def gates(monkeypatch):
     """All gates. Once a test has made one `FULL`, the end of any call sheds those that wait."""
@@ -195,7 +207,6 @@ async def test_a_server_sheds_the_calls_of_clients_but_not_of_tasks(gates, new_w
     async with Client(address_of(worker), timeout_s=32) as client:
         await asyncio.gather(add(0), add(0), add(0), read())
         fill(gates)
-        await client.open_session()
         held = asyncio.gather(add(1), add(2), read(), return_exceptions=True)
         for call in add(100), read():
             await asyncio.create_task(call, context=task_context())

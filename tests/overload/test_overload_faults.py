@@ -40,8 +40,8 @@ def note(caller, machine, number):
 @pytest.mark.parametrize(
     ("machine", "is_shared"),
     [
-        (Typed, True),
-        pytest.param(Typed, False, marks=pytest.mark.exhaustive),
+        (Typed, False),
+        pytest.param(Typed, True, marks=pytest.mark.exhaustive),
         pytest.param(Custom, False, marks=pytest.mark.exhaustive),
         pytest.param(Custom, True, marks=pytest.mark.exhaustive),
     ],
@@ -59,13 +59,13 @@ async def test_no_shed_command_is_in_the_state(machine, is_shared, url, tmp_path
         else:
             answered.add(number)
 
-    async def overload(*callers):
-        """Have each caller send twice the capacity, until each has seen calls shed."""
+    async def overload(caller):
+        """Send three times the capacity, until calls are shed."""
         shed.clear()
-        while any(shed[one] < 20 for one in callers):
+        while shed[caller] < 20:
             assert len(calls) < MOST_CALLS, f"too few calls were shed: {shed}"
-            for one in callers * 2:
-                calls.append(asyncio.create_task(call(one, len(calls))))
+            for _ in range(3):
+                calls.append(asyncio.create_task(call(caller, len(calls))))
             await asyncio.sleep(COST_S)
 
     where = url if is_shared else str(tmp_path / "data")
@@ -89,7 +89,8 @@ async def test_no_shed_command_is_in_the_state(machine, is_shared, url, tmp_path
         finally:
             primary.kill()
             await primary.communicate()
-        await overload(worker, client)
+        await overload(worker)
+        await overload(client)
         await asyncio.gather(*calls)
         await note(patient, machine, -1)  # all commands that the node has got run before this one
         state = await patient.query(Typed.read if machine is Typed else b"")

@@ -33,8 +33,10 @@ class Ticket:
     waiter: Waiter
     """Gets True when the request may begin, and False when it is shed."""
 
-    def __init__(self, gate: Gate, limit_s: float, size: int) -> None:
+    def __init__(self, gate: Gate, limit_s: float, size: int, trivial: int = 0) -> None:
         self._gate, self.limit_s, self.size = gate, limit_s, size
+        self.measured = size - trivial
+        """How many of the calls tell the speed of the node; trivial ones only take room."""
         self.began_s = self.sent_s = time.monotonic()
         self.answers = gate._answers
         """How many calls the gate had seen answered at `sent_s`."""
@@ -86,7 +88,7 @@ class Gate:
         if self.overload is None:
             self._answers += 1
         else:
-            self._leave_unticketed(limit_s, began_s, answers, None)  # type: ignore[unreachable]  # another thread has set it
+            self._leave_unticketed(limit_s, began_s, answers, None)
         return result
 
     def _leave_unticketed(
@@ -114,9 +116,11 @@ class Gate:
         self.leave(ticket, None)
         return result
 
-    async def run_async(self, call: Callable[[], Awaitable[T]], limit_s: float, size: int = 1) -> T:
+    async def run_async(
+        self, call: Callable[[], Awaitable[T]], limit_s: float, size: int = 1, trivial: int = 0
+    ) -> T:
         """Wait for room, and await `call()`; raise if the call is shed or late."""
-        LIMIT.set(ticket := Ticket(self, limit_s, size))
+        LIMIT.set(ticket := Ticket(self, limit_s, size, trivial))
         try:
             if self.overload is None or is_spared():
                 self.count(ticket)
@@ -162,7 +166,7 @@ class Gate:
     def leave(self, ticket: Ticket, error: BaseException | None) -> None:
         """Note that a request has ended, and let the rule decide about those that wait."""
         if error is None and self.overload is None and ticket in self._passed:
-            self._answers += ticket.size
+            self._answers += ticket.measured
             self._passed.discard(ticket)
             self._riders -= ticket.size - 1
             return
@@ -172,12 +176,12 @@ class Gate:
         is_unreachable = isinstance(error, ClientError) and error.code == "UNAVAILABLE"
         is_outage = is_late and bool(is_unreachable or self._is_outage())
         with self._lock:
-            size = ticket.size if ticket in self._admitted else 0
+            size = ticket.measured if ticket in self._admitted else 0
             if not self._remove(ticket):
                 return  # it was shed
             if is_late:
                 self._forget_lost(now_s)
-            self._answers += ticket.size * is_answered
+            self._answers += ticket.measured * is_answered
             pending = len(self._passed) + self._riders + self._admitted_size + self._waiting_size
             counts = size, self._answers - ticket.answers, pending
             attempt = Attempt(ticket.sent_s, now_s, *counts, is_answered, is_late, is_outage)
