@@ -8,10 +8,7 @@ from typing import Generic, TypeVar
 
 from dengine_sm._base.library_errors import catchable
 from dengine_sm._base.loop_guard import settle
-from dengine_sm._base.overload.shed import (
-    is_spared,
-    was_shed,
-)
+from dengine_sm._base.overload.shed import is_spared, was_shed
 from dengine_sm.errors import ClientError
 
 A = TypeVar("A")

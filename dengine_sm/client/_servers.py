@@ -15,10 +15,7 @@ from google.protobuf.message import Message
 
 from dengine_sm._base.call_errors import REFUSED_BY_VALIDATORS, InvalidCallError
 from dengine_sm._base.loop_guard import require_loop
-from dengine_sm._base.overload.shed import (
-    SPARED_HEADER,
-    is_spared,
-)
+from dengine_sm._base.overload.shed import SPARED_HEADER, is_spared
 from dengine_sm._base.retries import Backoff
 from dengine_sm.errors import ClientError
 from dengine_sm.rpc import Channel, ClientCall, Limits, NotSentError, RpcError, Status

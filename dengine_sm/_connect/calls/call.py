@@ -6,9 +6,7 @@ import time
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, ClassVar
 
-from dengine_sm._base.overload.shed import (
-    is_spared,
-)
+from dengine_sm._base.overload.shed import is_spared
 from dengine_sm._base.waiters import Waiter
 
 if TYPE_CHECKING:

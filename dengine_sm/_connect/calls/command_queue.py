@@ -29,10 +29,7 @@ from dengine_sm._base.library_errors import LibraryError
 from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._base.loop_thread import limit_of
 from dengine_sm._base.overload.rule import Attempt, Overload, after_attempt
-from dengine_sm._base.overload.shed import (
-    SPARED,
-    shed_error,
-)
+from dengine_sm._base.overload.shed import SPARED, shed_error
 from dengine_sm._base.retries import doubled_s, sleep
 from dengine_sm._base.waiters import tell
 from dengine_sm._connect.calls.call import Call

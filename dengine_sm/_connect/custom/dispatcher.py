@@ -12,9 +12,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from dengine_sm._base.loop_thread import too_late
-from dengine_sm._base.overload.shed import (
-    is_spared,
-)
+from dengine_sm._base.overload.shed import is_spared
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm._base.threads import QueryThreads
 from dengine_sm._base.waiters import Waiter, tell

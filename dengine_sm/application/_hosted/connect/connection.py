@@ -21,9 +21,7 @@ from typing import (
     overload,
 )
 
-from dengine_sm._base.overload.shed import (
-    is_spared,
-)
+from dengine_sm._base.overload.shed import is_spared
 from dengine_sm._base.threads import in_daemon
 from dengine_sm._base.unawaited import watched_call, watched_command
 from dengine_sm._connect.base_connection import AsyncBase, BaseConnection, BlockingBase

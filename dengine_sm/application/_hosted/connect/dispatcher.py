@@ -5,9 +5,7 @@ from __future__ import annotations
 import time
 
 from dengine_sm._base.loop_thread import too_late
-from dengine_sm._base.overload.shed import (
-    is_spared,
-)
+from dengine_sm._base.overload.shed import is_spared
 from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.dispatcher import Dispatcher
 from dengine_sm._connect.election.fingerprint import CodeFingerprint
