@@ -1,8 +1,9 @@
 """Remembers a digest of the file from which each module of an application was loaded.
 
 A deploy may replace the files while a process runs, and Python keeps no module's source. So the
-files are read when a machine's class is defined, which is just after its module's imports. A module
-that is loaded later is read at the next such definition, or at the next `connect`.
+files are read when a machine's class is defined, which is just after its module's imports. Any
+other module, such as that of a plain class, is read at the next `connect`. If its file has changed
+since the import, it gets a digest that no file has.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from pathlib import Path
 from typing import NamedTuple
 from zipimport import zipimporter
 
+from dengine_sm._base.import_times import since_import
 from dengine_sm._base.platform import boot_time_ns
 
 MAIN = ("__main__", "__mp_main__")
@@ -29,7 +31,7 @@ class Loaded(NamedTuple):
     file: str
     digest: str
     read_ns: int
-    """The time since the computer booted."""
+    """When the module was imported, as the time since the computer booted."""
     origin: object
     """The module's spec, which a reload replaces; for a script, the module itself."""
 
@@ -76,7 +78,9 @@ def loaded(name: str) -> Loaded | None:
         if (known := _known.get(name)) and known.origin is origin and known.file is file:
             return known
         if found := _digest_of(file):
-            _known[name] = known = Loaded(file, found, boot_time_ns(), origin)
+            age_ns, has_changed = since_import(name, file)
+            found = digest(f"before {found}".encode()) if has_changed else found
+            _known[name] = known = Loaded(file, found, boot_time_ns() - age_ns, origin)
             return known
     return None
 

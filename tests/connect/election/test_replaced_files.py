@@ -2,8 +2,10 @@
 
 import importlib
 import sys
+import time
 
 import pytest
+from support.polling import until
 from support.programs import Programs
 from support.variants import usually
 
@@ -79,3 +81,20 @@ def test_a_module_keeps_its_digest_from_the_import_until_a_reload(tmp_path, monk
         assert digest() == loaded_code.digest(b"PRICE = 200")
     finally:
         del sys.modules["late_app"], sys.modules["late_prices"]
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_the_file_of_a_plain_class_is_known_to_be_replaced(tmp_path, monkeypatch, is_edited):
+    (file := tmp_path / "late_plain.py").write_text("class App: ...")
+    monkeypatch.syspath_prepend(tmp_path)
+    app, imported_ns = importlib.import_module("late_plain"), time.time_ns()
+    try:
+        if is_edited:  # the clock of a file system is coarse
+            until(lambda: file.write_text("class App: 2") and file.stat().st_ctime_ns > imported_ns)
+
+        observed = loaded_code.digests_of(app.App, "", [], "")["late_plain"]
+
+        assert (observed != loaded_code.digest(file.read_bytes())) == is_edited
+        assert loaded_code.loaded("late_plain").is_replaced() == is_edited
+    finally:
+        del sys.modules["late_plain"]
