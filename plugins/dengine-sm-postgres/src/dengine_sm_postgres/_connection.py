@@ -42,7 +42,7 @@ PgBouncer's "no such database" counts as a refused login: a reload in a failover
 _ABSENT = re.compile(
     "Is the server running|Connection refused|connection (unexpectedly|was closed|not open)"
     "|closed unexpectedly|no connection to|could not (send|receive)|SSL SYSCALL|unexpected eof"
-    "|the database system is|terminating connection|is not confirmed"
+    "|the database system is|terminating connection (due to|because)|is not confirmed"
 )
 """The texts for a server that is unreachable, starts or stops, or a proxy that only hangs up."""
 _integer = partial(int.from_bytes, signed=True)
