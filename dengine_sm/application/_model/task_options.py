@@ -34,8 +34,8 @@ class RetryAfter(Exception):  # noqa: N818 - it is a request, not an error
     """Raise it in a task to run again after a delay, as when a provider answers with 429.
 
     It uses up no attempt, logs no error, and does not count as a failed call. While the task waits,
-    its state is `failing`. Other tasks of the same function do not wait. A negative delay, as
-    from a date that has just passed, counts as none.
+    its state is `failing`. Other tasks of the same function do not wait. A delay of zero or
+    less, as from a date that has just passed, counts as 1 s.
     """
 
     delay: timedelta = timedelta(seconds=1)

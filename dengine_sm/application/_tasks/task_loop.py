@@ -25,13 +25,13 @@ class TaskLoop:
     def __init__(self) -> None:
         self._shared = SHARED_LOOP.get()
         self.loop = self._shared or asyncio.get_running_loop()
-        self._is_closed = asyncio.Event()
+        self._is_idle = asyncio.Event()
         self.is_own = False
         """Whether the loop runs nothing but tasks."""
         self._running: set[asyncio.Task[None]] = set()
         """The asyncio tasks that have not ended; their loop has only weak references to them."""
         self._sentinel: asyncio.Task[object] | None = None
-        """Idles on a shared loop. `asyncio.run` cancels it at its end, with all other tasks."""
+        """Idles on a shared loop while tasks run. The end of `asyncio.run` cancels it with them."""
 
     def open(self) -> None:
         """Start the tasks' own loop if they need one; call this on the node's loop."""
@@ -42,7 +42,8 @@ class TaskLoop:
 
     def is_ending(self) -> bool:
         """Tell whether the program has begun to end the loop that it shares."""
-        return self.has_ended() or bool(self._sentinel and self._sentinel.cancelling())
+        sentinel = self._sentinel
+        return self.has_ended() or bool(sentinel and sentinel.cancelling())
 
     def has_ended(self) -> bool:
         """Tell whether the program has closed the loop that it shares."""
@@ -54,12 +55,19 @@ class TaskLoop:
 
         def create() -> None:
             if self._shared is not None and self._sentinel is None:
-                self._sentinel = loop.create_task(self._is_closed.wait(), name="dengine-sm-tasks")
+                self._is_idle = asyncio.Event()
+                self._sentinel = loop.create_task(self._is_idle.wait(), name="dengine-sm-tasks")
             self._running.add(task := loop.create_task(work()))
-            task.add_done_callback(self._running.discard)
+            task.add_done_callback(self._forget)
 
         soon = loop.call_soon if running_loop() is loop else loop.call_soon_threadsafe
         soon(create, context=context)
+
+    def _forget(self, task: asyncio.Task[None]) -> None:
+        self._running.discard(task)
+        if not (self._running or self.is_ending()):
+            self._sentinel = None
+            self._is_idle.set()
 
     def canceller(self) -> Callable[[], None]:
         """Return a function with which any thread can cancel the calling coroutine."""
@@ -76,8 +84,6 @@ class TaskLoop:
         """Let cancelled tasks end on a shared loop, before the program closes their clients."""
         if self._shared is None:
             return
-        with suppress(RuntimeError):  # the loop is closed
-            self._shared.call_soon_threadsafe(self._is_closed.set)
         end_s = time.monotonic() + _CLEANUP_S
         while self._shared.is_running() and self._running:
             if time.monotonic() > end_s:

@@ -61,7 +61,8 @@ def outcome_of(attempt: Attempt, error: BaseException | None) -> Outcome:
         return _SUCCESS
     if request := _retry_in(error):
         whole_ms, rest = divmod(request.delay, MILLISECOND)
-        return Outcome(_text(request), DEFERRED, max(1, whole_ms + bool(rest)))
+        delay_ms = whole_ms + bool(rest)
+        return Outcome(_text(request), DEFERRED, delay_ms if delay_ms > 0 else 1000)
     if isinstance(error, DeployPending | NewerDataError | LoopBlockedError):
         return Outcome(_text(error), DEFERRED)
     is_final, task, pending = isinstance(error, PermanentError), attempt.task, attempt.pending

@@ -143,6 +143,7 @@ class Workers:
             stay_in(pid)
             if not Context().run(self._attempt, attempt):
                 return
+            stay_in(pid)
             attempt = self._next_attempt()
         self._queued.put(None)  # pass the signal to end on to the next thread
 

@@ -136,6 +136,7 @@ async def test_a_task_that_cancels_itself_has_failed(tmp_path):
         await service.execute(cls.start)
 
         await until_result(lambda: service.query(cls.failures), lambda one: one == [1])
+        await until_async(lambda: len(asyncio.all_tasks()) == 1)
 
 
 async def test_a_share_loop_that_cannot_work_is_refused(tmp_path):

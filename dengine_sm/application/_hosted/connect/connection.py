@@ -302,7 +302,8 @@ class AsyncConnection(_Base[M], AsyncBase):
         Args:
             share_loop: run async tasks on the caller's event loop, so that they can use its clients
                 and pools. A task that blocks then blocks everything on that loop. Pass it in every
-                worker, and stop serving before the loop ends. Of nested calls, the first decides.
+                worker, and stop serving before you end the loop or cancel all its tasks. Of nested
+                calls, the first decides.
         """
         if not isinstance(share_loop, bool):
             raise TypeError(
