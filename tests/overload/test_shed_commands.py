@@ -132,6 +132,27 @@ def test_overlapping_batches_share_the_room(new_worker, url, behind_late_command
     assert ([bool(one) for one in errors], worker.total()) == ([0, 1, 1, 1, 1, 0], HOLD + 2)
 
 
+@only_async
+@pytest.mark.parametrize("machine", [Counter])
+def test_a_stalled_node_gets_no_further_batches(new_worker, url, clock):
+    worker = new_worker(url).serve()
+    with ThreadPoolExecutor(3) as threads:
+        try:
+            threads.submit(worker.add, HOLD)
+            until(entered.is_set)
+            clock.now_s += 3
+            threads.submit(worker.add)
+            until(lambda: len(worker.queue._handed) == 2 or worker.queue._waiting)
+            threads.submit(worker.add)
+            until(lambda: worker.queue._under_way + len(worker.queue._waiting) == 3)
+            worker.dispatcher.run(asyncio.sleep(0.05))
+            assert worker.queue._waiting
+        finally:
+            gate.set()
+
+    assert worker.total() == HOLD + 2
+
+
 @pytest.mark.parametrize("connecting", [connect])
 def test_blocking_callers_use_the_queue_after_a_timeout(new_worker, clock, monkeypatch):
     def time_out(*args):

@@ -57,6 +57,10 @@ FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.01, 0.2
 _MOST_OVERLAPPING = 64
 _MOST_SOCKETS = 24
 """How many batches may wait in the primary worker. Each takes a thread of the event loop's pool."""
+_STALLED_S = 2.0
+"""The node gets no further batch while an earlier one has waited there for this long, or for a
+quarter of its time limit. In an outage, later calls then fail with a known outcome.
+"""
 _GATHER_S = 0.002
 """The longest pause after a batch of several commands. Their callers are likely to call again at
 once, and the pause lets those new commands share one batch.
@@ -95,9 +99,8 @@ class CommandQueue:
         """The calls that have left the queue for a separate asyncio task, by that task. The task
         either sends them, or waits before it queues them for a retry.
         """
-        self._handed: dict[asyncio.Task[object], int] = {}
-        """The sizes of the batches that wait in the node after `Sender.hand_over`, by their tasks.
-        """
+        self._handed: dict[asyncio.Task[object], tuple[int, float]] = {}
+        """The size and the time of each batch that waits in the node after `Sender.hand_over`."""
         self._hands_over = sender.hands_over
         self._is_asleep = False
         """Whether the sending coroutine `run` is waiting for new calls, so that `add` may have to
@@ -236,13 +239,16 @@ class CommandQueue:
         assert self._worker is not None
         is_queued, handed = self._loop.create_future(), self._handed
         task = self._set_aside(self._attempt(calls, is_queued), calls)
-        handed[task] = len(calls)
+        handed[task] = len(calls), time.monotonic()
         task.add_done_callback(handed.pop)
         task.add_done_callback(lambda _: _resume(is_queued))
         await is_queued
+        stalled_s = min(_STALLED_S, self._timeout_s / 4)
         # Further calls wait here, where their callers can still take them back.
-        while sum(handed.values()) >= MAX_BATCH_COMMANDS or (
-            len(handed) >= _MOST_SOCKETS and not self._worker.node
+        while handed and (
+            sum(size for size, _ in handed.values()) >= MAX_BATCH_COMMANDS
+            or (len(handed) >= _MOST_SOCKETS and not self._worker.node)
+            or time.monotonic() - next(iter(handed.values()))[1] > stalled_s
         ):
             await asyncio.wait(handed, return_when=asyncio.FIRST_COMPLETED)
 

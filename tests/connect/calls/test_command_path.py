@@ -125,7 +125,11 @@ def test_a_command_is_sent_to_a_server_while_another_waits_there(workers, new_wo
 @only_async
 @pytest.mark.parametrize("machine", [Counter])
 @in_both_places
-def test_commands_reach_a_waiting_node_of_a_shared_log_in_order(new_worker, url, place):
+def test_commands_reach_a_waiting_node_of_a_shared_log_in_order(
+    new_worker, url, place, monkeypatch
+):
+    monkeypatch.setattr("dengine_sm._connect.calls.command_queue._STALLED_S", 60)
+
     async def calls():
         await asyncio.gather(*await as_one_batch(worker, *[0] * 60))  # opens the sessions
         tasks = await as_one_batch(worker, HOLD)
