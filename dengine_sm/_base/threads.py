@@ -23,6 +23,7 @@ T = TypeVar("T")
 _USUAL_THREADS, _MOST_THREADS = 4, 256
 _WAIT_S, _QUICK_S = 0.05, 0.005
 _QUERY = "dengine-sm-query"
+_IDLE_SHARE = 0.1
 _BUSY_SHARE, _STUCK_S = 0.25, 1.0
 """In an overload, the pool grows only if the process uses less than this part of a core, or if no
 query has ended for this time.
@@ -159,6 +160,12 @@ class Worker:
             settle(value)
 
 
+def _was_idle(since_s: float, cpu_s: float) -> bool:
+    """Tell whether this process has hardly computed for a while, given both times back then."""
+    took_s = time.monotonic() - since_s
+    return took_s > 4 * _WAIT_S and time.process_time() - cpu_s < _IDLE_SHARE * took_s
+
+
 class QueryThreads:
     """Runs users' queries, for any event loop.
 
@@ -168,9 +175,14 @@ class QueryThreads:
 
     In an overload, queries that compute get no additional threads, which would take the GIL from
     the event loop. They run in a second pool, since the first has grown by then.
+
+    Args:
+        are_independent: whether the queries never wait for each other. If they are slow while the
+            process is idle, holding some back would not help the others.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, are_independent: bool = False) -> None:
+        self._are_independent = are_independent
         self._worker = Worker(_QUERY, _USUAL_THREADS)
         self._few = Worker(_QUERY, _USUAL_THREADS)
         self._usage = -math.inf, 0.0, True
@@ -189,6 +201,7 @@ class QueryThreads:
         """
         began_s: float | None = None
         is_wanted = True
+        slow_since: tuple[float, float] | None = None
 
         def timed() -> T:
             nonlocal began_s
@@ -202,6 +215,8 @@ class QueryThreads:
                 self._mean_s += (min(self._finished_s - began_s, _WAIT_S) - self._mean_s) / 32
 
         def unblock() -> None:
+            nonlocal slow_since
+            slow_since = slow_since or (time.monotonic(), time.process_time())
             if began_s is not None or not is_wanted:
                 return
             if self._mean_s < _QUICK_S and time.monotonic() - self._finished_s < _WAIT_S:
@@ -221,6 +236,8 @@ class QueryThreads:
         finally:
             if not (is_wanted := must_run and result.cancelled()):
                 timer.cancel()
+            if limit and slow_since and self._are_independent and _was_idle(*slow_since):
+                limit.parallel = _MOST_THREADS
 
     def _is_computing(self) -> bool:
         """Tell whether the process has lately been busy, and queries still end."""

@@ -305,6 +305,27 @@ async def test_an_overload_gives_more_threads_only_to_queries_that_wait(monkeypa
         pool.close()
 
 
+@pytest.mark.parametrize(("cpu_s", "is_limited"), [(0, False), (30, True)])
+async def test_queries_that_only_wait_are_no_overload(clock, monkeypatch, cpu_s, is_limited):
+    monkeypatch.setattr(threads, "time", clock)
+    reads = []
+    clock.process_time = lambda: reads.append(None) or 0
+    pool, may_end = threads.QueryThreads(are_independent=True), threading.Event()
+    gate, query = Callers().gate, partial(pool.run, may_end.wait)
+    calls = [asyncio.create_task(gate.run_async(query, 30)) for _ in range(3)]
+    await until_async(lambda: len(reads) >= 3)
+
+    clock.now_s, clock.process_time = clock.now_s + 30, lambda: cpu_s
+    calls[0].cancel()
+    await asyncio.wait(calls[:1])
+    observed = gate.overload is not None
+    may_end.set()
+    await asyncio.wait(calls)
+    pool.close()
+
+    assert observed == is_limited
+
+
 async def test_a_query_is_skipped_if_its_caller_has_gone(monkeypatch):
     monkeypatch.setattr(threads, "_USUAL_THREADS", 1)
     monkeypatch.setattr(threads, "_MOST_THREADS", 1)

@@ -37,6 +37,8 @@ TABLE = {
     "the surplus lasts": (SHEDDING, 11, 11, 11, 12, {}, (11, "sheds")),
     "all calls fit": (SHEDDING, 11, 11, 11, 11, {}, None),
     "the node falls silent": (SILENT, 30, 11, 0, 99, TIMED_OUT, (6, "limits")),
+    "slow calls that only wait": (SHEDDING, 20, 1, 11, 99, {"parallel": 100}, None),
+    "more of them than threads": (None, 30, 0, 9, 99, TIMED_OUT | {"parallel": 99}, (1, "limits")),
     "an outage begins": (SHEDDING, 30, 11, 0, 300, OUTAGE, None),
 }
 VERDICTS = {(False, -math.inf): "limits", (True, -math.inf): "sheds next", (True, 90): "sheds"}

@@ -32,6 +32,7 @@ class Ticket:
 
     waiter: Waiter
     """Gets True when the request may begin, and False when it is shed."""
+    parallel = 0
 
     def __init__(self, gate: Gate, limit_s: float, size: int, trivial: int = 0) -> None:
         self._gate, self.limit_s, self.size = gate, limit_s, size
@@ -184,7 +185,8 @@ class Gate:
             self._answers += ticket.measured * is_answered
             pending = len(self._passed) + self._riders + self._admitted_size + self._waiting_size
             counts = size, self._answers - ticket.answers, pending
-            attempt = Attempt(ticket.sent_s, now_s, *counts, is_answered, is_late, is_outage)
+            flags = is_answered, is_late, is_outage
+            attempt = Attempt(ticket.sent_s, now_s, *counts, *flags, ticket.parallel)
             self.overload = after_attempt(self.overload, attempt, ticket.limit_s)
             shed = self._take_surplus()
             self._admit()

@@ -39,6 +39,8 @@ class Attempt(NamedTuple):
     """Whether the time of a caller had run out."""
     is_outage: bool = False
     """Whether the calls have failed because the node or its log is out of reach."""
+    parallel: int = 0
+    """How many such calls could run at once without slowing each other, if that is known."""
 
 
 class Overload(NamedTuple):
@@ -67,7 +69,7 @@ def after_attempt(state: Overload | None, attempt: Attempt, limit_s: float) -> O
     now_s, share_s = attempt.ended_s, limit_s * _SHARE
     took_s = max(now_s - attempt.sent_s, 1e-6)
     speed = attempt.answers / took_s
-    if attempt.is_outage:
+    if attempt.is_outage or attempt.pending < attempt.parallel:
         return None
     if state is None:
         if not attempt.is_late or attempt.pending <= speed * limit_s:

@@ -24,6 +24,9 @@ SPARED = ContextVar("spared", default=False)
 class Limit(Protocol):
     """What the code that runs a call knows of the gate that the call has passed."""
 
+    parallel: int
+    """That code may set this; see `Attempt.parallel`."""
+
     @property
     def is_overloaded(self) -> bool:
         """Whether the gate is limiting its calls, or the time of this call has run out."""

@@ -144,7 +144,7 @@ class LocalReader:
         self._commit: Future[None] | None = None
         self.idle_watches = IdleWatches()
         self.is_closed = False
-        self._threads = QueryThreads()
+        self._threads = QueryThreads(are_independent=True)
 
     @property
     def has_outgrown(self) -> bool:
