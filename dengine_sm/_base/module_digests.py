@@ -64,15 +64,19 @@ def modules_of(cls: type) -> dict[str, Loaded]:
         except (AttributeError, KeyError, TypeError):  # a module without a file
             continue
         is_own = top == package or not (is_library or top in (*MAIN, "dengine_sm"))
-        if is_own and (one := loaded(name)):
+        if is_own and (one := _loaded(name, module)):
             modules[MAIN[0] if name in MAIN else name] = one
     return modules
 
 
 def loaded(name: str) -> Loaded | None:
     """Return what a module was loaded from; None if it has no file that can be read."""
+    return _loaded(name, sys.modules.get(name))
+
+
+def _loaded(name: str, module: object) -> Loaded | None:
     with suppress(AttributeError, KeyError, TypeError):
-        members = object.__getattribute__(module := sys.modules[name], "__dict__")
+        members = object.__getattribute__(module, "__dict__")
         file, origin = members["__file__"], members.get("__spec__") or module
         # IPython's `%run` uses a script's module again, but gives it a new string as `__file__`.
         if (known := _known.get(name)) and known.origin is origin and known.file is file:
