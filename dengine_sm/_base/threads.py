@@ -216,7 +216,8 @@ class QueryThreads:
 
         def unblock() -> None:
             nonlocal slow_since
-            slow_since = slow_since or (time.monotonic(), time.process_time())
+            if self._are_independent and not slow_since:
+                slow_since = time.monotonic(), time.process_time()
             if began_s is not None or not is_wanted:
                 return
             if self._mean_s < _QUICK_S and time.monotonic() - self._finished_s < _WAIT_S:
@@ -236,7 +237,7 @@ class QueryThreads:
         finally:
             if not (is_wanted := must_run and result.cancelled()):
                 timer.cancel()
-            if limit and slow_since and self._are_independent and _was_idle(*slow_since):
+            if limit and slow_since and _was_idle(*slow_since):
                 limit.parallel = _MOST_THREADS
 
     def _is_computing(self) -> bool:
