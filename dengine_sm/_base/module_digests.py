@@ -36,8 +36,8 @@ class Loaded(NamedTuple):
     """The module's spec, which a reload replaces; for a script, the module itself."""
 
     def is_replaced(self) -> bool:
-        """Tell whether the file has another content now, or is gone."""
-        return _digest_of(self.file) != self.digest
+        """Tell whether the file has another content; a missing one may have been temporary."""
+        return _digest_of(self.file) not in (None, self.digest)
 
 
 _known: dict[str, Loaded] = {}

@@ -75,6 +75,7 @@ def test_a_module_keeps_its_digest_from_the_import_until_a_reload(tmp_path, monk
     try:
         prices.unlink()
         assert digest() == loaded_code.digest(b"PRICE = 1")
+        assert not loaded_code.loaded("late_prices").is_replaced()
         prices.write_text("PRICE = 200")
         assert digest() == loaded_code.digest(b"PRICE = 1")
         importlib.reload(app.late_prices)

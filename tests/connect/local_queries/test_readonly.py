@@ -201,7 +201,7 @@ def test_a_worker_joins_and_reads_on_a_full_disk(data, monkeypatch):
 
 def test_a_damaged_log_is_no_shorter_state(data):
     for file in (data / "log").glob("*.log"):
-        file.write_bytes(file.read_bytes().replace(b"ann", b"bob"))
+        file.write_bytes(file.read_bytes().replace(b"('ann')", b"('bob')"))
 
     with pytest.raises(DataLossError, match="damaged at offset"):
         connect(SITE, data, readonly=True).query(SITE.show, COUNT)
