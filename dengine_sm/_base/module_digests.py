@@ -37,7 +37,12 @@ class Loaded(NamedTuple):
 
     def is_replaced(self) -> bool:
         """Tell whether the file has another content; a missing one may have been temporary."""
-        return _digest_of(self.file) not in (None, self.digest)
+        try:
+            os.stat(self.file)
+        except OSError as exc:
+            if not isinstance(exc, NotADirectoryError):  # otherwise it is in a zip file
+                return False
+        return _digest_of(self.file) != self.digest
 
 
 _known: dict[str, Loaded] = {}

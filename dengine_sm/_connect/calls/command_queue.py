@@ -59,7 +59,7 @@ _MOST_SOCKETS = 24
 """How many batches may wait in the primary worker. Each takes a thread of the event loop's pool."""
 _STALLED_S = 2.0
 """The node gets no further batch while an earlier one has waited there for this long, or for a
-quarter of its time limit. In an outage, later calls then fail with a known outcome.
+quarter of its time limit. In an outage, the primary worker's later calls then fail unsent.
 """
 _GATHER_S = 0.002
 """The longest pause after a batch of several commands. Their callers are likely to call again at
