@@ -121,7 +121,8 @@ class Task(Generic[P, R]):
         shutdown_grace: timedelta | None = None,
     ):
         self.function, self.timeout, self._names = function, timeout, names
-        self.attempts, self.shutdown_grace = attempts, shutdown_grace
+        self.attempts = attempts
+        self.shutdown_grace = shutdown_grace
         self.concurrency, self.rate_limit = concurrency, rate_limit
         self._is_async = inspect.iscoroutinefunction(function)
         self.name: str = function.__name__
