@@ -170,14 +170,14 @@ class Backlog:
             if self._uncounted is None:
                 self._uncounted = {True: ((0, 0), (FAILED, 0)), False: (0, tasks.last_number() + 1)}
             for is_retry, (start, stop) in [*self._uncounted.items()]:
-                found, resume = _step(tasks, start, stop, _STEP_ROWS)
+                found, rest = _counting_step(tasks, start, stop)
                 with self._lock:
                     for lane, key in found:
                         self._count(lane, key, 1)
-                if resume is None:
+                if rest is None:
                     del self._uncounted[is_retry]
                 else:
-                    self._uncounted[is_retry] = resume, stop
+                    self._uncounted[is_retry] = rest
             if short := self._short_lane():
                 self._refill(tasks, short)
 
@@ -200,6 +200,22 @@ class Backlog:
                     for other, key in found:
                         if other == lane and first <= key <= last:
                             line.add(key)
+
+
+def _counting_step(
+    tasks: Tasks, start: Any, stop: Any
+) -> tuple[list[tuple[Lane, Any]], tuple[Any, Any] | None]:
+    """Return the lanes and keys of some tasks of a range, and the rest of the range or None.
+
+    Pending tasks are read from both ends. A function without a backlog has only recent tasks, and
+    they would otherwise wait until all other rows have been read.
+    """
+    newest = _STEP_ROWS // 2 if type(start) is int else 0
+    found, start = _step(tasks, start, stop, _STEP_ROWS - newest)
+    if start is not None and newest:
+        end, stop = stop, max(start, stop - newest)
+        found += _step(tasks, stop, end, newest)[0]
+    return found, None if start in (None, stop) else (start, stop)
 
 
 def _step(tasks: Tasks, start: Any, stop: Any, most: int) -> tuple[list[tuple[Lane, Any]], Any]:

@@ -113,8 +113,9 @@ async def test_an_urgent_task_takes_the_next_slot(app_of, tmp_path, monkeypatch,
     monkeypatch.setattr(backlog, "_STEP_ROWS", 20)
     app = app_of(kind)
     async with idle_node(app, tmp_path) as node:
-        await node.execute(app.App.add, 100)
+        await node.execute(app.App.add, 50)
         await node.execute(app.App.add, int(restarts), "urgent")
+        await node.execute(app.App.add, 50)
 
     async with node_of(app.App, tmp_path) as node:
         await until_async(lambda: len(app.begun) == 16)
@@ -126,7 +127,7 @@ async def test_an_urgent_task_takes_the_next_slot(app_of, tmp_path, monkeypatch,
         await until_counts(node)
 
     assert app.begun.pop(16) == "urgent"
-    assert sorted(app.begun) == [*range(100)]
+    assert sorted(app.begun) == sorted([*range(50)] * 2)
 
 
 @both_kinds
@@ -158,6 +159,17 @@ async def test_the_status_counts_each_task_only_once(app_of, tmp_path, monkeypat
         await node.execute(app.App.drop, ids[:2])
 
         assert await functions_of(node) == {"bulk": {"running": 0, "waiting": 3}}
+
+
+async def test_a_restart_finds_the_newest_tasks_in_its_first_step(app_of, tmp_path, monkeypatch):
+    monkeypatch.setattr(backlog, "_STEP_ROWS", 4)
+    async with idle_node(app := app_of(), tmp_path) as node:
+        await node.execute(app.App.add, 50)
+        await node.execute(app.App.add, 1, "urgent")
+
+        state_of(node).backlog.read()
+
+        assert state_of(node).backlog.counts() == {"bulk": 3, "urgent": 1}
 
 
 async def test_a_function_that_has_moved_keeps_its_limit(app_of, tmp_path):
