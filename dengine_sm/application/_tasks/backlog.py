@@ -210,12 +210,12 @@ def _counting_step(
     Pending tasks are read from both ends. A function without a backlog has only recent tasks, and
     they would otherwise wait until all other rows have been read.
     """
-    newest = _STEP_ROWS // 2 if type(start) is int else 0
-    found, start = _step(tasks, start, stop, _STEP_ROWS - newest)
-    if start is not None and newest:
-        end, stop = stop, max(start, stop - newest)
-        found += _step(tasks, stop, end, newest)[0]
-    return found, None if start in (None, stop) else (start, stop)
+    newest: list[tuple[Lane, Any]] = []
+    if type(start) is int:
+        end, stop = stop, max(start, stop - _STEP_ROWS // 2)
+        newest = _step(tasks, stop, end, _STEP_ROWS)[0]
+    oldest, resume = _step(tasks, start, stop, _STEP_ROWS - len(newest))
+    return oldest + newest, None if resume is None else (resume, stop)
 
 
 def _step(tasks: Tasks, start: Any, stop: Any, most: int) -> tuple[list[tuple[Lane, Any]], Any]:

@@ -164,7 +164,8 @@ async def test_the_status_counts_each_task_only_once(app_of, tmp_path, monkeypat
 async def test_a_restart_finds_the_newest_tasks_in_its_first_step(app_of, tmp_path, monkeypatch):
     monkeypatch.setattr(backlog, "_STEP_ROWS", 4)
     async with idle_node(app := app_of(), tmp_path) as node:
-        await node.execute(app.App.add, 50)
+        ids = await node.execute(app.App.add, 50)
+        await node.execute(app.App.drop, ids[-1:])
         await node.execute(app.App.add, 1, "urgent")
 
         state_of(node).backlog.read()
