@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import queue
+import threading
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -17,6 +18,7 @@ _BATCH = 5_000
 _CHARGED: list[int] = []
 _MAILED: queue.SimpleQueue[tuple[float, int]] = queue.SimpleQueue()
 """For each urgent task: when it began, and how many other tasks had begun."""
+_IS_READ = threading.Event()
 
 
 @task
@@ -30,11 +32,19 @@ async def mail() -> None:
     _MAILED.put((time.perf_counter(), len(_CHARGED)))
 
 
+@task
+async def note_middle() -> None:
+    """Tell that the whole backlog has been read, because a restart reads its middle last."""
+    _IS_READ.set()
+
+
 class Billing(Machine, strict=True, needs_serve=True):
     @command
-    def bill(self, first: int, end: int) -> None:
+    def bill(self, first: int, end: int, middle: int) -> None:
         for invoice in range(first, end):
             after_commit(charge, invoice)
+            if invoice == middle:
+                after_commit(note_middle)
 
     @command
     def log_in(self) -> None:
@@ -49,13 +59,13 @@ def _resident_mib() -> float:
 def _fill(data: Path, backend: str, size: int) -> None:
     with connect(Billing, data, backend=backend, run_tasks=False, timeout_s=120).serve() as billing:
         for first in range(0, size, _BATCH):
-            billing.execute(Billing.bill, first, min(size, first + _BATCH))
+            billing.execute(Billing.bill, first, min(size, first + _BATCH), size // 2)
         billing.execute(Billing.log_in)
 
 
 def _mib_without_runner(data: Path) -> float:
     with connect(Billing, data, run_tasks=False).serve() as billing:
-        billing.execute(Billing.bill, 0, 0)
+        billing.execute(Billing.bill, 0, 0, 0)
         return _resident_mib()
 
 
@@ -70,6 +80,7 @@ def _restart(data: Path, patience_s: float) -> tuple[dict[str, str], float]:
             before = len(_CHARGED)
             # The urgent task may have begun before its command returned.
             others = f"{max(0, _MAILED.get(timeout=patience_s)[1] - before):,}"
+        _IS_READ.wait(patience_s)
         return {"Others that begin first": others, "Wait after a restart": delay}, _resident_mib()
 
 
