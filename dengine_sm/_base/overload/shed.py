@@ -25,7 +25,7 @@ class Limit(Protocol):
     """What the code that runs a call knows of the gate that the call has passed."""
 
     parallel: int
-    """That code may set this; see `Attempt.parallel`."""
+    """The call's `Attempt.parallel`, which the code that runs the call may set."""
 
     @property
     def is_overloaded(self) -> bool:

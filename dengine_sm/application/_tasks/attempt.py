@@ -18,10 +18,10 @@ class Stage(Enum):
     """How far an attempt has come. Before it runs, it can still lose its slot."""
 
     UNANNOUNCED = auto()
-    """It may kill the process, so it waits until a report has recorded it in the log."""
+    """The attempt may kill the process, so it waits until a report has recorded it in the log."""
     ANNOUNCED = auto()
     QUEUED = auto()
-    """It was handed to a thread or an event loop."""
+    """The attempt was handed to a thread or an event loop."""
     RUNNING = auto()
 
 
