@@ -136,17 +136,19 @@ def test_overlapping_batches_share_the_room(new_worker, url, behind_late_command
 @pytest.mark.parametrize("machine", [Counter])
 def test_a_stalled_node_gets_no_further_batches(new_worker, url, clock):
     worker = new_worker(url).serve()
+    queue = worker.queue
     with ThreadPoolExecutor(3) as threads:
         try:
             threads.submit(worker.add, HOLD)
             until(entered.is_set)
             clock.now_s += 3
-            threads.submit(worker.add)
-            until(lambda: len(worker.queue._handed) == 2 or worker.queue._waiting)
-            threads.submit(worker.add)
-            until(lambda: worker.queue._under_way + len(worker.queue._waiting) == 3)
-            worker.dispatcher.run(asyncio.sleep(0.05))
-            assert worker.queue._waiting
+            # The first of these calls may still go. The loop sees it before the second is made, so
+            # that the two cannot go as one batch.
+            for count in 2, 3:
+                threads.submit(worker.add)
+                until(lambda count=count: queue._under_way + len(queue._waiting) == count)
+                worker.dispatcher.run(asyncio.sleep(0.05))
+            assert queue._waiting
         finally:
             gate.set()
 
