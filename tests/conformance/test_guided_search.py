@@ -108,7 +108,7 @@ def test_a_search_with_very_slow_steps_gives_up_with_a_warning(trial_of, monkeyp
 
 
 def test_repeated_waits_lead_to_no_date_that_a_correct_machine_cannot_handle(trial_of):
-    step = Step(0, readings(b"book ann")[0], wait_ms=10**13)
+    step = Step(0, next(readings(b"book ann")), wait_ms=10**13)
 
     with trial_of("Parcels") as trial:
         (run := Run(trial)).follow(iter([step] * 50))

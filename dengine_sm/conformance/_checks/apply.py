@@ -118,9 +118,10 @@ class ApplyChecks:
     def test_apply_5_malformed_commands_are_rejected(self, trial: Trial) -> None:
         """Apply damaged and hostile commands; then read, restart and install a snapshot.
 
-        The check finds the fields of the workload's commands: in JSON or CBOR, also after an
-        opcode; in words; or in windows of 1 to 8 raw bytes. In a state that accepts the command, it
-        replaces each field by:
+        The check finds the fields of the workload's commands: in words, in JSON that may follow
+        words, in CBOR that may follow an opcode, or in windows of 1 to 8 raw bytes. The summary
+        says if a limit leaves fields out. In a state that accepts the command, the check replaces
+        each field by:
 
         - every other type, and objects and arrays with missing, extra or repeated items;
         - NaN, infinity, negative numbers, the limits of 32 and 64 bits, and integers of up to 5,000

@@ -7,15 +7,13 @@ total and a new count of deposits do not.
 
 from __future__ import annotations
 
-import json
 import re
 from collections import Counter, defaultdict
 from collections.abc import Hashable, Iterator, Sequence
-from contextlib import suppress
 from itertools import islice
 from typing import Any
 
-from dengine_sm._base.codec import decode_any, encode
+from dengine_sm.conformance._guided.messages import readings
 
 Answers = dict[str, Any]
 """What a machine has answered in one state, by the name of the read or command."""
@@ -112,12 +110,9 @@ def _parts(value: Any) -> _Parts:
 def _parsed(value: Any) -> Any:
     """Decode an answer: JSON or CBOR into dicts and lists, and other text into lists of words."""
     if isinstance(value, bytes):
-        for decode in json.loads, decode_any:
-            with suppress(Exception):
-                if isinstance(decoded := decode(value), dict | list) and (
-                    decode is json.loads or len(encode(decoded)) >= len(value)  # or CBOR by chance
-                ):
-                    return decoded
+        message = next(readings(value))
+        if message.form in ("json", "cbor") and not message.tree[0]:
+            return message.tree[1]
         value = value.decode("latin-1")
     if isinstance(value, str) and not _WORD.fullmatch(value):
         return [_WORD.findall(row) for row in re.split("[\n,;]", value)]

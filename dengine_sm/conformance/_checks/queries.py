@@ -5,7 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dengine_sm.conformance._faults.nondeterminism import ask_watched
-from dengine_sm.conformance._fuzz.mutations import FIXED, ODD_KEYS, fields_of, truncations
+from dengine_sm.conformance._fuzz.mutations import (
+    FIXED,
+    ODD_KEYS,
+    mutants_of,
+    truncations,
+    with_odd_texts,
+)
+from dengine_sm.conformance._guided.messages import fields_of
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.findings import describe_error, shown
 from dengine_sm.conformance._harness.subject import key_reads, query_reads
@@ -40,7 +47,7 @@ def warn_of_clocks(trial: Trial) -> None:
 
 def _hostile(trial: Trial, originals: Sequence[bytes]) -> list[bytes]:
     fields = [field for one in originals for field in fields_of(one)]
-    mutants = [one for field in fields for one in (*field.mutants(), *field.with_odd_texts())]
+    mutants = [one for field in fields for one in (*mutants_of(field), *with_odd_texts(field))]
     mutants += [cut for one in originals for cut in truncations(one)]
     count = min(trial.if_fast(trial.effort(1000, 10_000, 100_000)), len(mutants))
     drawn = trial.rng.sample(mutants, count)

@@ -8,8 +8,9 @@ from random import Random
 
 import attrs
 
-from dengine_sm.conformance._fuzz.mutations import FIXED, fields_of, truncations
+from dengine_sm.conformance._fuzz.mutations import FIXED, mutants_of, truncations
 from dengine_sm.conformance._fuzz.variations import renamed, similar_to, values_in
+from dengine_sm.conformance._guided.messages import fields_of
 from dengine_sm.conformance._harness.calendar import AWKWARD_TIMES_MS, FIRST_TIME_MS
 from dengine_sm.conformance._harness.findings import Steps
 from dengine_sm.conformance._harness.tally import Tally
@@ -96,7 +97,7 @@ class Histories:
         """Return a history of examples with a missing or wrong field, likely mistakes first."""
         examples = self._examples[:_MOST_EXAMPLES]
         fields = [field for one in examples for field in fields_of(one) if field.form != "raw"]
-        kinds = [*map(truncations, examples), *(field.mutants() for field in fields), FIXED]
+        kinds = [*map(truncations, examples), *(mutants_of(field) for field in fields), FIXED]
         drawn = islice(
             filter(None, chain(*zip_longest(*kinds))), self._trial.if_fast(_MOST_MALFORMED)
         )

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import random
+import re
 from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import attrs
 
-from dengine_sm.conformance._fuzz.mutations import CommandField, fields_of
+from dengine_sm.conformance._guided.messages import Field, fields_of, readings
 from dengine_sm.conformance._harness.case import Case, Chunks
 
 if TYPE_CHECKING:
@@ -26,7 +27,7 @@ class Example:
 
     earlier: Sequence[bytes]
     command: bytes
-    field: CommandField
+    field: Field
     is_accepted: bool
 
 
@@ -55,21 +56,21 @@ def find_examples(trial: Trial) -> list[Example]:
     runs.sort(key=lambda run: not run[2])
 
     fields = {command: fields_of(command) for _, command, _ in runs}
-    labels = {command: _labels(command, fields[command]) for command in fields}
+    labels = {command: _labels(command) for command in fields}
     counts = Counter(label for command in labels for label in labels[command])
     # The kit cannot tell which field is the verb: any frequent value may be it.
     verbs = dict(counts.most_common(_MOST_VERBS))
     # A variant of an example has other values but the same verb, so the examples have all verbs.
     if given := trial.given_examples:
-        verbs = {label: 1 for one in given for label in _labels(one, fields_of(one))}
+        verbs = {label: 1 for one in given for label in _labels(one)}
     seen: set[Any] = set()
     ranked = []
     for earlier, command, is_accepted in runs:
         kinds = [None, *(label for label in labels[command] if label in verbs)]
         for field in fields[command]:
-            if new := {(kind, field.path) for kind in kinds} - seen:
+            if new := {(kind, field.path, field.message.reading) for kind in kinds} - seen:
                 seen |= new
-                rank = not is_accepted, field.form == "raw", len(field.path)
+                rank = not is_accepted, field.message.reading > 0, len(field.path)
                 ranked.append((rank, Example(earlier, command, field, is_accepted)))
     return [example for _, example in sorted(ranked, key=lambda pair: pair[0])]
 
@@ -80,28 +81,31 @@ def by_kind(commands: Sequence[bytes]) -> list[list[bytes]]:
     A command's kind is the most frequent of its `_labels`, which is usually its verb, such as
     `add`.
     """
-    labels = {command: _labels(command, fields_of(command)) for command in dict.fromkeys(commands)}
+    labels = {command: _labels(command) for command in dict.fromkeys(commands)}
     counts = Counter(label for command in commands for label in labels[command])
     kinds: dict[Any, list[bytes]] = {}
     for command in labels:
-        kind = max(labels[command], key=counts.__getitem__, default=None)
+        # A label of nearly all commands, such as a version, is no verb if there is another.
+        kind = max(
+            labels[command], key=lambda one: counts[one] < 0.9 * len(commands) and counts[one]
+        )
         # Commands with rare labels share one group. Otherwise most groups would be commands of
         # random bytes.
         kinds.setdefault(kind if counts[kind] > len(commands) / 50 else None, []).append(command)
     return [*kinds.values()]
 
 
-def _labels(command: bytes, fields: Sequence[CommandField]) -> list[Any]:
+def _labels(command: bytes) -> list[Any]:
     """Return the parts of a command that may be its verb, such as `add`.
 
-    For words or raw bytes, that is the command's beginning. For JSON or CBOR, they are the
-    top-level fields that hold a text, come first in a list, or are named `op` or `type`.
+    One is the first word or byte. In JSON or CBOR, they are the top-level fields that hold a text,
+    come first in a list, or are named `op` or `type`.
     """
-    if not fields or fields[0].form in ("word", "raw"):
-        return [command[:3] if command[:3].isalpha() else command[:1]]
-    outer = [field for field in fields if len(field.path) == 2]
-    return [
-        (field.path, repr(field.value))
-        for field in outer
-        if isinstance(field.value, str) or field.path[1] in (0, "op", "type")
+    message = next(readings(command))
+    beginning = word[0] if (word := re.match(rb"[A-Za-z_-]{3,}", command)) else command[:1]
+    labels: list[Any] = [
+        (one.name, repr(one.value))
+        for one in (message.places if message.form in ("json", "cbor") else ())
+        if len(one.path) == 2 and (isinstance(one.value, str) or one.name in (0, "op", "type"))
     ]
+    return [beginning, *labels] if message.tree[0] or not labels else labels

@@ -9,7 +9,14 @@ from itertools import chain
 
 from dengine_sm.conformance._fuzz.divergence import run_on_replicas
 from dengine_sm.conformance._fuzz.example_commands import at_once
-from dengine_sm.conformance._fuzz.mutations import FIXED, ODD_KEYS, fields_of, truncations
+from dengine_sm.conformance._fuzz.mutations import (
+    FIXED,
+    ODD_KEYS,
+    mutants_of,
+    truncations,
+    with_odd_texts,
+)
+from dengine_sm.conformance._guided.messages import fields_of, has_more_fields
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.replicas import Replicas
 from dengine_sm.conformance._harness.subject import key_reads
@@ -30,15 +37,21 @@ def attack_each_field(trial: Trial) -> None:
     original command run first, so that a variant is not rejected merely for lack of state.
     """
     examples = [one for one in trial.examples if one.field.form != "raw"]
-    examples = examples[: trial.effort(32, 200, 3000)]
+    if len(examples) > (most := trial.effort(200, 1000, 100_000)):
+        what = f"hostile values in {len(examples) - most} of {len(examples)} fields"
+        trial.partly_tested(what, "use a longer profile")
+    for one in filter(has_more_fields, trial.given_examples):
+        what = f"hostile values in the last or deepest fields of {trial.describe(one)}"
+        trial.partly_tested(what, "give examples with extreme values there")
+    examples = examples[:most]
     # Raw fields are all taken, because each has only a few mutants.
     examples += [one for one in trial.examples if one.field.form == "raw"]
-    queue = deque((one.earlier, one.command, deque(one.field.mutants())) for one in examples)
+    queue = deque((one.earlier, one.command, deque(mutants_of(one.field))) for one in examples)
     commands = {one.command: one.earlier for one in examples}
     queue += [(earlier, one, deque(truncations(one))) for one, earlier in commands.items()]
     queue.appendleft((trial.commands[:8], trial.commands[0], deque(FIXED)))
     _take_turns(trial, queue)
-    texts = [(one.earlier, one.command, deque(one.field.with_odd_texts())) for one in examples]
+    texts = [(one.earlier, one.command, deque(with_odd_texts(one.field))) for one in examples]
     _take_turns(trial, deque(turn for turn in texts if turn[2]))
 
 
@@ -52,6 +65,10 @@ def _take_turns(trial: Trial, queue: deque[tuple[Sequence[bytes], bytes, deque[b
         run_on_replicas(trial, at_once(earlier), partial(_attack, original, mutants), _ODD_READS)
         if mutants:
             queue.append(turn)
+    # The remaining variants of a field share one run, so that each field gets each value.
+    for earlier, _, mutants in queue:
+        if not trial.findings:
+            _renew_after_rejections(trial, [earlier, [one for one in mutants for _ in "12"]], 0)
 
 
 def _attack(original: bytes, mutants: deque[bytes], case: Case, replicas: Replicas) -> None:
@@ -93,7 +110,7 @@ def attack_within_chunks(trial: Trial) -> None:
     if trial.findings:
         return
     examples = trial.examples[:100]
-    mutants = [mutant for one in examples for mutant in one.field.mutants()] or FIXED
+    mutants = [mutant for one in examples for mutant in mutants_of(one.field)] or FIXED
     count = trial.if_fast(trial.effort(150, 1500, 30_000))
     drawn = [trial.rng.choices(one, k=count) for one in (trial.commands, mutants) * 2]
     with trial.case(at_once(*zip(*drawn, strict=True))) as case:
@@ -119,7 +136,7 @@ def attack_at_once(trial: Trial) -> None:
     mutants = [*chain.from_iterable(map(truncations, originals))]
     if not trial.logs_effects:  # the arguments of a `Machine` come only from its strategies
         fields = chain.from_iterable(map(fields_of, originals))
-        mutants += chain.from_iterable(field.mutants() for field in fields)
+        mutants += chain.from_iterable(mutants_of(field) for field in fields)
     commands = [*FIXED, *rng.choices(mutants, k=count), *rng.choices(trial.commands, k=count)]
     rng.shuffle(commands)
     chunks = [commands[at : at + 50] for at in range(0, len(commands), 50)]

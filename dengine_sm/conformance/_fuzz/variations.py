@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from random import Random
 from typing import Any
 
-from dengine_sm.conformance._fuzz.mutations import CommandField, fields_of
+from dengine_sm.conformance._guided.messages import MOST_FIELDS, MOST_OFFSET, Field, readings
 
 _NAMES = ["Zo\u00eb", "bob", "\u6771\u4eac", "carol", "dave", "erin", "zed", "ab", "abc", "mia"]
 _COUNTS = [1, 2, 10, 3, 9, 0, 7, 11, 100, 4, 20, 256, 1000, 70_000]
@@ -16,20 +16,17 @@ _DAYS = ["2028-02-29", "2027-01-31", "2028-12-31", "2027-01-01", "2027-03-28", "
 _MOST_VARIANTS = 120
 
 
-def ordinary_fields(command: bytes) -> list[CommandField]:
+def ordinary_fields(command: bytes) -> list[Field]:
     """Return a command's fields that hold a single value, except a first word that is a verb."""
-    fields = fields_of(command)
-    words = [one for one in fields if one.form == "word"]
-    if not command.decode(errors="surrogateescape").isprintable() and (
-        single := [one for one in fields if one.form == "raw" and len(one.value) == 1]
-    ):
-        return single[1:]
-    if words:
-        return words[len(words) > 1 and words[0].value.isalpha() :]
-    return [one for one in fields if type(one.value) in (str, bytes, int, float)]
+    message = next(readings(command))
+    if message.form == "raw":
+        return message.fields[1:MOST_OFFSET]
+    fields = [one for one in message.fields if type(one.value) in (str, bytes, int, float)]
+    has_verb = len(fields) > 1 and fields[0].form == "words" and text_of(fields[0]).isalpha()
+    return fields[has_verb:MOST_FIELDS]
 
 
-def text_of(field: CommandField) -> str:
+def text_of(field: Field) -> str:
     """Return a field's value as text, so that values compare equal across encodings.
 
     For example, the word `5` in a text command and the number 5 in a JSON command both give "5".
@@ -61,12 +58,12 @@ def similar_to(text: str) -> list[str]:
     return [one for one in dict.fromkeys(others) if one != text]
 
 
-def _holding(field: CommandField, text: str) -> bytes:
-    kind: Any = int if field.form == "raw" else type(field.value)
+def _holding(field: Field, text: str) -> bytes:
+    kind: Any = {"raw": int, "words": str}.get(field.form, type(field.value))
     try:
         return field.holding(text.encode() if kind is bytes else kind(text))
     except ValueError:  # a number cannot take this text
-        return field.before + field.after
+        return field.spliced(b"")
 
 
 def renamed(command: bytes, old: str, new: str) -> bytes:

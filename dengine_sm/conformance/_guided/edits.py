@@ -13,11 +13,10 @@ import attrs
 from dengine_sm.conformance._fuzz.mutations import ODD_VALUES
 from dengine_sm.conformance._fuzz.variations import similar_to
 from dengine_sm.conformance._guided.messages import (
+    Field,
     Message,
-    Path,
     Reference,
     converted,
-    name_of,
     values_of,
 )
 from dengine_sm.conformance._guided.runs import Run, Step
@@ -51,12 +50,11 @@ class Editor:
         self._rng = rng
         self._words = {word: at for at, word in enumerate(_words_in(constants))}
         self._verbs = {
-            value
+            one.value
             for step in examples
-            for path, value in step.message.fields
-            if isinstance(value, str) and value in self._words
-            if name_of(path) in _VERB_NAMES
-            or (path == step.message.fields[0][0] and path[-1] in (0, 1))
+            for at, one in enumerate(step.message.fields)
+            if isinstance(one.value, str) and one.value in self._words
+            if one.name in _VERB_NAMES or (at == 0 and one.path[-1] in (0, 1))
         }
         self._all_words = [*self._words]
         self._word_list = _words_in(near) or self._all_words or ["x"]
@@ -69,18 +67,20 @@ class Editor:
         """Return a step with another value or field, two values swapped, or a longer list."""
         message, rng = step.message, self._rng
         if message.form == "raw" and rng.random() < 0.7:
-            message, at = self._regrouped(message)
-            if isinstance(piece := message.tree[1][at], bytes):
-                changed = message.holding((1, at), self._other(piece, "raw", run))
+            window = self._window(message)
+            if isinstance(window.value, bytes):
+                changed = window.message.holding(window.path, self._other(window.value, "raw", run))
                 return attrs.evolve(step, message=changed)
         if rng.random() < (0.3 if self._is_aimed else 0.15) or not message.fields:
             return attrs.evolve(step, message=self._reshaped(message, run))
-        path, old = self._field(message)
+        field = self._field(message)
+        path, old = field.path, field.value
         if rng.random() < (0.5 if isinstance(old, Reference) else 0.1):
-            alike = [one for one in message.fields[:12] if type(one[1]) is type(old)]
-            other, value = rng.choice(alike or [(path, old)])
-            if other != path and not (self._is_verb(old) or self._is_verb(value)):
-                return attrs.evolve(step, message=message.holding(path, value).holding(other, old))
+            alike = [one for one in message.fields[:12] if type(one.value) is type(old)]
+            other = rng.choice(alike or [field])
+            if other is not field and not (self._is_verb(old) or self._is_verb(other.value)):
+                swapped = message.holding(path, other.value).holding(other.path, old)
+                return attrs.evolve(step, message=swapped)
         old = run.value_of(old) if isinstance(old, Reference) else old
         new = self._other(old, message.form, run)
         if self._is_verb(old) and self._is_verb(new):  # its answers would count for the wrong kind
@@ -97,32 +97,32 @@ class Editor:
             for position, (name, value) in enumerate(values_of(answers[-1 - back % len(answers)]))
         ]
         for one in run.accepted[-1:] + self._some(run.accepted, 1):
-            offers += [(name_of(path), value, None) for path, value in one.message.fields[:12]]
+            offers += [(field.name, field.value, None) for field in one.message.fields[:12]]
         if not offers or not message.fields:
             return step
         places, share = [self._field(message)], rng.choice((0, 0.3, 0.6, 0.9))
         if message.form == "raw":  # it has no fields, so some bytes make room for an answer
             offers = self._some(offers[: rng.choice((1, 99))], 1)
             size = len(offers[0][1]) if isinstance(offers[0][1], bytes) else 0
-            message, at = self._regrouped(message, size)
-            places, share = [((1, at), message.tree[1][at])], 0
-        for path, old in message.fields[:12]:
-            if isinstance(old, Reference):
+            window = self._window(message, size)
+            message, places, share = window.message, [window], 0
+        for field in message.fields[:12]:
+            if isinstance(old := field.value, Reference):
                 own = rng.choice((old.back, old.back + back, back, rng.randrange(4)))
                 moved = run.reference(old.kind, old.position, own, old.example)
-                message = message.holding(path, moved)
-                places += [(path, old)] * (rng.random() < 0.1)
-            elif rng.random() < share * self._weight(message, path, old):
-                places.append((path, old))
+                message = message.holding(field.path, moved)
+                places += [field] * (rng.random() < 0.1)
+            elif rng.random() < share * self._weight(field):
+                places.append(field)
         sources: list[tuple[int, int]] = []
-        for path, old in dict(places).items():
-            if self._is_verb(old):
+        for path, field in {one.path: one for one in places}.items():
+            if self._is_verb(old := field.value):
                 continue
             old = old.example if isinstance(old, Reference) else old
             # A value that merely looks alike must not crowd out the answers.
             some = [one for one in offers if one[2]] if rng.random() < 0.5 else []
             weights = [
-                _likeness(name_of(path), old, name, value) * (5 if source in run.ids else 1)
+                _likeness(field.name, old, name, value) * (5 if source in run.ids else 1)
                 for name, value, source in some or offers
             ]
             ((_, new, source),) = rng.choices(some or offers, weights)
@@ -139,7 +139,7 @@ class Editor:
 
     def scaled(self, steps: Sequence[Step], run: Run) -> list[Step]:
         """Return steps with one number in most amounts, since a large order needs a large stock."""
-        numbers = [one for step in steps for _, one in step.message.fields if type(one) is int]
+        numbers = [one.value for one in _fields_in(steps) if type(one.value) is int]
         new = int(self._number(1, run))
         olds = [one for one in dict.fromkeys(numbers) if self._rng.random() < 0.8]
         return [_with_values(step, olds, lambda _: new) for step in steps]
@@ -156,7 +156,7 @@ class Editor:
     def renamed(self, steps: Sequence[Step], run: Run) -> list[Step]:
         """Return steps in which one value is replaced everywhere, as for a second customer."""
         message = self._rng.choice(steps).message
-        if not message.fields or isinstance(old := self._field(message)[1], Reference):
+        if not message.fields or isinstance(old := self._field(message).value, Reference):
             return [*steps]
         new = old if self._is_verb(old) else self._other(old, message.form, run)
         return [_with_values(step, [old], lambda _: new) for step in steps]
@@ -171,12 +171,8 @@ class Editor:
     def _names_in(self, steps: Sequence[Step]) -> list[Any]:
         """Choose the values that differ in each repetition of some steps: none, some, or all."""
         rng = self._rng
-        names = [
-            value
-            for step in steps
-            for path, value in step.message.fields
-            if type(value) in (str, bytes, int) and self._weight(step.message, path, value) == 1
-        ]
+        fields = (one for one in _fields_in(steps) if self._weight(one) == 1)
+        names = [one.value for one in fields if type(one.value) in (str, bytes, int)]
         texts = [one for one in names if not isinstance(one, int)]
         some = self._some(names, rng.choice((1, len(names) // 2 + 1)))
         # With these, each repetition of a single step takes another of the earlier items.
@@ -204,21 +200,22 @@ class Editor:
     def _some(self, items: Sequence[T], count: int) -> list[T]:
         return self._rng.sample(items, min(len(items), count))
 
-    def _weight(self, message: Message, path: Path, value: Any) -> float:
+    def _weight(self, field: Field) -> float:
         """Return how much a field is worth varying. Another verb mostly spoils the command."""
+        message, path, value = field.message, field.path, field.value
         if not isinstance(value, str):
             return 0.1 if message.form == "raw" and path == (1, 0) and message.tree[1][1:] else 1
         if value in self._words:
             return 0.05 if value in self._verbs else 0.7
-        is_first = path == message.fields[0][0] and len(message.fields) > 1
+        is_first = field is message.fields[0] and len(message.fields) > 1
         return 0.3 if is_first and value.isalpha() else 1
 
     def _is_verb(self, value: object) -> bool:
         return isinstance(value, str) and value in self._verbs
 
-    def _field(self, message: Message) -> tuple[Path, Any]:
+    def _field(self, message: Message) -> Field:
         fields = self._some(message.fields, 12)
-        return self._rng.choices(fields, [self._weight(message, *one) for one in fields])[0]
+        return self._rng.choices(fields, [*map(self._weight, fields)])[0]
 
     def _other(self, old: Any, form: str, run: Run) -> Any:
         rng = self._rng
@@ -250,7 +247,7 @@ class Editor:
     def _used_number(self, run: Run) -> float:
         """Return a number from an earlier command or answer, or else a constant."""
         rng = self._rng
-        values = [one for step in self._some(run.accepted, 2) for _, one in step.message.fields]
+        values = [one.value for one in _fields_in(self._some(run.accepted, 2))]
         for answers in self._some([*run.answers.values()], 1):
             values += (value for _, value in values_of(answers[-1]))
         numbers = [one for one in values if type(one) in (int, float) and abs(one) < 1e30]
@@ -278,13 +275,14 @@ class Editor:
     def _reshaped(self, message: Message, run: Run) -> Message:
         """Add or remove a field, or give a list as many items as a constant."""
         rng = self._rng
-        path, old = rng.choice([one for one in message.places if isinstance(one[1], dict | list)])
+        place = rng.choice([one for one in message.places if isinstance(one.value, dict | list)])
+        path, old = place.path, place.value
         words, number = self._word_list, self._number(1, run)
         word = words[at := rng.randrange(len(words))]
         following = words[(at + 1) % len(words)]  # as in `get("tier") == "gold"`
         extra = rng.choice([following, following, rng.choice(words), number, number, True])
         if message.form != "raw" and rng.random() < 0.2 and message.fields:
-            extra = rng.choice(message.fields)[1]
+            extra = rng.choice(message.fields).value
         choice, new = rng.random(), old.copy()
         if old and choice < 0.2:
             del new[rng.choice([*old]) if isinstance(old, dict) else rng.randrange(len(old))]
@@ -301,15 +299,15 @@ class Editor:
             new = _lengthened(old, count, is_words=path == (0,), is_same=rng.random() < 0.3)
         return message.holding(path, new)
 
-    def _regrouped(self, message: Message, size: int = 0) -> tuple[Message, int]:
-        """Join some pieces of raw bytes into one value; return the message and its position."""
-        pieces, rng = message.tree[1] or [b""], self._rng
-        size = size or rng.choice((1, 2, 4, 4, 8, len(pieces)))
-        at = rng.choice((1, -size, rng.randrange(len(pieces)))) % len(pieces)
-        end = at + size
-        if all(type(one) is bytes for one in pieces[at:end]):
-            pieces = [*pieces[:at], b"".join(pieces[at:end]), *pieces[end:]]
-        return message.holding((1,), pieces), at
+    def _window(self, message: Message, size: int = 0) -> Field:
+        """Choose some pieces of raw bytes, and return them as one field."""
+        count, rng = len(message.tree[1]) or 1, self._rng
+        size = size or rng.choice((1, 2, 4, 4, 8, count))
+        return message.window(rng.choice((1, -size, rng.randrange(count))) % count, size)
+
+
+def _fields_in(steps: Sequence[Step]) -> list[Field]:
+    return [field for step in steps for field in step.message.fields]
 
 
 def _words_in(constants: Constants) -> list[str]:
@@ -364,9 +362,9 @@ def _numbered(value: Any, number: int) -> Any:
 
 def _with_values(step: Step, olds: Sequence[Any], new_for: Any) -> Step:
     message = step.message
-    for path, value in message.fields[:24] if olds else ():
-        if value in olds:
-            message = message.holding(path, new_for(value))
+    for one in message.fields[:24] if olds else ():
+        if one.value in olds:
+            message = message.holding(one.path, new_for(one.value))
     return step if message is step.message else attrs.evolve(step, message=message)
 
 

@@ -1,4 +1,4 @@
-"""Commands, queries and answers as trees of values, in words, JSON, CBOR or raw bytes."""
+"""The one parser of commands, queries and answers, which are words, JSON, CBOR or raw bytes."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import json
 import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import product
 from typing import Any
 
 import attrs
@@ -21,7 +22,13 @@ _WORDS = [re.compile(one) for one in (r"([^\s:,;=|\0]+)", r"([^\s\0]+)", r"([^\W
 _NUMBER = re.compile(r"0|-?[1-9][0-9]{0,30}")
 _MOST_ANSWER_BYTES = 4096
 _MOST_VALUES = 24
-_MOST_DEPTH = 6
+_MOST_DEPTH = 10
+_MOST_PIECES = 10_000
+MOST_FIELDS, MOST_OFFSET = 200, 24
+_MARK = "\1field\1"
+"""A placeholder for a field's value, at which the encoded message is split."""
+_FIRST_KEY = ...
+"""The end of a path that leads to the first key of an object, and not to one of its values."""
 
 
 @attrs.frozen
@@ -41,6 +48,45 @@ class Reference:
     """The value that the reference replaces. It gives the type, and is used if no answer exists."""
 
 
+@attrs.define(eq=False)
+class Field:
+    """A value or a container in a message."""
+
+    message: Message
+    path: Path
+    value: Any
+
+    @property
+    def form(self) -> str:
+        """How the field is encoded. Words may also precede a document."""
+        return self.message.form if self.path[0] else "words"
+
+    @property
+    def name(self) -> object:
+        """The key of the field in a document, or its position among words or items."""
+        return self.path[-1] if self.path[0] else self.path[1]
+
+    @property
+    def takes_text(self) -> bool:
+        """Whether a text in this field keeps the field's type."""
+        return self.form == "words" or (self.form != "raw" and isinstance(self.value, str | bytes))
+
+    @functools.cached_property
+    def _around(self) -> tuple[bytes, ...]:
+        marked = self.message.holding(self.path, _MARK).constant
+        return marked.partition(ENCODERS[self.form](_MARK))[::2]
+
+    def spliced(self, data: bytes) -> bytes:
+        """Return the message with any bytes in this field, also those that no encoder writes."""
+        return data.join(self._around)
+
+    def holding(self, value: Any) -> bytes:
+        """Return the message with a value in this field. Raw bytes take a number, cut to size."""
+        if self.form == "raw":
+            value = (int(value) % 256 ** len(self.value)).to_bytes(len(self.value))
+        return self.spliced(ENCODERS[self.form](value))
+
+
 @attrs.frozen(eq=False)
 class Message:
     """A command or a query. Its tree is never changed, so messages share their parts."""
@@ -50,27 +96,43 @@ class Message:
     tree: list[Any]
     """Two items: a list of [separator, word], and the document or the pieces of raw bytes after it.
     """
+    reading: int = 0
+    """Distinguishes the ways to split the same bytes into fields; 0 is the usual way."""
 
     @functools.cached_property
-    def places(self) -> list[tuple[Path, Any]]:
-        """Each value and each container of the message, with its path."""
+    def places(self) -> list[Field]:
+        """Each value and each container of the message."""
         pairs, document = self.tree
-        words = [((0, at, 1), word) for at, pair in enumerate(pairs) for word in pair[1:]]
-        return [*words, *([((0,), pairs)] if self.form == "words" else _places(document, (1,)))]
+        words = [Field(self, (0, at, 1), word) for at, one in enumerate(pairs) for word in one[1:]]
+        if self.form == "words":
+            return [*words, Field(self, (0,), pairs)]
+        return [*words, *self._places(document, (1,))]
+
+    def _places(self, value: Any, path: Path) -> Iterator[Field]:
+        yield Field(self, path, value)
+        if isinstance(value, dict | list) and len(path) < _MOST_DEPTH:
+            for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+                yield from self._places(item, (*path, key))
 
     @functools.cached_property
-    def fields(self) -> list[tuple[Path, Any]]:
+    def fields(self) -> list[Field]:
         """The places that hold a single value."""
-        return [one for one in self.places if not isinstance(one[1], dict | list)]
+        return [one for one in self.places if not isinstance(one.value, dict | list)]
 
     @functools.cached_property
     def references(self) -> list[Reference]:
         """The values that stand for a part of an earlier answer."""
-        return [value for _, value in self.fields if isinstance(value, Reference)]
+        return [one.value for one in self.fields if isinstance(one.value, Reference)]
 
     @functools.cached_property
-    def _constant(self) -> bytes:
-        return self._encoded(self.tree)
+    def constant(self) -> bytes:
+        """The bytes of a message that has no references."""
+        words, document = self.tree
+        parts = [part for pair in words for part in pair] + (document if self.form == "raw" else [])
+        head = b"".join(map(bytes_of, parts))
+        with suppress(UnicodeError):  # CBOR has no surrogates
+            return head + ENCODERS[self.form](document) if self.form in ("json", "cbor") else head
+        return head
 
     def holding(self, path: Path, value: Any) -> Message:
         """Return this message with another value at a path."""
@@ -78,25 +140,18 @@ class Message:
 
     def encoded(self, resolve: Callable[[Reference], Any]) -> bytes:
         """Return the bytes of this message, with a value in place of each reference."""
-        if not self.references:
-            return self._constant
-        tree = self.tree
-        for path, value in self.fields:
-            if isinstance(value, Reference):
-                tree = _replaced(tree, path, resolve(value))
-        return self._encoded(tree)
+        message = self
+        for one in self.fields if self.references else ():
+            if isinstance(one.value, Reference):
+                message = message.holding(one.path, resolve(one.value))
+        return message.constant
 
-    def _encoded(self, tree: list[Any]) -> bytes:
-        words, document = tree
-        head = b"".join(bytes_of(part) for pair in words for part in pair)
-        if self.form == "json":
-            text = json.dumps(document, separators=(",", ":"), default=_text_of)
-            return head + text.encode()
-        if self.form == "raw":
-            return b"".join(map(bytes_of, document))
-        with suppress(UnicodeError):  # CBOR has no surrogates
-            return head + codec.encode(document) if self.form == "cbor" else head
-        return head
+    def window(self, at: int, size: int) -> Field:
+        """Return some pieces of raw bytes as one field, unless a reference is among them."""
+        pieces = self.tree[1] or [b""]
+        if all(type(one) is bytes for one in pieces[at : at + size]):
+            pieces = [*pieces[:at], b"".join(pieces[at : at + size]), *pieces[at + size :]]
+        return Field(Message("raw", [[], pieces], size), (1, at), pieces[at])
 
 
 def _text_of(value: object) -> str:
@@ -111,6 +166,14 @@ def bytes_of(value: object) -> bytes:
         return str(value).encode(errors="surrogateescape")
     except UnicodeError:
         return str(value).encode(errors="surrogatepass")
+
+
+ENCODERS: dict[str, Callable[[Any], bytes]] = {
+    "json": lambda value: json.dumps(value, separators=(",", ":"), default=_text_of).encode(),
+    "cbor": codec.encode,
+    "words": bytes_of,
+    "raw": bytes_of,
+}
 
 
 def converted(value: Any, like: Any, form: str) -> Any:
@@ -128,48 +191,81 @@ def converted(value: Any, like: Any, form: str) -> Any:
     return _word(_text_of(value)) if isinstance(value, str | bytes) else value
 
 
-def name_of(path: Path) -> object:
-    """Return the key of a value in a document, or its position among words or items."""
-    return path[1] if path[0] == 0 else path[-1]
-
-
 def _word(text: str) -> str | int:
     return int(text) if _NUMBER.fullmatch(text) else text
 
 
 def _pairs(text: str, words: re.Pattern[str]) -> list[list[Any]]:
-    *parts, end = words.split(text)
+    *parts, end = words.split(text, _MOST_PIECES)
     pairs: list[list[Any]] = [
         [gap, _word(word)] for gap, word in zip(parts[::2], parts[1::2], strict=True)
     ]
     return pairs + [[end]] * bool(end)
 
 
-def readings(data: bytes) -> list[Message]:
-    """Return the ways to split bytes into values, the most likely first."""
-    text = data.decode(errors="surrogateescape")
-    for at in [found.start() for found in re.finditer(r"[{\[]", text[:200])][:1]:
+def _document(data: bytes, text: str, is_text: bool) -> Message | None:
+    """Return a message that ends in JSON, or that is CBOR after at most an opcode."""
+    if bracket := re.search(r"[{\[]", text):
         with suppress(ValueError, RecursionError):
-            return [Message("json", [_pairs(text[:at], _WORDS[0]), json.loads(text[at:])])]
-    is_text = "".join(text.split()).isprintable()
+            document = json.loads(text[bracket.start() :])
+            return Message("json", [_pairs(text[: bracket.start()], _WORDS[0]), document])
     for at in () if is_text else (0, 1):
         with suppress(Exception):  # not everything that decodes can be encoded
             value = codec.decode_any(data[at:])
             is_whole = len(codec.encode(value)) >= len(data) - at  # or it begins so by chance
             if is_whole and isinstance(value, dict | list):
-                return [Message("cbor", [[[data[:at]]], value])]
-    splits = {repr(pairs): pairs for pairs in (_pairs(text, words) for words in _WORDS)}
-    found = [Message("words", [pairs, None]) for pairs in splits.values()]
-    if is_text:
-        return found
-    return [Message("raw", [[], [data[at : at + 1] for at in range(len(data))]]), found[0]]
+                return Message("cbor", [[[data[:at]]] * at, value])
+    return None
+
+
+def readings(data: bytes) -> Iterator[Message]:
+    """Yield the ways to split bytes into values, the most likely first."""
+    text = data.decode(errors="surrogateescape")
+    is_text = "".join(text.split()).isprintable()
+    if document := _document(data, text, is_text):
+        yield document
+        return
+    if not is_text:
+        pieces = [bytes([one]) for one in data[:_MOST_PIECES]] + [data[_MOST_PIECES:]]
+        yield Message("raw", [[], [*filter(None, pieces)]])
+    splits = []
+    for reading, words in enumerate(_WORDS if is_text else _WORDS[:1]):
+        if (pairs := _pairs(text, words)) not in splits:
+            splits.append(pairs)
+            yield Message("words", [pairs, None], reading)
+
+
+def fields_of(data: bytes) -> list[Field]:
+    """Return the fields of all readings that are worth replacing, up to `MOST_FIELDS`."""
+    first, *others = readings(data)
+    if first.form == "raw":
+        sizes = product((8, 4, 2, 1), range(MOST_OFFSET))
+        windows = [first.window(at, size) for size, at in sizes if at + size <= len(data)]
+        return others[0].fields[:8] + windows
+    fields = first.fields if first.form == "words" else first.places
+    # The keys of a nested object are often the caller's data.
+    nested = [one for one in fields if one.path[1:] and one.value and isinstance(one.value, dict)]
+    keys = [Field(first, (*one.path, _FIRST_KEY), next(iter(one.value))) for one in nested]
+    # Another reading finds the numbers in words such as `add(5)` and `x=5&y=7`.
+    numbers = [one for other in others for one in other.fields if type(one.value) is int]
+    distinct: dict[object, Field] = {}
+    for one in (sorted(fields + keys, key=lambda one: len(one.path)) + numbers)[:MOST_FIELDS]:
+        distinct.setdefault(one.spliced(b"\0") if numbers else one, one)
+    return [*distinct.values()]
+
+
+def has_more_fields(data: bytes) -> bool:
+    """Tell whether a message is so long or so deep that `fields_of` leaves some fields out."""
+    first = next(readings(data))
+    is_deep = any(len(one.path) == _MOST_DEPTH for one in {*first.places} - {*first.fields})
+    return is_deep or len(first.places) > (MOST_OFFSET + 1 if first.form == "raw" else MOST_FIELDS)
 
 
 @functools.lru_cache(maxsize=4096)
 def values_of(answer: bytes) -> list[tuple[object, Any]]:
     """Return the values in an answer that may be an id or a token, each with its name, if any."""
     found: list[tuple[object, Any]] = []
-    messages = readings(answer) if len(answer) <= _MOST_ANSWER_BYTES else []
+    messages = readings(answer) if len(answer) <= _MOST_ANSWER_BYTES else ()
     for message in messages:
         if message.form == "raw":
             found.append((None, answer))
@@ -180,23 +276,20 @@ def values_of(answer: bytes) -> list[tuple[object, Any]]:
                     found.append((None, part))
             found += [(None, int.from_bytes(answer[-8:], one)) for one in ("big", "little")]
             break
-        own = [(name_of(path), value) for path, value in message.fields]
-        own += [(None, key) for _, one in message.places if isinstance(one, dict) for key in one]
+        own = [(one.name, one.value) for one in message.fields]
+        own += [
+            (None, key) for one in message.places if type(one.value) is dict for key in one.value
+        ]
         known = [value for _, value in found]
         found += [one for one in own if one[1] not in known]
     return [one for one in found if type(one[1]) in (int, float, str, bytes)][:_MOST_VALUES]
 
 
-def _places(value: Any, path: Path) -> Iterator[tuple[Path, Any]]:
-    yield path, value
-    if isinstance(value, dict | list) and len(path) < _MOST_DEPTH:
-        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from _places(item, (*path, key))
-
-
 def _replaced(tree: Any, path: Path, value: Any) -> Any:
     if not path:
         return value
+    if path[0] is _FIRST_KEY:
+        return dict(zip([value, *[*tree][1:]], tree.values(), strict=True))
     copy = tree.copy()
     copy[path[0]] = _replaced(tree[path[0]], path[1:], value)
     return copy

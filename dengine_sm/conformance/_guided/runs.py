@@ -240,7 +240,8 @@ class Run:
     def pinned(self, step: Step) -> Step:
         """Return a step whose references keep their present answers, whatever answers follow."""
         message = step.message
-        for path, one in message.fields:
+        for field in message.fields:
+            path, one = field.path, field.value
             if isinstance(one, Reference) and (count := len(self.answers.get(one.kind, ()))):
                 message = message.holding(path, attrs.evolve(one, back=one.back % count - count))
         return attrs.evolve(step, message=message)

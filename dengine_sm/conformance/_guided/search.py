@@ -205,9 +205,10 @@ class GuidedSearch:
         """Tell whether a step is its example with references in place of some of the values."""
         if not step.message.references or self._examples[step.kind] in self.linked:
             return False
-        own = [one for one in step.message.fields if not isinstance(one[1], Reference)]
+        own = [one for one in step.message.fields if not isinstance(one.value, Reference)]
         examples = self._steps[step.kind][: self._readings[step.kind]]
-        return bool(own) and any(all(at in one.message.fields for at in own) for one in examples)
+        values = ({field.path: field.value for field in one.message.fields} for one in examples)
+        return bool(own) and any(all(of.get(one.path) == one.value for one in own) for of in values)
 
     def _in_order(self, run: Run) -> Plan:
         """Yield the examples in order, each with other earlier answers until it is accepted.
@@ -401,7 +402,7 @@ class GuidedSearch:
 
 def _magnitude(step: Step) -> int:
     """Return about the number of digits of the largest number in a step, up to 10."""
-    numbers = (value for _, value in step.message.fields[:12] if type(value) is int)
+    numbers = (one.value for one in step.message.fields[:12] if type(one.value) is int)
     return min(max(numbers, default=0).bit_length() // 3, 10)
 
 

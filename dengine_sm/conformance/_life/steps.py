@@ -10,7 +10,8 @@ from random import Random
 import attrs
 
 from dengine_sm.conformance._fuzz.example_commands import Example, at_once
-from dengine_sm.conformance._fuzz.mutations import ODD_KEYS, fields_of
+from dengine_sm.conformance._fuzz.mutations import ODD_KEYS, mutants_of, with_odd_texts
+from dengine_sm.conformance._guided.messages import fields_of
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.subject import key_reads, query_reads
 from dengine_sm.conformance._harness.trial import Trial
@@ -156,7 +157,7 @@ class Script:
     def odd_commands(self, step: Step) -> Iterator[Action]:
         rng = step.rng()
         for example in rng.sample(self._examples, min(len(self._examples), 4)):
-            odd = [*example.field.with_odd_texts(), *example.field.mutants()]
+            odd = [*with_odd_texts(example.field), *mutants_of(example.field)]
             # Whether a deeply nested value is accepted depends on the depth of the stack.
             odd = [one for one in odd if len(one) < len(example.command) + 200]
             rng.shuffle(odd)
@@ -311,5 +312,4 @@ def _longest_text(trial: Trial, example: Example) -> int:
 
 
 def _is_text(example: Example) -> bool:
-    field = example.field
-    return example.is_accepted and field.form != "raw" and isinstance(field.value, str | bytes)
+    return example.is_accepted and example.field.takes_text

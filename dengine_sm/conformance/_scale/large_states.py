@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import attrs
 
 from dengine_sm.conformance._fuzz.example_commands import at_once
-from dengine_sm.conformance._fuzz.mutations import CommandField, fields_of
+from dengine_sm.conformance._guided.messages import Field, bytes_of, readings
 from dengine_sm.conformance._harness.case import Case
 from dengine_sm.kv import Put, encode_command
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 REMEDY = "give Workload.grow or an example that adds an item; declare a fixed size as is_bounded"
 
 PROBES = 12
-_MOST_FIELDS = 150
+_MOST_FIELDS, _MOST_KEYS = 150, 24
 _FIRST = 1000
 """The offset that is added to an item's number in its key. It makes the keys differ from those of
 the workload, and gives the first 9,000 the same length.
@@ -121,9 +121,9 @@ def keys_in(commands: Iterable[bytes]) -> list[bytes]:
 
     The kit does not know under which key a command stores an item, so it guesses these.
     """
-    values = [field.value for one in commands for field in fields_of(one) if field.form != "raw"]
-    texts = [str(one).encode(errors="replace") for one in values if type(one) in (str, int)]
-    return sorted({*texts, *(one for one in values if type(one) is bytes)})
+    messages = (next(one for one in readings(data) if one.form != "raw") for data in commands)
+    values = (field.value for message in messages for field in message.fields[:_MOST_KEYS])
+    return sorted({bytes_of(one) for one in values if type(one) in (str, int, bytes)})
 
 
 def _with_key(trial: Trial, growth: Growth) -> Growth:
@@ -136,7 +136,7 @@ def _with_key(trial: Trial, growth: Growth) -> Growth:
     return growth
 
 
-def _takes_names(field: CommandField) -> bool:
+def _takes_names(field: Field) -> bool:
     if field.form == "raw":
         return len(field.value) > 1
     return type(field.value) in (str, bytes, int)
@@ -150,8 +150,8 @@ def _put(number: int, text: str) -> bytes:
     return encode_command(Put(_key(number), text.encode() or b"%d" % number * 25))
 
 
-def _renamed(field: CommandField, number: int, text: str) -> bytes:
-    is_number = isinstance(field.value, int) or (field.form == "word" and field.value.isdigit())
+def _renamed(field: Field, number: int, text: str) -> bytes:
+    is_number = isinstance(field.value, int) or (field.form == "words" and field.value.isdigit())
     if is_number or field.form == "raw":
         return field.holding(_FIRST + number)
     name = _key(number) + text.encode()

@@ -11,6 +11,7 @@ from typing import Any
 
 from dengine_sm.conformance._fuzz.divergence import run_on_replicas
 from dengine_sm.conformance._fuzz.example_commands import at_once
+from dengine_sm.conformance._fuzz.mutations import with_odd_texts
 from dengine_sm.conformance._harness.case import Case, Chunks
 from dengine_sm.conformance._harness.driver import Driver, Reads
 from dengine_sm.conformance._harness.observers import in_threads, stumbling
@@ -201,7 +202,7 @@ def kill_after_odd_texts(trial: Trial) -> None:
     Such texts may break a machine's journal, which it may read only at a start after a kill.
     """
     if not (trial.is_key_value or trial.logs_effects):
-        odd = [[*one.earlier, *one.field.with_odd_texts()] for one in trial.examples[:32]]
+        odd = [[*one.earlier, *with_odd_texts(one.field)] for one in trial.examples[:32]]
         _kill_after(trial, at_once([*chain(*odd), *trial.commands[:8]]), "a state with odd texts")
 
 
