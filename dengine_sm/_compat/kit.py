@@ -17,7 +17,7 @@ from hypothesis.strategies import SearchStrategy
 from dengine_sm._base.deprecation import removal, warn
 from dengine_sm._compat.contract import Durability
 from dengine_sm._compat.plugins import OldFactory
-from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.conformance.workload import Workload
 from dengine_sm.contract import Entry, Outcome, Survives
 from dengine_sm.kv import Limits

@@ -1,21 +1,24 @@
 """The conformance kit tests that a state machine keeps the contract of `dengine_sm.contract`.
 
-_suite.py           StateMachineTests, the class to inherit from
-workload.py         the commands that the kit applies, and how it reads the state
-_checks/            a check for each clause of that contract
-_first_pass/        the cheap part of each clause, which runs first and names the cause
-_guided/            a search that follows the author's code, and feeds answers into later commands
-_coverage/          counts the statements of the author's code, and names those that never ran
-_harness/           one run of a check: the subject under test, its findings, and the verdict
+The folders are layers, and each imports only those above it:
+
+_harness/           for any plugin: findings, verdicts, shrinking and processes
+_commands/          the one parser of commands, with ordinary and hostile values for their fields
+_subject/           the machine under test: trials, cases, replicas, large states and probes
 _faults/            kills, power loss, full disks, damaged files, the detector of nondeterminism
-_fuzz/              hostile commands, reloads and hash seeds, with the workload's own commands
-_scale/             large states and large chunks
-_life/              a real node through restarts, kills and restores, beside a reference replica
 _engine/            checks of a storage engine, compared with a dict
-_key_value/         the workload and the reference model for key-value machines
+_life/              a real node through restarts, kills and restores, beside a reference replica
+_checks/            a check for each clause of the contract
+_search/            short histories and a search that follows the author's code, which run first
+
+Of those layers, the next three folders use only `_harness/`:
+
+_hosts/             the processes and faults that LogStoreTests and BackupTargetTests share
 _log_store/         LogStoreTests, for the store of a shared log
 _backup_target/     BackupTargetTests, for the target of a backup
-_hosts/             the processes and faults that LogStoreTests and BackupTargetTests share
+
+_suite.py           StateMachineTests, the class to inherit from
+workload.py         the commands that the kit applies, and how it reads the state
 pytest_plugin.py    the kit's options, shared fixtures and summary in pytest
 _option_aliases.py  the names that the options had before they got a prefix
 test_backend.py     the test classes that `dengine-sm conformance` runs on a state machine

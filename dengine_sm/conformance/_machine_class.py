@@ -21,7 +21,7 @@ from dengine_sm._loader.source import MachineSource
 from dengine_sm._loader.trial_run import check_machine
 from dengine_sm._simple.plain import is_plain
 from dengine_sm._traits import traits_of
-from dengine_sm.conformance._harness.subject import (
+from dengine_sm.conformance._subject.subject import (
     HOW_TO_GIVE_EXAMPLES,
     Subject,
     given_examples,

@@ -19,10 +19,10 @@ from dengine_sm.conformance._checks.determinism import DeterminismChecks
 from dengine_sm.conformance._checks.read import ReadChecks
 from dengine_sm.conformance._checks.snapshot import SnapshotChecks
 from dengine_sm.conformance._checks.start import StartChecks
-from dengine_sm.conformance._coverage.fixture import counting_lines
-from dengine_sm.conformance._first_pass.causes import causes_for
 from dengine_sm.conformance._harness.base_trial import profile_and_seed, refuse_replacing
-from dengine_sm.conformance._harness.subject import (
+from dengine_sm.conformance._search.causes import causes_for
+from dengine_sm.conformance._search.counting_lines import counting_lines
+from dengine_sm.conformance._subject.subject import (
     EARLIER_VARIABLE,
     EarlierVersion,
     Factory,
@@ -31,7 +31,7 @@ from dengine_sm.conformance._harness.subject import (
     given_examples,
     subject_of_class,
 )
-from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.conformance.workload import Workload
 from dengine_sm.contract import Survives
 

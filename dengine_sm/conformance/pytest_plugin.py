@@ -239,7 +239,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 def _never_ran(terminalreporter: pytest.TerminalReporter) -> Iterator[str]:
     """Yield the author's lines that never ran, for each test class that has no failure."""
-    from dengine_sm.conformance._coverage.never_ran import PROPERTY, never_ran, summary_lines
+    from dengine_sm.conformance._search.never_ran import PROPERTY, never_ran, summary_lines
 
     stats, reports = terminalreporter.stats, dict[tuple[str, str], list[Any]]()
     failed = {one.nodeid.rpartition("::test")[0] for one in stats.get("failed", ())}

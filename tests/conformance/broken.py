@@ -31,7 +31,7 @@ from dengine_sm import (
     StorageError,
     Survives,
 )
-from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.entries import EntryBlock
 from dengine_sm.files import storage_errors
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine

@@ -18,10 +18,9 @@ from conformance.engines import CreatedInSteps, DictEngine, DictView, OnDisk, Pa
 from conformance.machines import JournalEngine
 
 from dengine_sm import Survives
-from dengine_sm.conformance._checks import isolation
+from dengine_sm.conformance._checks import idle_readers, isolation
 from dengine_sm.conformance._engine import faults as engine_faults
 from dengine_sm.conformance._engine import long_views, operations, past, races, shared_readers
-from dengine_sm.conformance._scale import idle_readers
 from dengine_sm.kv import MemoryEngine, state_id
 
 

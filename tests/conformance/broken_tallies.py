@@ -9,7 +9,7 @@ from support.tallies import KEYS, Tally
 
 from dengine_sm import Survives
 from dengine_sm.conformance import Workload
-from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._subject.subject import Subject
 
 WORKLOAD = Workload(
     "tallies",

@@ -32,7 +32,7 @@ from dengine_sm import (
     Survives,
 )
 from dengine_sm.conformance import Workload
-from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.errors import QueryError
 from dengine_sm.files import storage_errors, sync_path
 from dengine_sm.snapshots import checksum_of

@@ -14,7 +14,7 @@ from conformance.machines import JournalEngine
 from dengine_sm_sqlite import SQLiteEngine
 
 from dengine_sm import Survives
-from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.files import sync_path
 from dengine_sm.kv import Engine, KeyValueStateMachine
 

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 from dengine_sm import Rejected, SimpleStateMachine
 from dengine_sm.conformance import Workload
-from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.snapshots import checksum_of
 
 

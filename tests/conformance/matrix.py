@@ -37,24 +37,24 @@ from conformance.broken import BANKS, BROKEN, broken_subject, careful_bank_subje
 from dengine_sm.conformance._engine import long_views  # noqa: E402
 from dengine_sm.conformance._harness.findings import CLAUSES, STORE_CLAUSES  # noqa: E402
 from dengine_sm.conformance._harness.fork_server import ForkServer  # noqa: E402
-from dengine_sm.conformance._harness.subject import Subject  # noqa: E402
-from dengine_sm.conformance._harness.trial import Trial  # noqa: E402
 from dengine_sm.conformance._log_store.subject import StoreSubject  # noqa: E402
 from dengine_sm.conformance._log_store.suite import CHECKS as STORE_CHECKS  # noqa: E402
 from dengine_sm.conformance._log_store.trial import StoreTrial  # noqa: E402
+from dengine_sm.conformance._subject.subject import Subject  # noqa: E402
+from dengine_sm.conformance._subject.trial import Trial  # noqa: E402
 from dengine_sm.conformance._suite import CHECKS  # noqa: E402
 
 CELL, LEFT, TOP = 17, 250, 62
 
 ALONE = {
-    "RestartsWithNoNan": ("APPLY-5", "_fuzz.hostile_commands.attack_each_field"),
-    "RollsBackTheWholeChunk": ("APPLY-5", "_fuzz.hostile_commands.attack_within_chunks"),
-    "StaysAbortedAfterAnOverdraft": ("APPLY-5", "_fuzz.hostile_commands.look_for_traces"),
-    "AuditsCommandsAsJson": ("APPLY-5", "_fuzz.hostile_commands.attack_at_once"),
-    "LosesAnAccountWhenItCompacts": ("APPLY-4", "_scale.size_checks.cut_a_long_log"),
-    "SnapshotsTheFirstPageOnly": ("SNAP-2", "_scale.size_checks.renew_a_large_state"),
-    "SnapshotsOnePageOfSavings": ("SNAP-2", "_scale.size_checks.other_growths"),
-    "FlushesNoMoreAfterManyChunks": ("CRASH-2", "_scale.size_checks.kill_after_many_chunks"),
+    "RestartsWithNoNan": ("APPLY-5", "_checks.hostile_commands.attack_each_field"),
+    "RollsBackTheWholeChunk": ("APPLY-5", "_checks.hostile_commands.attack_within_chunks"),
+    "StaysAbortedAfterAnOverdraft": ("APPLY-5", "_checks.hostile_commands.look_for_traces"),
+    "AuditsCommandsAsJson": ("APPLY-5", "_checks.hostile_commands.attack_at_once"),
+    "LosesAnAccountWhenItCompacts": ("APPLY-4", "_checks.size_checks.cut_a_long_log"),
+    "SnapshotsTheFirstPageOnly": ("SNAP-2", "_checks.size_checks.renew_a_large_state"),
+    "SnapshotsOnePageOfSavings": ("SNAP-2", "_checks.size_checks.other_growths"),
+    "FlushesNoMoreAfterManyChunks": ("CRASH-2", "_checks.size_checks.kill_after_many_chunks"),
     "LoadsAllFilesForASnapshot": ("SNAP-4", None),
     "ResetsByPrefix": ("START-2", "_checks.isolation.machines"),
     "InOrderOfArrival": ("SNAP-3", "_checks.optional_methods.reproducible_snapshots"),

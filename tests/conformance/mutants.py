@@ -128,8 +128,8 @@ def passes(plugin: str, mutant: Mutant | None) -> bool:
 
 def main(plugins: list[str]) -> int:
     """Return 1 if a survivor has no explanation, or an explained mutant was killed."""
-    from dengine_sm.conformance._harness.trial import _sample
-    from dengine_sm.conformance._key_value.workload import key_value_workload
+    from dengine_sm.conformance._subject.key_value_workload import key_value_workload
+    from dengine_sm.conformance._subject.trial import _sample
 
     _sample(key_value_workload(), 0)  # once, instead of in each process
     explained, surprises = tomllib.loads(SURVIVORS.read_text()), 0

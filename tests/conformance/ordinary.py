@@ -18,7 +18,7 @@ import pydantic
 
 from dengine_sm import Rejected, SimpleStateMachine, Survives
 from dengine_sm.conformance import Workload
-from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.kv import MemoryEngine
 
 

@@ -13,7 +13,7 @@ import cbor2
 
 from dengine_sm import Rejected, SimpleStateMachine, Survives
 from dengine_sm.conformance import Workload
-from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._subject.subject import Subject
 
 
 class Parcels(SimpleStateMachine):

@@ -9,9 +9,9 @@ from conformance.trials import after
 
 from dengine_sm import Rejected, SimpleStateMachine, Survives
 from dengine_sm.conformance import Workload
-from dengine_sm.conformance._fuzz.hostile_commands import attack_each_field
-from dengine_sm.conformance._guided.messages import fields_of, has_more_fields
-from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._checks.hostile_commands import attack_each_field
+from dengine_sm.conformance._commands.messages import fields_of, has_more_fields
+from dengine_sm.conformance._subject.subject import Subject
 
 
 def wide(amount, count=30):

@@ -11,8 +11,8 @@ from conformance.trials import ShortTrial
 from hypothesis import strategies as st
 from support.variants import with_repeats
 
-from dengine_sm.conformance._harness.subject import Subject
-from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.conformance._subject.subject import Subject
+from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.conformance._suite import CHECKS
 
 MISTAKES = [name for name in BANKS if BANKS[name].clause]

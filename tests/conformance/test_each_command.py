@@ -12,10 +12,10 @@ from support.effort import EFFORT
 
 from dengine_sm import Outcome, Survives, in_thread
 from dengine_sm.conformance import Workload
-from dengine_sm.conformance._harness.subject import Subject
-from dengine_sm.conformance._key_value.model import KeyValueModel
-from dengine_sm.conformance._key_value.workload import WRITES
-from dengine_sm.conformance._scale.each_command import snapshot_before_each_command
+from dengine_sm.conformance._checks.each_command import snapshot_before_each_command
+from dengine_sm.conformance._subject.key_value_model import KeyValueModel
+from dengine_sm.conformance._subject.key_value_workload import WRITES
+from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.contract import Entry
 from dengine_sm.kv import MemoryEngine
 

@@ -17,11 +17,11 @@ from conformance.trials import ShortTrial
 from dengine_sm import Backend
 from dengine_sm.conformance import Workload
 from dengine_sm.conformance._checks import isolation
-from dengine_sm.conformance._harness import subject
 from dengine_sm.conformance._harness.fork_server import ForkServer
-from dengine_sm.conformance._harness.observers import NEEDS_THREADS
-from dengine_sm.conformance._harness.trial import Trial
-from dengine_sm.conformance._key_value.workload import key_value_workload
+from dengine_sm.conformance._subject import subject
+from dengine_sm.conformance._subject.key_value_workload import key_value_workload
+from dengine_sm.conformance._subject.observers import NEEDS_THREADS
+from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.conformance._suite import CHECKS
 
 ONE_OF_EACH_PART = {part: engine for engine, part in reversed(BROKEN_ENGINES.items())}

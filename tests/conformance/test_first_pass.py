@@ -14,10 +14,10 @@ from support.effort import EFFORT
 from support.variants import with_repeats
 
 from dengine_sm.conformance import Workload
-from dengine_sm.conformance._first_pass.search import FirstPass
-from dengine_sm.conformance._fuzz.variations import renamed, varied
+from dengine_sm.conformance._commands.variations import renamed, varied
 from dengine_sm.conformance._harness.findings import CLAUSES, shown_apart, shown_command
-from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.conformance._search.first_pass import FirstPass
+from dengine_sm.conformance._subject.trial import Trial
 
 REPEATS = ["ListsASet", "RollsDiceForLargeOrders", "SavesByValue", "LosesACapacity"]
 SUITE = """

@@ -11,14 +11,14 @@ from conformance import protocols
 from support.effort import EFFORT
 from support.variants import with_repeats
 
-from dengine_sm.conformance._first_pass.search import FirstPass
-from dengine_sm.conformance._guided.messages import readings
-from dengine_sm.conformance._guided.runs import Run, Step
-from dengine_sm.conformance._guided.search import GuidedSearch
-from dengine_sm.conformance._harness.calendar import shown_time
+from dengine_sm.conformance._commands.messages import readings
+from dengine_sm.conformance._commands.times import shown_time
 from dengine_sm.conformance._harness.findings import failure_text
 from dengine_sm.conformance._harness.shrinking import STEPS_OF_AN_ATTEMPT, shortened
-from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.conformance._search.first_pass import FirstPass
+from dengine_sm.conformance._search.guided import GuidedSearch
+from dengine_sm.conformance._search.runs import Run, Step
+from dengine_sm.conformance._subject.trial import Trial
 
 SHRUNK = ["FailsAtTheThirdStep"]
 REPEATS = [
@@ -96,9 +96,9 @@ def test_a_flag_without_a_name_and_a_bytearray_do_not_disturb_the_search(trial_o
 
 def test_a_search_with_very_slow_steps_gives_up_with_a_warning(trial_of, monkeypatch):
     seconds = itertools.count()
-    for module in "runs", "search":
+    for module in "runs", "guided":
         monkeypatch.setattr(
-            f"dengine_sm.conformance._guided.{module}.process_time", seconds.__next__
+            f"dengine_sm.conformance._search.{module}.process_time", seconds.__next__
         )
 
     with trial_of("Parcels") as trial, trial.probes.inserted():

@@ -21,8 +21,8 @@ from dengine_sm.conformance import BackupTargetTests
 from dengine_sm.conformance._backup_target.life import TargetLife
 from dengine_sm.conformance._backup_target.subject import Retrying
 from dengine_sm.conformance._harness.base_trial import BaseTrial
+from dengine_sm.conformance._harness.history import Step
 from dengine_sm.conformance._hosts.life import Life, run_life
-from dengine_sm.conformance._life.history import Step
 from dengine_sm.conformance._log_store.nodes import StoreLife, nodes
 from dengine_sm.conformance._log_store.subject import StoreSubject
 from dengine_sm.conformance._log_store.trial import StoreTrial

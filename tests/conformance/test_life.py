@@ -8,8 +8,8 @@ from support.variants import with_repeats
 
 from dengine_sm.conformance import Workload
 from dengine_sm.conformance._harness.findings import require
-from dengine_sm.conformance._harness.trial import Trial
-from dengine_sm.conformance._life.history import Step, shortest_failure
+from dengine_sm.conformance._harness.history import Step, shortest_failure
+from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.conformance._suite import CHECKS
 
 

@@ -17,8 +17,8 @@ from support.effort import EFFORT
 from dengine_sm import Machine, Rejected, Survives, command, query
 from dengine_sm.application import Application
 from dengine_sm.conformance import MachineTests
-from dengine_sm.conformance._harness.subject import Subject
-from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.conformance._subject.subject import Subject
+from dengine_sm.conformance._subject.trial import Trial
 
 
 class BriefTrial(Trial):

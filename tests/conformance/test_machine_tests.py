@@ -23,8 +23,8 @@ from dengine_sm import Machine, Rejected, Survives, Timer, command
 from dengine_sm.application import Application
 from dengine_sm.application._hosted.conformance.suite import machine_workload
 from dengine_sm.conformance import MachineTests, StateMachineTests
-from dengine_sm.conformance._harness.subject import Subject
-from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.conformance._subject.subject import Subject
+from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.conformance._suite import CHECKS
 from dengine_sm.contract import Outcome
 

@@ -10,8 +10,8 @@ import sys
 import pytest
 from conformance.command_lines import run
 
-from dengine_sm.conformance._coverage.never_ran import never_ran, summary_lines
-from dengine_sm.conformance._coverage.probes import Probes
+from dengine_sm.conformance._search.never_ran import never_ran, summary_lines
+from dengine_sm.conformance._subject.probes import Probes
 
 COUNTER = """
 import os, time

@@ -25,7 +25,7 @@ from dengine_sm import (
 from dengine_sm._base.codec import decode
 from dengine_sm.config import NodeSection
 from dengine_sm.conformance import StateMachineTests
-from dengine_sm.conformance._harness.observers import NEEDS_THREADS, observe
+from dengine_sm.conformance._subject.observers import NEEDS_THREADS, observe
 from dengine_sm.conformance._suite import CHECKS
 from dengine_sm.log._records import pack_state
 from dengine_sm.log.shared import SharedLog

@@ -7,8 +7,8 @@ from hypothesis.strategies import sampled_from
 
 from dengine_sm import Survives
 from dengine_sm.conformance import Workload
-from dengine_sm.conformance._fuzz.reloads import reload_and_probe
-from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._checks.reloads import reload_and_probe
+from dengine_sm.conformance._subject.subject import Subject
 
 
 @attrs.define(weakref_slot=False)

@@ -13,10 +13,10 @@ from support.variants import with_repeats
 
 from dengine_sm import connect
 from dengine_sm.conformance._checks.counterparts import lost_answers
+from dengine_sm.conformance._checks.hash_seeds import vary_the_hash_seed
+from dengine_sm.conformance._checks.reloads import reload_and_probe
 from dengine_sm.conformance._checks.upgrades import check_readable_formats
-from dengine_sm.conformance._fuzz.hash_seeds import vary_the_hash_seed
-from dengine_sm.conformance._fuzz.reloads import reload_and_probe
-from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._subject.subject import Subject
 
 UPGRADES = {one.__name__: one for one in versions.UPGRADES}
 REPEATS = """

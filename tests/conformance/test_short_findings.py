@@ -12,13 +12,13 @@ from support.tallies import KEYS, Tally
 
 from dengine_sm import Outcome, Rejected, SimpleStateMachine, Survives
 from dengine_sm.conformance import Workload
+from dengine_sm.conformance._checks.size_checks import renew_a_large_state
 from dengine_sm.conformance._engine.operations import run_on_engine
-from dengine_sm.conformance._first_pass.search import FirstPass
 from dengine_sm.conformance._harness.findings import MOST_LINES, Finding
-from dengine_sm.conformance._harness.observers import expect_whole_chunks
-from dengine_sm.conformance._harness.subject import Subject
-from dengine_sm.conformance._harness.trial import Trial
-from dengine_sm.conformance._scale.size_checks import renew_a_large_state
+from dengine_sm.conformance._search.first_pass import FirstPass
+from dengine_sm.conformance._subject.observers import expect_whole_chunks
+from dengine_sm.conformance._subject.subject import Subject
+from dengine_sm.conformance._subject.trial import Trial
 
 
 def finding_of(engine, scenario, root):

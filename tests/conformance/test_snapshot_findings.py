@@ -11,8 +11,8 @@ from dengine_sm import PluginError, Survives
 from dengine_sm._loader.trial_run import check_machine
 from dengine_sm._simple.boundary import adapted
 from dengine_sm.conformance._checks.snapshot import _install_and_go_on
-from dengine_sm.conformance._harness.subject import Subject
-from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.conformance._subject.subject import Subject
+from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.conformance._suite import CHECKS
 
 

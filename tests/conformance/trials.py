@@ -11,7 +11,7 @@ from support.effort import EFFORT
 
 from dengine_sm.conformance._harness.findings import failure_text
 from dengine_sm.conformance._harness.fork_server import ForkServer
-from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.conformance._subject.trial import Trial
 
 
 class SharedForkServer(ForkServer):

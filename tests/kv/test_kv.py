@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from support.effort import EFFORT
 from support.nodes import JournalEngine, node_on, source_of
 
-from dengine_sm.conformance._key_value.model import KeyValueModel
+from dengine_sm.conformance._subject.key_value_model import KeyValueModel
 from dengine_sm.contract import ApplyResult, Entry, SnapshotMetadata
 from dengine_sm.errors import DEngineError, RevisionError
 from dengine_sm.kv import (

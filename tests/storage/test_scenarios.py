@@ -10,7 +10,7 @@ from support.cli import cli
 from dengine_sm import PluginError
 from dengine_sm._loader.trial_run import check_machine
 from dengine_sm.conformance._engine.operations import run_scenarios
-from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.kv import key_value_backend
 
 

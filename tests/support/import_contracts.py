@@ -12,6 +12,7 @@ from importlinter import Contract, ContractCheck, output
 
 PACKAGE = Path(__file__).parents[2] / "dengine_sm"
 SHARED_FOLDERS = {"_hosted", "_backup_target", "_log_store", "_checks", "_faults", "_harness"}
+SHARED_FOLDERS |= {"_subject"}
 """The tools load what `_hosted` has for them and parts of the kit; a `Machine` extends the kit."""
 SHARED_FOLDERS |= {"_start", "_commands", "_reads", "_state", "_snapshots", "_versions"}
 """The folders of `node/` only group its modules, which `connect`, the server and the tools use."""

@@ -19,11 +19,11 @@ from dengine_sm.conformance._backup_target.agent import TargetAgent
 from dengine_sm.conformance._backup_target.subject import Open, Retrying
 from dengine_sm.conformance._harness.base_trial import BaseTrial
 from dengine_sm.conformance._harness.findings import expect, require
+from dengine_sm.conformance._harness.history import Note, Step, draw_history
 from dengine_sm.conformance._hosts.agent import Agent, digest
 from dengine_sm.conformance._hosts.host import Host, HostDiedError
 from dengine_sm.conformance._hosts.life import Disturbed, Life, run_life
 from dengine_sm.conformance._hosts.tripwire import lacks_sync
-from dengine_sm.conformance._life.history import Note, Step, draw_history
 from dengine_sm.conformance._log_store.trial import random_name, together
 
 _STEPS = {"write": 3, "snapshot": 2, "purge": 1, "restart": 1, "kill": 1, "take_over": 1, "mix": 1}

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 
-from dengine_sm.conformance._checks import small_methods
+from dengine_sm.conformance._checks import hostile_commands, size_checks, small_methods
 from dengine_sm.conformance._engine import operations, past
 from dengine_sm.conformance._engine.operations import run_on_engine
 from dengine_sm.conformance._faults.full_disk import SIZES, FullDiskOutcome, fill_disk
-from dengine_sm.conformance._fuzz import hostile_commands
-from dengine_sm.conformance._harness.case import Case
-from dengine_sm.conformance._harness.observers import log_to_observe, matching_ends, observe
 from dengine_sm.conformance._harness.skips import not_bound
-from dengine_sm.conformance._harness.trial import Trial, check
-from dengine_sm.conformance._scale import size_checks
+from dengine_sm.conformance._subject.case import Case
+from dengine_sm.conformance._subject.observers import log_to_observe, matching_ends, observe
+from dengine_sm.conformance._subject.trial import Trial, check
 from dengine_sm.contract import Outcome, Survives
 
 

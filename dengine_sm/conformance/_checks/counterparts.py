@@ -13,7 +13,7 @@ from collections.abc import Hashable, Iterator, Sequence
 from itertools import islice
 from typing import Any
 
-from dengine_sm.conformance._guided.messages import readings
+from dengine_sm.conformance._commands.messages import readings
 
 Answers = dict[str, Any]
 """What a machine has answered in one state, by the name of the read or command."""

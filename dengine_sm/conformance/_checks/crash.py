@@ -9,6 +9,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
+from dengine_sm.conformance._checks import size_checks
 from dengine_sm.conformance._engine import faults as engine_faults
 from dengine_sm.conformance._faults.full_disk import SIZES, FullDiskOutcome, fill_disk
 from dengine_sm.conformance._faults.kills import (
@@ -19,11 +20,10 @@ from dengine_sm.conformance._faults.kills import (
     work,
 )
 from dengine_sm.conformance._faults.power_loss import fail_power
-from dengine_sm.conformance._fuzz.example_commands import at_once
-from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.fork_server import ProcessFailedError
-from dengine_sm.conformance._harness.trial import Trial, check
-from dengine_sm.conformance._scale import size_checks
+from dengine_sm.conformance._subject.case import Case
+from dengine_sm.conformance._subject.example_commands import at_once
+from dengine_sm.conformance._subject.trial import Trial, check
 from dengine_sm.contract import LogId, Survives
 from dengine_sm.errors import StorageError
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from dengine_sm.conformance._checks import hash_seeds
 from dengine_sm.conformance._faults.nondeterminism import apply_watched
-from dengine_sm.conformance._fuzz import hash_seeds
-from dengine_sm.conformance._harness.case import Case
-from dengine_sm.conformance._harness.replicas import Replicas
 from dengine_sm.conformance._harness.skips import not_bound
-from dengine_sm.conformance._harness.trial import Trial, check
-from dengine_sm.conformance._key_value.model import KeyValueModel
 from dengine_sm.conformance._life.twin import live_beside_a_twin
+from dengine_sm.conformance._subject.case import Case
+from dengine_sm.conformance._subject.key_value_model import KeyValueModel
+from dengine_sm.conformance._subject.replicas import Replicas
+from dengine_sm.conformance._subject.trial import Trial, check
 from dengine_sm.entries import EntryBlock
 from dengine_sm.kv import CompareAndSwap, Put, encode_command
 

@@ -8,12 +8,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from dengine_sm.conformance._harness.case import Case
-from dengine_sm.conformance._harness.driver import Driver
-from dengine_sm.conformance._harness.observers import observe
-from dengine_sm.conformance._harness.shapes import read
-from dengine_sm.conformance._harness.subject import Subject
-from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.conformance._subject.case import Case
+from dengine_sm.conformance._subject.driver import Driver
+from dengine_sm.conformance._subject.observers import observe
+from dengine_sm.conformance._subject.shapes import read
+from dengine_sm.conformance._subject.subject import Subject
+from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.contract import Entry
 from dengine_sm.errors import QueryError
 

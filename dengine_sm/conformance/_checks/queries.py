@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dengine_sm.conformance._faults.nondeterminism import ask_watched
-from dengine_sm.conformance._fuzz.mutations import (
+from dengine_sm.conformance._commands.messages import fields_of
+from dengine_sm.conformance._commands.mutations import (
     FIXED,
     ODD_KEYS,
     mutants_of,
     truncations,
     with_odd_texts,
 )
-from dengine_sm.conformance._guided.messages import fields_of
-from dengine_sm.conformance._harness.case import Case
+from dengine_sm.conformance._faults.nondeterminism import ask_watched
 from dengine_sm.conformance._harness.findings import describe_error, shown
-from dengine_sm.conformance._harness.subject import key_reads, query_reads
-from dengine_sm.conformance._harness.trial import Trial
-from dengine_sm.conformance._scale.large_states import keys_in
+from dengine_sm.conformance._subject.case import Case
+from dengine_sm.conformance._subject.large_states import keys_in
+from dengine_sm.conformance._subject.subject import key_reads, query_reads
+from dengine_sm.conformance._subject.trial import Trial
 
 
 def change_nothing(case: Case) -> None:

@@ -7,19 +7,18 @@ from itertools import accumulate, compress, product
 
 from dengine_sm._base.signatures import offered
 from dengine_sm._capabilities import Capabilities
-from dengine_sm.conformance._checks import optional_methods, queries
+from dengine_sm.conformance._checks import idle_readers, optional_methods, queries
 from dengine_sm.conformance._engine import faults as engine_faults
 from dengine_sm.conformance._engine import operations, races, shared_readers
 from dengine_sm.conformance._engine.operations import run_on_engine
 from dengine_sm.conformance._faults import damage
-from dengine_sm.conformance._harness.case import Case
-from dengine_sm.conformance._harness.observers import expect_whole_chunks, log_to_observe, observe
-from dengine_sm.conformance._harness.shapes import read
 from dengine_sm.conformance._harness.skips import not_bound, not_tested
-from dengine_sm.conformance._harness.subject import query_reads
-from dengine_sm.conformance._harness.trial import Trial, check
-from dengine_sm.conformance._key_value.workload import KEYS
-from dengine_sm.conformance._scale import idle_readers
+from dengine_sm.conformance._subject.case import Case
+from dengine_sm.conformance._subject.key_value_workload import KEYS
+from dengine_sm.conformance._subject.observers import expect_whole_chunks, log_to_observe, observe
+from dengine_sm.conformance._subject.shapes import read
+from dengine_sm.conformance._subject.subject import query_reads
+from dengine_sm.conformance._subject.trial import Trial, check
 from dengine_sm.contract import ScanResult, SupportsQueries, Survives
 from dengine_sm.kv import Put, encode_command
 

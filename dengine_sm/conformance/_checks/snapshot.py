@@ -15,21 +15,27 @@ from dengine_sm._base.processes import anonymous_memory
 from dengine_sm._base.source_lines import defined_at
 from dengine_sm._capabilities import is_reproducible
 from dengine_sm._simple.adapter import Adapter
-from dengine_sm.conformance._checks import optional_methods, small_methods, upgrades
+from dengine_sm.conformance._checks import (
+    busy_snapshots,
+    each_command,
+    optional_methods,
+    reloads,
+    size_checks,
+    small_methods,
+    upgrades,
+)
 from dengine_sm.conformance._engine import faults as engine_faults
 from dengine_sm.conformance._engine import operations, past
 from dengine_sm.conformance._engine.operations import run_on_engine
-from dengine_sm.conformance._fuzz import reloads
-from dengine_sm.conformance._fuzz.example_commands import at_once
-from dengine_sm.conformance._harness.case import Case
-from dengine_sm.conformance._harness.driver import Driver
 from dengine_sm.conformance._harness.findings import describe_error, require
 from dengine_sm.conformance._harness.fork_server import Process, open_files
 from dengine_sm.conformance._harness.skips import not_bound
-from dengine_sm.conformance._harness.subject import Subject, engine_of
-from dengine_sm.conformance._harness.trial import Trial, check
-from dengine_sm.conformance._scale import busy_snapshots, each_command, size_checks
-from dengine_sm.conformance._scale.large_states import PROBES, REMEDY, Growth, measure, noise
+from dengine_sm.conformance._subject.case import Case
+from dengine_sm.conformance._subject.driver import Driver
+from dengine_sm.conformance._subject.example_commands import at_once
+from dengine_sm.conformance._subject.large_states import PROBES, REMEDY, Growth, measure, noise
+from dengine_sm.conformance._subject.subject import Subject, engine_of
+from dengine_sm.conformance._subject.trial import Trial, check
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.entries import EntryBlock
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine, Put, encode_command

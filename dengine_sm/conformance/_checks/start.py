@@ -21,8 +21,8 @@ from dengine_sm.conformance._engine import faults as engine_faults
 from dengine_sm.conformance._engine.long_views import HoldingFixtures
 from dengine_sm.conformance._harness.findings import describe_error
 from dengine_sm.conformance._harness.fork_server import open_files
-from dengine_sm.conformance._harness.subject import Subject
-from dengine_sm.conformance._harness.trial import Trial, check
+from dengine_sm.conformance._subject.subject import Subject
+from dengine_sm.conformance._subject.trial import Trial, check
 from dengine_sm.contract import Entry, SnapshotMetadata, Survives
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import NotRunningError, StorageError

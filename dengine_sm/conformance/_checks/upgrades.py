@@ -21,10 +21,10 @@ from dengine_sm._base.format_names import as_declared
 from dengine_sm._simple.boundary import adapted
 from dengine_sm._traits import traits_of
 from dengine_sm.conformance._checks.counterparts import Answers, lost_answers
-from dengine_sm.conformance._harness.case import Case, Chunks
-from dengine_sm.conformance._harness.driver import Driver
 from dengine_sm.conformance._harness.findings import Finding, differ, shown
-from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.conformance._subject.case import Case, Chunks
+from dengine_sm.conformance._subject.driver import Driver
+from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.contract import ApplyResult, Entry, StateMachine
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import StorageError

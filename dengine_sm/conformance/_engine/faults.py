@@ -5,8 +5,6 @@ from __future__ import annotations
 import gc
 import os
 import resource
-import socket
-import stat
 import time
 import tracemalloc
 from collections import Counter
@@ -20,10 +18,11 @@ from typing import Any
 from dengine_sm._base.platform import open_paths
 from dengine_sm._base.processes import held_resources
 from dengine_sm.conformance._engine.operations import generation, latest_generation, numbered
-from dengine_sm.conformance._harness.case import Case
+from dengine_sm.conformance._faults.damage import break_descriptors
 from dengine_sm.conformance._harness.fork_server import Process, ProcessFailedError
-from dengine_sm.conformance._harness.subject import Subject
-from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.conformance._subject.case import Case
+from dengine_sm.conformance._subject.subject import Subject
+from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.storage._model import MismatchError
 from dengine_sm.storage.engine import Engine
 
@@ -201,29 +200,6 @@ def _read_with_fault(subject: Subject, directory: Path, is_io: bool) -> Iterator
                 read()
             except MismatchError as exc:
                 yield exc.args
-
-
-def break_descriptors(directory: Path, inherited: set[int]) -> None:
-    """Make this process's open files in `directory` fail, and shut down its sockets.
-
-    The descriptors in `inherited` are left alone. Other processes are not affected.
-    """
-    unusable, real = os.open(directory, os.O_RDONLY), directory.resolve()
-    has_connections = False
-    for fd, path in open_paths().items():
-        with suppress(OSError):  # the listing has a descriptor of its own
-            mode = 0 if fd in inherited else os.fstat(fd).st_mode
-            if stat.S_ISREG(mode) and Path(path).is_relative_to(real):
-                os.dup2(unusable, fd)
-            elif stat.S_ISSOCK(mode):
-                has_connections = True
-                with socket.socket(fileno=os.dup(fd)) as connection:
-                    connection.shutdown(socket.SHUT_RDWR)
-    # Also forbid opening files again, unless a connection pool would then wait for a new
-    # connection.
-    if not has_connections:
-        hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-        resource.setrlimit(resource.RLIMIT_NOFILE, (0, hard))
 
 
 def _flip_bits(directory: Path, parts: list[bytes]) -> None:

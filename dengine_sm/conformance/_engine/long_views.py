@@ -19,8 +19,8 @@ import pytest
 
 from dengine_sm.conformance._harness.base_trial import clause_of
 from dengine_sm.conformance._harness.fork_server import Process, ProcessFailedError
-from dengine_sm.conformance._harness.subject import Subject
-from dengine_sm.conformance._harness.trial import LOAD_REMEDY, Trial
+from dengine_sm.conformance._subject.subject import Subject
+from dengine_sm.conformance._subject.trial import LOAD_REMEDY, Trial
 from dengine_sm.kv import MemoryEngine
 from dengine_sm.storage._model import ModelledEngine
 

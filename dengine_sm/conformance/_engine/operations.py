@@ -14,9 +14,9 @@ import attrs
 from dengine_sm._base.source_lines import defined_at, raised_at
 from dengine_sm.conformance._engine.excerpts import calls_about
 from dengine_sm.conformance._engine.long_views import held_views
-from dengine_sm.conformance._harness.case import Case
 from dengine_sm.conformance._harness.findings import Finding, require
-from dengine_sm.conformance._harness.observers import (
+from dengine_sm.conformance._subject.case import Case
+from dengine_sm.conformance._subject.observers import (
     MEANWHILE,
     NEEDS_THREADS,
     has_other_threads,
@@ -24,9 +24,9 @@ from dengine_sm.conformance._harness.observers import (
     read_beside,
     without_threads,
 )
-from dengine_sm.conformance._harness.shapes import OF_ENGINES
-from dengine_sm.conformance._harness.source import lines_at
-from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.conformance._subject.shapes import OF_ENGINES
+from dengine_sm.conformance._subject.source import lines_at
+from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.kv._state import ROW_OVERHEAD_BYTES, USER
 from dengine_sm.storage._model import MOST_KEYS, Changes, MismatchError, ModelledEngine, expect_rows
 from dengine_sm.storage._scenarios import Scenario, scenarios, short_history

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import cycle, islice, product
 
-from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.storage._model import MOST_KEYS, Changes, MismatchError, ModelledEngine, brief
 
 _ROW_BYTES = 1000

@@ -9,9 +9,9 @@ from functools import partial
 from itertools import product
 
 from dengine_sm._base.source_lines import defined_at
-from dengine_sm.conformance._harness.observers import MEANWHILE, has_other_threads, read_beside
 from dengine_sm.conformance._harness.overlap import overlap
-from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.conformance._subject.observers import MEANWHILE, has_other_threads, read_beside
+from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.storage._model import Changes, MismatchError, ModelledEngine
 from dengine_sm.storage.engine import Engine
 

@@ -1,9 +1,13 @@
-"""Damage to the files of a machine: bits are flipped, and files are cut short (READ-4)."""
+"""Damage to the files of a machine: flipped bits, files that are cut short, failing I/O (READ-4)."""
 
 from __future__ import annotations
 
+import os
 import re
+import resource
 import shutil
+import socket
+import stat
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -11,11 +15,10 @@ from random import Random
 from typing import Any
 
 from dengine_sm._base.platform import open_paths
-from dengine_sm.conformance._engine.faults import break_descriptors
-from dengine_sm.conformance._fuzz.example_commands import at_once
-from dengine_sm.conformance._harness.subject import Subject, key_reads
-from dengine_sm.conformance._harness.trial import Trial
-from dengine_sm.conformance._scale.large_states import keys_in
+from dengine_sm.conformance._subject.example_commands import at_once
+from dengine_sm.conformance._subject.large_states import keys_in
+from dengine_sm.conformance._subject.subject import Subject, key_reads
+from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.contract import LogId
 from dengine_sm.errors import StorageError
 from dengine_sm.kv import Put, encode_command
@@ -87,6 +90,29 @@ def damage_files(trial: Trial) -> None:
                     case.expect(f"last_applied() of {what}", "the end of a chunk", str(last))
                 elif last:
                     case.expect_same(what, {name: due[name] for name in state}, state)
+
+
+def break_descriptors(directory: Path, inherited: set[int]) -> None:
+    """Make this process's open files in `directory` fail, and shut down its sockets.
+
+    The descriptors in `inherited` are left alone. Other processes are not affected.
+    """
+    unusable, real = os.open(directory, os.O_RDONLY), directory.resolve()
+    has_connections = False
+    for fd, path in open_paths().items():
+        with suppress(OSError):  # the listing has a descriptor of its own
+            mode = 0 if fd in inherited else os.fstat(fd).st_mode
+            if stat.S_ISREG(mode) and Path(path).is_relative_to(real):
+                os.dup2(unusable, fd)
+            elif stat.S_ISSOCK(mode):
+                has_connections = True
+                with socket.socket(fileno=os.dup(fd)) as connection:
+                    connection.shutdown(socket.SHUT_RDWR)
+    # Also forbid opening files again, unless a connection pool would then wait for a new
+    # connection.
+    if not has_connections:
+        hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        resource.setrlimit(resource.RLIMIT_NOFILE, (0, hard))
 
 
 def _look(subject: Subject, directory: Path, keys: list[bytes], fails_io: bool) -> Iterator[Any]:

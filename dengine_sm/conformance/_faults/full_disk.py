@@ -9,9 +9,9 @@ from typing import Any
 
 import attrs
 
-from dengine_sm.conformance._harness.driver import Driver
 from dengine_sm.conformance._harness.findings import describe_error
-from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._subject.driver import Driver
+from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import StorageError

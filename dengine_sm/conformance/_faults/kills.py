@@ -14,9 +14,9 @@ from pathlib import Path
 
 import attrs
 
-from dengine_sm.conformance._harness.driver import Driver
 from dengine_sm.conformance._harness.fork_server import Process
-from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._subject.driver import Driver
+from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 

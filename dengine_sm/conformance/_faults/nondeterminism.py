@@ -36,7 +36,7 @@ from dengine_sm.storage._store import StoredEngine
 
 # `dengine-sm record` imports this module, and must work without the packages that the kit needs.
 if TYPE_CHECKING:
-    from dengine_sm.conformance._harness.subject import Subject
+    from dengine_sm.conformance._subject.subject import Subject
 
 _PACKAGE = Path(__file__).parents[2]
 _KIT = str(_PACKAGE / "conformance"), str(_PACKAGE / "application/_hosted/conformance")

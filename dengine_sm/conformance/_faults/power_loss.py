@@ -23,8 +23,8 @@ from dengine_sm._base.platform import IS_LINUX, allow_tracing
 from dengine_sm._base.processes import thread_ids
 from dengine_sm.conformance._faults.kills import ReturnedCall
 from dengine_sm.conformance._harness.skips import not_tested
-from dengine_sm.conformance._harness.subject import Subject
-from dengine_sm.conformance._harness.trial import Trial
+from dengine_sm.conformance._subject.subject import Subject
+from dengine_sm.conformance._subject.trial import Trial
 
 _SYNCS = "fsync,fdatasync"
 _SYNC = re.compile(r" *f(?:data)?sync\(\d+<(.*?)(?: \(deleted\))?>")

@@ -23,7 +23,6 @@ from typing import Any, NoReturn
 
 from dengine_sm._base.platform import open_paths
 from dengine_sm.conformance._harness.findings import describe_error
-from dengine_sm.conformance._harness.subject import Subject
 from dengine_sm.conformance._harness.watchdog import SAMPLES, Watchdog
 
 _TIMEOUT_S = 60.0
@@ -138,7 +137,7 @@ class ForkServer:
     timeout_s = _TIMEOUT_S
     """The time limit for one call of the plugin."""
 
-    def __init__(self, load: Callable[[], Subject], *modules: str, hash_seed: int = 1) -> None:
+    def __init__(self, load: Callable[[], object], *modules: str, hash_seed: int = 1) -> None:
         self._control, theirs = socket.socketpair()
         code = f"from {__name__} import serve; serve({theirs.fileno()}, {modules})"
         environment = {
@@ -198,7 +197,7 @@ def serve(fd: int, modules: Sequence[str]) -> NoReturn:
         os.close(fds[0])
 
 
-def _work(subject: Subject, connection: Connection) -> None:
+def _work(subject: object, connection: Connection) -> None:
     connection.send(os.getpid())
     function, args = connection.recv()
     watchdog, sending = Watchdog(), threading.Lock()

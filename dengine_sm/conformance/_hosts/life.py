@@ -18,10 +18,10 @@ from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._base.retries import Backoff
 from dengine_sm.conformance._harness.base_trial import BaseTrial
 from dengine_sm.conformance._harness.findings import Finding, expect, require
+from dengine_sm.conformance._harness.history import Note, Step, shortest_failure
 from dengine_sm.conformance._hosts.agent import Agent
 from dengine_sm.conformance._hosts.host import Host, HostDiedError
 from dengine_sm.conformance._hosts.tripwire import NETWORK, WALK, points_for
-from dengine_sm.conformance._life.history import Note, Step, shortest_failure
 from dengine_sm.kv import Put, encode_command
 
 _REPEATED = ("in doubt", "refused")

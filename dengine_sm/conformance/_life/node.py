@@ -21,8 +21,8 @@ from dengine_sm._base.clock import ManualClock
 from dengine_sm._base.format_names import as_declared
 from dengine_sm._loader.source import MachineSource, format_of, snapshot_into
 from dengine_sm.config import NodeConfig, NodeSection, SnapshotSection
-from dengine_sm.conformance._harness.driver import Reads
-from dengine_sm.conformance._harness.subject import Subject
+from dengine_sm.conformance._subject.driver import Reads
+from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.contract import ApplyResult, LogId, SnapshotMetadata, destroy_method
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import QueryError, UnsupportedError

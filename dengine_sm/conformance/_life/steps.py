@@ -9,15 +9,15 @@ from random import Random
 
 import attrs
 
-from dengine_sm.conformance._fuzz.example_commands import Example, at_once
-from dengine_sm.conformance._fuzz.mutations import ODD_KEYS, mutants_of, with_odd_texts
-from dengine_sm.conformance._guided.messages import fields_of
-from dengine_sm.conformance._harness.case import Case
-from dengine_sm.conformance._harness.subject import key_reads, query_reads
-from dengine_sm.conformance._harness.trial import Trial
-from dengine_sm.conformance._life.history import Step, draw_history
+from dengine_sm.conformance._commands.messages import fields_of
+from dengine_sm.conformance._commands.mutations import ODD_KEYS, mutants_of, with_odd_texts
+from dengine_sm.conformance._harness.history import Step, draw_history
 from dengine_sm.conformance._life.node import ODD_NAME, Action, Host
-from dengine_sm.conformance._scale.large_states import Growth, keys_in, noise
+from dengine_sm.conformance._subject.case import Case
+from dengine_sm.conformance._subject.example_commands import Example, at_once
+from dengine_sm.conformance._subject.large_states import Growth, keys_in, noise
+from dengine_sm.conformance._subject.subject import key_reads, query_reads
+from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.kv import Delete, Put, encode_command
 
 _WORK = {"commands": 20, "odd_commands": 3, "read": 8, "wait": 3, "flush": 3, "cancel": 3}

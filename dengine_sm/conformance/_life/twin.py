@@ -11,14 +11,14 @@ import attrs
 
 from dengine_sm._base.signatures import offered
 from dengine_sm._capabilities import is_reproducible
-from dengine_sm.conformance._harness.calendar import FIRST_TIME_MS
-from dengine_sm.conformance._harness.driver import Driver, Reads
+from dengine_sm.conformance._commands.times import FIRST_TIME_MS
 from dengine_sm.conformance._harness.findings import differ, expect, require, shown_apart
 from dengine_sm.conformance._harness.fork_server import ProcessDiedError
-from dengine_sm.conformance._harness.trial import Trial
-from dengine_sm.conformance._life.history import Note, Step, shortest_failure
+from dengine_sm.conformance._harness.history import Note, Step, shortest_failure
 from dengine_sm.conformance._life.node import Action, Host, Report, perform, source_of
 from dengine_sm.conformance._life.steps import Script, histories
+from dengine_sm.conformance._subject.driver import Driver, Reads
+from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.contract import ApplyResult, LogId, SupportsAnswerLimit
 from dengine_sm.errors import SnapshotError
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine

@@ -8,9 +8,9 @@ from functools import partial
 
 from dengine_sm.conformance._harness.findings import expect
 from dengine_sm.conformance._harness.fork_server import ProcessFailedError
+from dengine_sm.conformance._harness.history import Note, Step, draw_history
 from dengine_sm.conformance._hosts.host import Host, HostDiedError
 from dengine_sm.conformance._hosts.life import Life, run_life
-from dengine_sm.conformance._life.history import Note, Step, draw_history
 from dengine_sm.conformance._log_store.agent import StoreAgent
 from dengine_sm.conformance._log_store.calls import FAULTS, Calls
 from dengine_sm.conformance._log_store.trial import StoreTrial, together

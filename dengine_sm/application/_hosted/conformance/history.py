@@ -28,7 +28,7 @@ from dengine_sm.application._hosted.conformance.rerun import Batch, Change, Reru
 from dengine_sm.application._model.scope import OwnRows
 from dengine_sm.application._runtime import calls, effects
 from dengine_sm.conformance._faults.nondeterminism import NondeterminismDetector
-from dengine_sm.conformance._harness.driver import Driver
+from dengine_sm.conformance._subject.driver import Driver
 from dengine_sm.contract import ApplyResult, Entry, LogId, SnapshotMetadata
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, DataLossError, DEngineError

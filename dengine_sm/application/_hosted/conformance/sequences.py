@@ -29,12 +29,12 @@ from dengine_sm.application._hosted.conformance.arguments import (
 from dengine_sm.application._runtime.state_machine import logger
 from dengine_sm.application._types.pydantic_support import is_model
 from dengine_sm.application._types.records import compared, has_fields, is_record, values_of
-from dengine_sm.conformance._harness.calendar import AWKWARD_TIMES_MS, FIRST_TIME_MS, shown_time
-from dengine_sm.conformance._harness.case import Case
-from dengine_sm.conformance._harness.effect_log import EffectLog
+from dengine_sm.conformance._commands.times import AWKWARD_TIMES_MS, FIRST_TIME_MS, shown_time
 from dengine_sm.conformance._harness.findings import Finding, describe_error, shown
-from dengine_sm.conformance._harness.tally import Tally
-from dengine_sm.conformance._harness.trial import MOST_FINDINGS, Trial, draw
+from dengine_sm.conformance._subject.case import Case
+from dengine_sm.conformance._subject.effect_log import EffectLog
+from dengine_sm.conformance._subject.tally import Tally
+from dengine_sm.conformance._subject.trial import MOST_FINDINGS, Trial, draw
 from dengine_sm.contract import Entry
 
 Invariants: TypeAlias = Mapping[str, Callable[[Any], object]]

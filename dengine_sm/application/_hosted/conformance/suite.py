@@ -28,12 +28,12 @@ from dengine_sm.application._hosted.conformance.sequences import Search
 from dengine_sm.conformance._checks.determinism import DeterminismChecks
 from dengine_sm.conformance._checks.snapshot import SnapshotChecks
 from dengine_sm.conformance._faults.nondeterminism import NondeterminismDetector
-from dengine_sm.conformance._harness.case import Case
-from dengine_sm.conformance._harness.effect_log import EffectLog
 from dengine_sm.conformance._harness.findings import MACHINE_PROMISES, differ
 from dengine_sm.conformance._harness.skips import not_bound
-from dengine_sm.conformance._harness.subject import Subject
-from dengine_sm.conformance._harness.trial import Trial, check
+from dengine_sm.conformance._subject.case import Case
+from dengine_sm.conformance._subject.effect_log import EffectLog
+from dengine_sm.conformance._subject.subject import Subject
+from dengine_sm.conformance._subject.trial import Trial, check
 from dengine_sm.conformance._suite import Fixtures
 from dengine_sm.conformance.workload import Workload
 from dengine_sm.contract import StateMachine

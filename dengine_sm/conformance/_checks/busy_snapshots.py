@@ -1,0 +1,150 @@
+"""Tests a snapshot whose worker threads are delayed during very many writes (SNAP-1)."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import types
+from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from contextvars import ContextVar, copy_context
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+from dengine_sm._base.threads import awaited
+from dengine_sm.conformance._subject.example_commands import at_once
+from dengine_sm.conformance._subject.large_states import keys_in, noise
+from dengine_sm.conformance._subject.shapes import coroutine_of, results_of, returned
+from dengine_sm.conformance._subject.subject import key_reads
+from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.contract import ApplyResult, Entry, SnapshotMetadata
+
+_IS_SNAPSHOT = ContextVar("is_snapshot", default=False)
+_STALLED_S = 0.5
+
+
+@types.coroutine
+def _with_a_delayed_job(call: Awaitable[Any]) -> Generator[Any, None, Any]:
+    """Await a snapshot's coroutine, but after its first turn, wait for a job in a thread.
+
+    `Delay` delays that job, and so also the work that the coroutine does in the event loop.
+    """
+    turns = call.__await__()
+    try:
+        waits_for = next(turns)
+    except StopIteration as end:
+        return end.value
+    yield from asyncio.get_running_loop().run_in_executor(None, int)
+    if asyncio.isfuture(waits_for):
+        yield from asyncio.wait([waits_for]).__await__()
+    return (yield from turns)
+
+
+class Delay:
+    """Delays the work of one snapshot after its first turn, until later chunks have been applied.
+
+    That work is the rest of its coroutine, its jobs in thread pools, and its new threads.
+
+    Args:
+        stalled_s: if no chunk is applied for this long, the work goes on, because the machine may
+            be waiting for the snapshot.
+    """
+
+    def __init__(self, stalled_s: float) -> None:
+        self._stalled_s, self._released = stalled_s, threading.Event()
+        self.chunks = 0
+        """The number of chunks that have been applied during the snapshot."""
+        self.has_overlapped = False
+        """Whether all chunks were applied while the snapshot was unfinished."""
+
+    def _delayed(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        seen = -1
+        while not self._released.wait(self._stalled_s):
+            if seen == (seen := self.chunks):
+                self._released.set()
+        return function(*args, **kwargs)
+
+    @contextmanager
+    def _delaying(self) -> Iterator[None]:
+        submit, start = ThreadPoolExecutor.submit, threading.Thread.start
+
+        def submit_delayed(pool: ThreadPoolExecutor, /, *job: Any, **kwargs: Any) -> Future[Any]:
+            if not _IS_SNAPSHOT.get():
+                return submit(pool, *job, **kwargs)
+            # A thread that the pool starts for this job must not wait, since it serves other jobs.
+            token = _IS_SNAPSHOT.set(False)
+            try:
+                return submit(pool, self._delayed, *job, **kwargs)
+            finally:
+                _IS_SNAPSHOT.reset(token)
+
+        def start_delayed(thread: threading.Thread) -> None:
+            if _IS_SNAPSHOT.get():
+                vars(thread)["run"] = partial(self._delayed, thread.run)
+            start(thread)
+
+        with (
+            mock.patch.object(ThreadPoolExecutor, "submit", submit_delayed),
+            mock.patch.object(threading.Thread, "start", start_delayed),
+        ):
+            try:
+                yield
+            finally:
+                self._released.set()
+
+    async def snapshot(
+        self,
+        machine: Any,
+        directory: Path,
+        meanwhile: Sequence[Sequence[Entry]],
+        *,
+        flushes: bool = False,
+    ) -> tuple[SnapshotMetadata, list[ApplyResult]]:
+        """Write a snapshot while chunks are applied; return its metadata, and their results."""
+        last, context, results = machine.last_applied(), copy_context(), []
+        context.run(_IS_SNAPSHOT.set, True)
+        method = "generate_snapshot_data"
+        with self._delaying():
+            call = awaited(
+                _with_a_delayed_job(awaited(coroutine_of(machine, method, directory, last)))
+            )
+            writing = asyncio.create_task(call, context=context)
+            # As in a node, the machine gets one turn of the event loop to pin its state.
+            await asyncio.sleep(0)
+            for chunk in meanwhile:
+                results += results_of(machine, chunk, await machine.apply_chunk(chunk))
+                self.chunks += 1
+            if flushes:
+                await machine.flush_async()
+            self.has_overlapped = not (writing.done() or self._released.is_set())
+        checksum = returned(machine, method, await writing)
+        return SnapshotMetadata(last, checksum, getattr(machine, "snapshot_format", "")), results
+
+
+def snapshot_under_load(trial: Trial) -> None:
+    """Check that a snapshot holds the state from when it began, despite heavy writes meanwhile.
+
+    The snapshot's worker threads are held back while about a thousand chunks or more are applied.
+    These replace every item, and add megabytes.
+    """
+    count, growth = trial.if_fast(trial.effort(1100, 2600, 20_000)), trial.growth
+    before = [*trial.large_sample(count), *trial.sample(50)]
+    meanwhile = [*at_once(*zip(trial.rng.choices(trial.commands, k=count)))]
+    for size in (40, 4000) if growth else ():
+        commands = [growth.command(n, noise(size)) for n in range(count + 200)] if growth else []
+        meanwhile += at_once(*(commands[at : at + 100] for at in range(0, len(commands), 100)))
+    reads = key_reads(keys_in(growth.commands(count + 200)[::7]) if growth else ())
+    with trial.case([*before, *meanwhile]) as case:
+        driver, directory, split = case.open(), trial.directory(), -len(meanwhile)
+        driver.apply_all(case.chunks[:split])
+        state = driver.state(reads)
+        case.history = [f"generate_snapshot_data(at {driver.last_applied()}) begins"]
+        case.history += [f"  its threads wait for {len(meanwhile)} more chunks and a flush"]
+        chunks, delay = case.chunks[split:], Delay(_STALLED_S)
+        metadata, _ = driver.run(delay.snapshot(driver.machine, directory, chunks, flushes=True))
+        other = case.open(name="another machine")
+        other.install(metadata, directory)
+        case.expect_same("a snapshot under heavy writing", state, other.state(reads))

@@ -1,0 +1,187 @@
+"""Applies each kind of command while a snapshot is being written (SNAP-1).
+
+A machine that shares objects with its snapshot must copy an object before it changes it, and every
+command has its own code for that. Random histories seldom apply a given command during a snapshot,
+in a state where it has an effect, and before any other command has made the copy.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
+
+import attrs
+
+from dengine_sm.conformance._checks.busy_snapshots import Delay
+from dengine_sm.conformance._harness.findings import Finding, differ
+from dengine_sm.conformance._harness.shrinking import shortened
+from dengine_sm.conformance._subject.case import Case
+from dengine_sm.conformance._subject.driver import Driver, Reads
+from dengine_sm.conformance._subject.key_value_workload import WRITES
+from dengine_sm.conformance._subject.large_states import keys_in
+from dengine_sm.conformance._subject.subject import key_reads
+from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.entries import EntryBlock
+
+_Timed = Sequence[tuple[bytes, int]]
+"""Commands, each with the milliseconds that pass before it."""
+
+_EXPIRIES = [(b"", wait_ms) for wait_ms in (10, 1000, 3_600_000, 366 * 86_400_000)]
+_TOGETHER = 4
+_STALLED_S = 0.1
+_MOST_STALLS = 3
+"""After this many snapshots in a row that no command could overtake, the search ends. The machine
+then evidently finishes a snapshot before it applies more entries.
+"""
+
+
+@attrs.frozen
+class _Step:
+    """A chunk of commands, and whether it is applied while a snapshot is being written."""
+
+    commands: _Timed
+    has_snapshot: bool
+
+
+def snapshot_before_each_command(trial: Trial) -> None:
+    """Check snapshots that are each overtaken by one command, or by a few."""
+    search = _Search(trial)
+    trial.keep(filter(None, [search.first_finding(search.histories())]))
+
+
+def snapshot_before_last_command(trial: Trial, histories: Iterable[_Timed]) -> Finding | None:
+    """Let the last command of each history overtake a snapshot, and return the first finding."""
+    return _Search(trial).first_finding(
+        [_Step([one], at == len(commands)) for at, one in enumerate(commands, 1)]
+        for commands in histories
+    )
+
+
+class _Search:
+    """Chooses the commands that get a snapshot, and runs the histories."""
+
+    def __init__(self, trial: Trial) -> None:
+        self._trial, self.stalls = trial, 0
+        self._examples = WRITES if trial.is_key_value else trial.given_examples
+        self._kinds: dict[bytes, int | bytes] = {
+            one: number for number, kind in enumerate(trial.kinds) for one in kind
+        } | {one: one for one in self._examples}
+        self._chosen: Counter[object] = Counter()
+
+    def first_finding(self, histories: Iterable[list[_Step]]) -> Finding | None:
+        """Run histories until one has a finding, and return that with its shortest history."""
+        for steps in histories:
+            if finding := self.run(steps):
+                return self.shortest(steps, finding)
+            if self.stalls >= _MOST_STALLS:
+                break
+        return None
+
+    def histories(self) -> Iterator[list[_Step]]:
+        """Yield histories of the examples, and then of random commands."""
+        trial = self._trial
+        examples = [(one, 0) for one in self._examples or [kind[0] for kind in trial.kinds]]
+        repeated = [one for one in examples for _ in range(3)]
+        for commands in [*examples * 2, *_EXPIRIES], repeated, [*examples, *examples[::-1]]:
+            yield self._one_by_one(commands)
+        yield _in_groups(repeated)
+        for number in range(trial.if_fast(trial.effort(8, 100, 1000))):
+            start = examples[: number % (len(examples) + 1)]
+            commands = [*start, *chain(*trial.mixed(10, 10, 10)), *examples]
+            yield self._one_by_one(commands)
+            if number % 8 == 0:
+                yield _in_groups(commands)
+
+    def _one_by_one(self, commands: _Timed) -> list[_Step]:
+        """Apply commands on trial, and give a snapshot to those whose effect is still rare.
+
+        Effects differ by the kind of command, by whether a read shows them, and by whether they add
+        or remove items. Each example is a kind of its own.
+        """
+        trial, steps = self._trial, list[_Step]()
+        # An exception ends the history at that command, and `run` meets it again.
+        with Case(trial, trial.with_settings([commands])) as case:
+            driver = case.open()
+            driver.apply_all(case.chunks[:-1])
+            after = driver.state()
+            for command, entry in zip(commands, case.chunks[-1], strict=True):
+                steps.append(_Step([command], False))
+                (result,) = driver.apply(EntryBlock.of([entry]))
+                before, after = after, driver.state()
+                is_shown, growth = differ(before, after), after["len()"] - before["len()"]
+                effect = self._kinds.get(entry.data), is_shown, growth > 0, growth < 0
+                most = trial.effort(3, 30, 300) if is_shown else trial.effort(1, 10, 100)
+                if (is_shown or result.succeeded) and self._chosen[effect] < most:
+                    self._chosen[effect] += 1
+                    steps[-1] = _Step([command], True)
+        while steps and not (steps[-1].has_snapshot or case.findings):
+            steps.pop()
+        return steps
+
+    def run(self, steps: list[_Step]) -> Finding | None:
+        """Run a history up to its first finding, and remove the steps after that."""
+        trial, commands = self._trial, [one for step in steps for one in step.commands]
+        if not commands:
+            return None
+        with Case(trial, trial.with_settings([commands])) as case:
+            driver, entries = case.open(), iter(case.chunks[-1])
+            driver.apply_all(case.chunks[:-1])
+            for done, step in enumerate(steps, 1):
+                chunk = EntryBlock.of([next(entries) for _ in step.commands])
+                if not step.has_snapshot:
+                    driver.apply(chunk)
+                elif self.stalls < _MOST_STALLS:
+                    self.stalls = 0 if _overtake(case, driver, chunk) else self.stalls + 1
+                if case.findings:
+                    del steps[done:]
+                    break
+        trial.discard()
+        return next(iter(case.findings), None)
+
+    def shortest(self, steps: list[_Step], finding: Finding) -> Finding:
+        """Return the same finding with as few commands and earlier snapshots as it needs."""
+        *earlier, last = steps
+
+        def fails(fewer: list[_Step]) -> bool:
+            nonlocal finding
+            self.stalls = 0
+            if not (found := self.run([*fewer, last])) or found.what != finding.what:
+                return False
+            finding = found
+            return True
+
+        plain = [_Step([one], False) for step in earlier for one in step.commands]
+        shortened(plain if fails(plain) else earlier, fails, self._trial.shrinking_steps)
+        return finding
+
+
+def _in_groups(commands: _Timed) -> list[_Step]:
+    starts = range(0, len(commands), _TOGETHER)
+    return [_Step(commands[at : at + _TOGETHER], True) for at in starts]
+
+
+def _overtake(case: Case, driver: Driver, chunk: EntryBlock) -> bool:
+    """Apply a chunk during a snapshot, which must not show it; tell whether the two overlapped."""
+    reads: Reads = {} if case.trial.is_key_value else key_reads(keys_in(chunk.payloads))
+    before, directory, delay = driver.state(reads), case.trial.directory(), Delay(_STALLED_S)
+    driver.note(f"generate_snapshot_data(at {driver.last_applied()}) begins")
+    driver.note("  its remaining work waits until the next chunk is applied")
+    driver.note_chunk(chunk)
+    try:
+        metadata, results = driver.run(delay.snapshot(driver.machine, directory, [chunk]))
+    except Exception:
+        if delay.chunks:  # a finding is named after the last call of its history
+            driver.note("generate_snapshot_data(continued)")
+        raise
+    other = case.open(is_noted=False)
+    driver.note("apply_snapshot_from_file(in another machine)")
+    other.install(metadata, directory)
+    what = "a snapshot that a later chunk has overtaken"
+    case.expect_same(what, before, other.state(reads), has_reference=True)
+    if not case.findings:
+        # The results may show a part of the state that no read shows.
+        what = "a result of a chunk, applied again to the snapshot that it has overtaken"
+        case.expect_same_results(what, chunk, results, other.apply(chunk))
+    case.close(other)
+    return delay.has_overlapped

@@ -1,0 +1,70 @@
+"""Finds answers that depend on the order of a set of strings (DET-1).
+
+Two processes order a small set alike by chance, so several hash seeds get many short histories.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+from dengine_sm.conformance._harness.findings import Finding
+from dengine_sm.conformance._harness.shrinking import shortened
+from dengine_sm.conformance._subject.case import Case, Chunks
+from dengine_sm.conformance._subject.driver import Reads
+from dengine_sm.conformance._subject.example_commands import at_once
+from dengine_sm.conformance._subject.subject import Subject
+from dengine_sm.conformance._subject.trial import Trial, entries_in
+from dengine_sm.contract import ApplyResult, LogId
+from dengine_sm.entries import EntryBlock
+
+
+def vary_the_hash_seed(trial: Trial) -> None:
+    """Compare this process with others that have other hash seeds, on random histories.
+
+    The first difference is added to the trial's findings, with a shrunk history.
+    """
+    for hash_seed in range(1, 2 * trial.effort(2, 4, 12), 2):
+        for _ in range(trial.if_fast(trial.effort(3, 20, 100))):
+            # Each mixed chunk is followed by a chunk with all commands of one kind, which probe the
+            # state that the mixed chunk has left.
+            sweeps = at_once(*(kind[:100] for kind in trial.rng.choices(trial.kinds, k=16)))
+            chunks = [*chain(*zip(trial.mixed(*[12] * 16), sweeps, strict=True))]
+            if found := _compare(trial, hash_seed, chunks):
+                fails, steps = partial(_compare, trial, hash_seed), trial.shrinking_steps
+                fewer = shortened(chunks, fails, steps, entries_in)
+                singles = [[entry] for chunk in fewer for entry in chunk]
+                trial.keep(fails(shortened(singles, fails, steps)) or found)
+                return
+
+
+def _compare(trial: Trial, hash_seed: int, chunks: Chunks) -> list[Finding]:
+    with Case(trial, trial.with_settings(chunks)) as case:
+        expect_same_elsewhere(case, case.chunks, hash_seed)
+    trial.discard()
+    return case.findings[:1]
+
+
+def expect_same_elsewhere(
+    case: Case, chunks: Sequence[EntryBlock], hash_seed: int = 1, reads: Reads | None = None
+) -> None:
+    """Apply chunks in this process and in another; compare results and state after each chunk."""
+    driver = case.open()
+    process = case.trial.spawn(replay, case.trial.directory(), chunks, reads, hash_seed=hash_seed)
+    where = "in a process with another hash seed"
+    case.history.insert(0, "(the other process orders sets differently, and has another time zone)")
+    for chunk, (results, _, state) in zip(chunks, process, strict=True):
+        case.expect_same_results(f"result of an entry {where}", chunk, driver.apply(chunk), results)
+        case.expect_same(f"the state {where}", driver.state(reads), state)
+
+
+def replay(
+    subject: Subject, directory: Path, chunks: Sequence[EntryBlock], reads: Reads | None = None
+) -> Iterator[tuple[list[ApplyResult], LogId, Mapping[str, Any]]]:
+    """Apply chunks to a new machine; yield the results, `last_applied()` and state after each."""
+    driver = subject.open(directory)
+    for chunk in chunks:
+        yield driver.apply(chunk), driver.last_applied(), driver.state(reads)

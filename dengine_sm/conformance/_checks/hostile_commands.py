@@ -1,0 +1,172 @@
+"""Hostile commands, and what rejected commands leave in a machine's memory (APPLY-5)."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from functools import partial
+from itertools import chain
+
+from dengine_sm.conformance._commands.messages import fields_of, has_more_fields
+from dengine_sm.conformance._commands.mutations import (
+    FIXED,
+    ODD_KEYS,
+    mutants_of,
+    truncations,
+    with_odd_texts,
+)
+from dengine_sm.conformance._subject.case import Case
+from dengine_sm.conformance._subject.divergence import run_on_replicas
+from dengine_sm.conformance._subject.example_commands import at_once
+from dengine_sm.conformance._subject.replicas import Replicas
+from dengine_sm.conformance._subject.subject import key_reads
+from dengine_sm.conformance._subject.trial import Trial
+
+_DAY_MS = 24 * 3600 * 1000
+_ODD_READS = key_reads(ODD_KEYS)
+_FOLLOWING = 14
+"""The number of ordinary commands that follow a hostile command, to reveal what it has left in the
+state.
+"""
+
+
+def attack_each_field(trial: Trial) -> None:
+    """Apply variants of the workload's commands that each have a hostile value in one field.
+
+    Hostile values are wrong types, huge numbers and the like. The commands that preceded the
+    original command run first, so that a variant is not rejected merely for lack of state.
+    """
+    examples = [one for one in trial.examples if one.field.form != "raw"]
+    if len(examples) > (most := trial.effort(200, 1000, 100_000)):
+        what = f"hostile values in {len(examples) - most} of {len(examples)} fields"
+        trial.partly_tested(what, "use a longer profile")
+    for one in filter(has_more_fields, trial.given_examples):
+        what = f"hostile values in the last or deepest fields of {trial.describe(one)}"
+        trial.partly_tested(what, "give examples with extreme values there")
+    examples = examples[:most]
+    # Raw fields are all taken, because each has only a few mutants.
+    examples += [one for one in trial.examples if one.field.form == "raw"]
+    queue = deque((one.earlier, one.command, deque(mutants_of(one.field))) for one in examples)
+    commands = {one.command: one.earlier for one in examples}
+    queue += [(earlier, one, deque(truncations(one))) for one, earlier in commands.items()]
+    queue.appendleft((trial.commands[:8], trial.commands[0], deque(FIXED)))
+    _take_turns(trial, queue)
+    texts = [(one.earlier, one.command, deque(with_odd_texts(one.field))) for one in examples]
+    _take_turns(trial, deque(turn for turn in texts if turn[2]))
+
+
+def _take_turns(trial: Trial, queue: deque[tuple[Sequence[bytes], bytes, deque[bytes]]]) -> None:
+    # The fields take turns, because each accepted mutant ends a run. A field that accepts anything
+    # would otherwise use up all runs.
+    for _ in range(trial.if_fast(trial.effort(100, 2000, 100_000))):
+        if trial.findings or not queue:
+            break
+        earlier, original, mutants = turn = queue.popleft()
+        run_on_replicas(trial, at_once(earlier), partial(_attack, original, mutants), _ODD_READS)
+        if mutants:
+            queue.append(turn)
+    # The remaining variants of a field share one run, so that each field gets each value.
+    for earlier, _, mutants in queue:
+        if not trial.findings:
+            _renew_after_rejections(trial, [earlier, [one for one in mutants for _ in "12"]], 0)
+
+
+def _attack(original: bytes, mutants: deque[bytes], case: Case, replicas: Replicas) -> None:
+    """Apply hostile variants of a command until one is accepted; then reload and compare replicas.
+
+    It stops at the accepted variant, because later variants could overwrite what that one has
+    stored.
+    """
+    for chunk in case.chunks:
+        replicas.apply(chunk)
+    following = case.trial.rng.choices(case.trial.commands, k=_FOLLOWING)
+    state = replicas.state()
+    while mutants and not case.findings:
+        mutant, is_still = mutants.popleft(), replicas.is_still()
+        (result,) = replicas.propose(mutant)
+        before, state = state, replicas.state()
+        if result.succeeded:
+            replicas.propose(mutant)  # a sum may overflow only when the value is added twice
+            following.append(original)
+            break
+        if is_still:
+            case.expect_same("state after a rejected entry", before, state)
+    else:
+        # The original command is the most likely to reveal what its rejected mutants have left.
+        following.insert(0, original)
+    replicas.renew()
+    for wait_ms, commands in ((1, following[:1]), (0, following[1:8]), (_DAY_MS, following[8:])):
+        if wait_ms:
+            replicas.wait(wait_ms)
+        replicas.propose(*commands)
+        replicas.compare()
+
+
+def attack_within_chunks(trial: Trial) -> None:
+    """Apply chunks that mix hostile and valid commands, and compare with one entry at a time.
+
+    The rollback of a hostile command must keep the effects of the valid commands in its chunk.
+    """
+    if trial.findings:
+        return
+    examples = trial.examples[:100]
+    mutants = [mutant for one in examples for mutant in mutants_of(one.field)] or FIXED
+    count = trial.if_fast(trial.effort(150, 1500, 30_000))
+    drawn = [trial.rng.choices(one, k=count) for one in (trial.commands, mutants) * 2]
+    with trial.case(at_once(*zip(*drawn, strict=True))) as case:
+        whole, single = case.open(), case.open(name="a machine that gets single entries")
+        for chunk in case.chunks:
+            due = [result for entry in chunk for result in single.apply([entry])]
+            case.expect_agreement(
+                "results of a chunk with hostile commands", due, whole.apply(chunk)
+            )
+            case.expect_same("the state after that chunk", single.state(), whole.state())
+            if case.findings:
+                break
+
+
+def attack_at_once(trial: Trial) -> None:
+    """Apply one long history that mixes malformed commands with valid ones.
+
+    This is cheaper than attacking each field separately. It is used for machines whose commands
+    this library parses, such as a `Machine`.
+    """
+    rng, count = trial.rng, trial.if_fast(trial.effort(150, 3000, 30_000))
+    originals = rng.choices(trial.commands, k=count // 10)
+    mutants = [*chain.from_iterable(map(truncations, originals))]
+    if not trial.logs_effects:  # the arguments of a `Machine` come only from its strategies
+        fields = chain.from_iterable(map(fields_of, originals))
+        mutants += chain.from_iterable(mutants_of(field) for field in fields)
+    commands = [*FIXED, *rng.choices(mutants, k=count), *rng.choices(trial.commands, k=count)]
+    rng.shuffle(commands)
+    chunks = [commands[at : at + 50] for at in range(0, len(commands), 50)]
+    _renew_after_rejections(trial, chunks, trial.effort(1, 5, 50))
+
+
+def look_for_traces(trial: Trial) -> None:
+    """Check that rejections of the workload's own commands leave nothing behind in memory.
+
+    In short histories, replicas restart or install a snapshot after a rejection. They must then
+    still agree with a machine that keeps running.
+    """
+    for _ in range(trial.if_fast(trial.effort(16, 120, 3000))):
+        if not trial.findings:
+            commands = trial.rng.choices(trial.commands, k=30)
+            _renew_after_rejections(trial, [[command] for command in commands], 4)
+
+
+def _renew_after_rejections(trial: Trial, chunks: Sequence[Sequence[bytes]], most: int) -> None:
+    def run(case: Case, replicas: Replicas) -> None:
+        nonlocal most
+        for chunk in case.chunks:
+            results = replicas.apply(chunk)
+            replicas.compare()
+            if most and not all(result.succeeded for result in results):
+                most -= 1
+                replicas.renew()
+            if case.findings:
+                break
+        else:
+            replicas.renew()
+
+    run_on_replicas(trial, at_once(*chunks), run)

@@ -1,0 +1,136 @@
+"""Finds the rare state that a snapshot or a restart changes (SNAP-2).
+
+After each chunk of short histories, a machine is reloaded from a snapshot or by a restart, and its
+Python objects are compared with those of the reloaded copy. A difference is no finding, because a
+correct `save` may sort. It marks a state that is worth probing with commands, and only a different
+answer fails.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from contextlib import suppress
+from functools import cached_property, partial
+from itertools import cycle, islice
+from operator import ne
+from types import ModuleType
+
+from dengine_sm._simple.attributes import attributes_of
+from dengine_sm._simple.boundary import authors_object
+from dengine_sm.conformance._subject.case import Case, Chunks
+from dengine_sm.conformance._subject.divergence import run_on_replicas
+from dengine_sm.conformance._subject.replicas import Replicas
+from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.entries import EntryBlock
+
+_NO_STATE = {"dengine_sm", "asyncio", "concurrent", "logging", "pathlib", "threading"}
+"""The packages whose objects are not part of a machine's state, and so are not compared after a
+reload.
+"""
+_MOST_OBJECTS, _MOST_ITEMS = 2000, 200
+
+
+_States = dict[frozenset[tuple[str, int]], list[Chunks]]
+"""Histories, grouped by how the machine's Python objects change when it is saved and loaded after
+the history. A key is a set of pairs: the path of an attribute that has changed, and the rough
+number of its changes.
+"""
+
+
+def reload_and_probe(trial: Trial) -> None:
+    """Search for a rare state in which a machine answers differently after it is saved and loaded.
+
+    Many states are reloaded, and grouped by how the reload has changed their Python objects.
+    Further commands then run on the original and the reloaded machine, and the answers are
+    compared. Each group gets equally many runs, so that rare changes are tried as often as common
+    ones.
+    """
+    states: _States = defaultdict(list)
+    changing: set[int] = set()
+    for _ in range(trial.if_fast(trial.effort(10, 80, 1500))):
+        if not trial.findings:
+            chunks = trial.mixed(*trial.rng.choices((2, 8, 16, 32), k=12))
+            run_on_replicas(trial, chunks, partial(_reload_each, chunks, states))
+    # States without a difference get some probes too, since native objects cannot be compared.
+    count = trial.effort(12, 100, 2000) * (8 if any(states) else 1)
+    for alike in islice(cycle(states.values()), trial.if_fast(count)):
+        if not trial.findings:
+            run_on_replicas(trial, trial.rng.choice(alike), partial(_probe, changing))
+
+
+def _reload_each(chunks: Chunks, states: _States, case: Case, replicas: Replicas) -> None:
+    # The log may begin with a chunk of settings.
+    for count, chunk in enumerate(case.chunks, len(chunks) - len(case.chunks) + 1):
+        replicas.apply(chunk)
+        replicas.compare()
+        replicas.renew()
+        if case.findings:
+            return
+        own = _objects(replicas.steady.machine)
+        differences = frozenset(
+            (path, sum(map(ne, own[path], copy[path])).bit_length())
+            for copy in (_objects(other.machine) for other in replicas.others.values())
+            for path in own
+            if own[path] != copy[path]
+        )
+        states[differences].append(chunks[: max(count, 1)])
+
+
+def _probe(changing: set[int], case: Case, replicas: Replicas) -> None:
+    """Build a state, reload the replicas, and compare their answers to further commands.
+
+    `changing` remembers, across calls, which kinds of command were seen to change the state, as
+    indexes into `trial.kinds`. The other kinds run first, while the state is still as it was
+    loaded.
+    """
+    rng, kinds = case.trial.rng, case.trial.kinds
+    replicas.apply(EntryBlock.of(case.log))
+    replicas.renew()
+    # Commands that change nothing come first, so that they all run on the very state that was
+    # reloaded.
+    before = _objects(replicas.steady.machine)
+    for at in rng.sample(range(len(kinds)), min(len(kinds), 12)):
+        if at not in changing:
+            replicas.propose(*kinds[at][:100])
+            if _objects(replicas.steady.machine) != before:
+                changing.add(at)
+                break
+    for chunk in case.trial.mixed(1, 3, 8, 24):
+        if wait_ms := chunk[0][1]:
+            replicas.wait(wait_ms)
+        replicas.propose(*(command for command, _ in chunk))
+        replicas.compare()
+
+
+def _objects(machine: object) -> dict[str, list[object]]:
+    """Describe a machine's Python objects: the types and values found under each attribute path.
+
+    Items are listed in their order of iteration, so that a changed order is a difference.
+    """
+    found: dict[str, list[object]] = defaultdict(list)
+    seen: set[int] = set()
+    with suppress(Exception):  # a thread of the machine may change a container meanwhile
+        queue = deque(attributes_of(authors_object(machine)).items())
+        for _ in range(_MOST_OBJECTS):
+            if not queue:
+                break
+            path, value = queue.popleft()
+            if isinstance(value, str | bytes | int | float | None):
+                found[path].append(repr(value))
+                continue
+            found[path].append(type(value))
+            is_foreign = type(value).__module__.partition(".")[0] in _NO_STATE
+            if id(value) in seen or is_foreign or callable(value) or isinstance(value, ModuleType):
+                continue
+            seen.add(id(value))
+            if isinstance(value, dict | list | tuple | set | frozenset | deque):
+                found[path].append(len(value))
+                queue += [(f"{path} items", item) for item in islice(value, _MOST_ITEMS)]
+            if isinstance(value, dict):
+                queue += [
+                    (f"{path} values", item) for item in islice(dict.values(value), _MOST_ITEMS)
+                ]
+            for name, one in getattr(value, "__dict__", {}).items():
+                if not isinstance(getattr(type(value), name, None), cached_property):
+                    queue.append((f"{path}.{name}", one))
+    return found

@@ -1,0 +1,237 @@
+"""Checks for faults that need thousands of items, of chunks, or of entries in one chunk."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain, islice
+from pathlib import Path
+from typing import Any
+
+from dengine_sm.conformance._commands.mutations import with_odd_texts
+from dengine_sm.conformance._subject.case import Case, Chunks
+from dengine_sm.conformance._subject.divergence import run_on_replicas
+from dengine_sm.conformance._subject.driver import Driver, Reads
+from dengine_sm.conformance._subject.example_commands import at_once
+from dengine_sm.conformance._subject.large_states import REMEDY, Growth, other_growths
+from dengine_sm.conformance._subject.observers import in_threads, stumbling
+from dengine_sm.conformance._subject.replicas import Replicas
+from dengine_sm.conformance._subject.subject import Subject, key_reads
+from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.contract import ApplyResult, Entry
+from dengine_sm.entries import EntryBlock
+
+_USUAL = 100
+"""The usual number of entries in a chunk."""
+
+
+def _count(trial: Trial) -> int:
+    """Return how many entries a large test uses: more than a typical page, batch or cache holds."""
+    is_ours = trial.is_key_value or trial.logs_effects
+    return trial.effort(1300 if is_ours else 2600, 12_000, 70_000)
+
+
+def _history(trial: Trial) -> Chunks:
+    """Return a history whose last chunk is very long, and builds a large state if it can."""
+    if growth := trial.growth:
+        return at_once(growth.earlier, growth.commands(_count(trial)))
+    if not trial.workload.is_bounded and not trial.logs_effects:
+        trial.partly_tested("a large state", REMEDY)
+    return at_once(trial.rng.choices(trial.commands, k=_count(trial)))
+
+
+def _cut(case: Case, size: int, singles: int = 0) -> list[EntryBlock]:
+    """Return the case's chunks, with the last one split into chunks of `size` entries.
+
+    Its first `singles` entries each get a chunk of their own.
+    """
+    entries = list(case.chunks[-1])
+    parts = [[entry] for entry in entries[:singles]]
+    parts += [entries[at : at + size] for at in range(singles, len(entries), size)]
+    return [*case.chunks[:-1], *map(EntryBlock.of, parts)]
+
+
+def _many_chunks(case: Case) -> list[EntryBlock]:
+    singles = case.trial.effort(1100, 2600, 70_000)
+    # A slow machine with an engine gets fewer chunks, because the engine's own checks make many
+    # writes too.
+    return _cut(case, 500, case.trial.if_fast(singles) if case.trial.has_engine else singles)
+
+
+def _item_reads(trial: Trial) -> Reads:
+    """Return reads that each `get` one of the items that the kit adds to build a large state.
+
+    The workload's own reads do not cover these items.
+    """
+    # The scans of a key-value machine show all items anyway.
+    if trial.growth is None or trial.growth.key is None or trial.is_key_value:
+        return {}
+    step = 1 if trial.if_fast(5) == 5 else 37
+    return key_reads(map(trial.growth.key, range(0, _count(trial), step)))
+
+
+def _state(trial: Trial, driver: Driver) -> dict[str, Any]:
+    return driver.state(_item_reads(trial))
+
+
+def cut_a_long_log(trial: Trial) -> None:
+    """Apply a long log in chunks of 100, as one chunk, and in very many chunks; compare them.
+
+    The apply rate is measured too, for the report.
+    """
+    with trial.case(_history(trial)) as case:
+        usual = case.open()
+        results, lengths = _apply_timed(case, usual)
+        if trial.is_only_an_engine:  # the engine's own checks have made more and larger writes
+            return
+        state = _state(trial, usual)
+        if trial.workload.model and not trial.logs_effects:
+            case.expect_state("a large state", usual, case.last_id)
+            case.expect_results(case.log, results)
+        if trial.growth and not trial.is_key_value and not trial.logs_effects:
+            _expect_all_items(case, trial.growth, lengths, state)
+        _expect_whole_scan(case, usual)
+        for name, chunks in (("one long chunk", case.chunks), ("many chunks", _many_chunks(case))):
+            case.history = []
+            driver = case.open()
+            observed = driver.apply_all(chunks)
+            case.expect(f"number of results of {name}", len(results), len(observed))
+            pairs = (pair for pair in zip(results, observed, strict=False) if pair[0] != pair[1])
+            case.expect_agreement(f"result of an entry in {name}", *next(pairs, (None, None)))
+            case.expect(f"last_applied() after {name}", usual.last_applied(), driver.last_applied())
+            case.expect_same(f"the state after {name}", state, _state(trial, driver))
+
+
+def _apply_timed(case: Case, driver: Driver) -> tuple[list[ApplyResult], list[int]]:
+    """Apply the case's log, and report how many entries the machine applies per second.
+
+    The log's long last chunk is split into chunks of `_USUAL` entries, which are timed. Return the
+    results of all entries, and the machine's `len()` after each timed chunk.
+    """
+    chunks, first = _cut(case, _USUAL), len(case.chunks) - 1
+    results = driver.apply_all(chunks[:first])
+    lengths, rates = [], []
+    for chunk in chunks[first:]:
+        driver.note_chunk(chunk)
+        began = time.perf_counter()
+        results += driver.run(driver.machine.apply_chunk(chunk))
+        rates.append(len(chunk) / (time.perf_counter() - began))
+        lengths.append(driver.machine.len())
+    measured = [  # the median of three chunks
+        {"items": lengths[at], "entries_per_s": round(sorted(rates[at - 1 : at + 2])[1])}
+        for at in (1, len(rates) - 2)
+    ]
+    case.trial.properties.append(("apply_rates", measured))
+    return results, lengths
+
+
+def _expect_all_items(
+    case: Case, growth: Growth, lengths: Sequence[int], state: Mapping[str, Any]
+) -> None:
+    """Check that a machine has dropped no item while a large state was built.
+
+    `lengths` has its `len()` after each of many equally long chunks, and must rise evenly. `get`
+    must also find every added item.
+    """
+    trial, step = case.trial, lengths[1] - lengths[0]
+    expected = lengths[0] + step * (len(lengths) - 1)
+    missing = [name for name in _item_reads(trial) if state[name] is None]
+    counts_items = step > 0 and step % _USUAL == 0
+    if counts_items and (trial.workload.grow or lengths[-1] == expected or not missing):
+        case.expect("items of a large state that get() does not find", [], missing)
+        if trial.workload.grow or growth.key:
+            case.expect("len() of a large state", expected, lengths[-1])
+            return
+    if lengths[-1] == lengths[-2] >= _USUAL // 4:  # a cache or a queue may have a capacity
+        what = f"a state of more than {lengths[-1]} items, where len() stopped rising"
+        trial.partly_tested(what, REMEDY)
+
+
+def _expect_whole_scan(case: Case, driver: Driver) -> None:
+    if not driver.has_scan:
+        return
+    driver.note("scan_prefix(b'')")
+    whole = driver.machine.scan_prefix(b"").entries
+    for at in range(len(whole), 0, -700):
+        rest = driver.machine.scan_prefix(b"", start_after=whole[at - 1][0], limit=1100).entries
+        case.expect("a page of a large scan", list(whole[at : at + 1100]), list(rest))
+
+
+def renew_a_large_state(trial: Trial) -> None:
+    """Check that large states survive a snapshot and a restart, also under later commands.
+
+    This is repeated for each collection of the state that the kit knows how to fill.
+    """
+    if trial.logs_effects and not trial.growth:
+        return
+    _renew(trial, _history(trial), _item_reads(trial))
+    others = other_growths(trial, trial.growth) if trial.growth else ()
+    for growth in islice(others, trial.effort(4, 8, 32)):
+        if not trial.findings:
+            # These collections get fewer items, because each may be one value that every command
+            # rewrites.
+            commands = growth.commands(trial.effort(1100, 2600, 12_000))
+            _renew(trial, at_once(growth.earlier, commands), {})
+
+
+def _renew(trial: Trial, history: Chunks, reads: Reads) -> None:
+    def run(case: Case, replicas: Replicas) -> None:
+        for chunk in _cut(case, 500):
+            replicas.apply(chunk)
+        replicas.renew()
+        if not trial.logs_effects:
+            # A repeated command shows whether its item is known, even if no read does.
+            again = [entry.data for entry in case.log[:: -len(case.log) // 200]]
+            replicas.propose(*again)
+            replicas.compare()
+            replicas.propose(*trial.rng.choices(trial.commands, k=60))
+            replicas.compare()
+
+    run_on_replicas(trial, history, run, reads)
+
+
+def kill_after_many_chunks(trial: Trial) -> None:
+    """Flush a large state that very many chunks have built, kill the process, and start."""
+    _kill_after(trial, _history(trial), "a large state")
+
+
+def kill_after_odd_texts(trial: Trial) -> None:
+    """Apply and flush commands with unusual texts, kill the process, and compare after a start.
+
+    Such texts may break a machine's journal, which it may read only at a start after a kill.
+    """
+    if not (trial.is_key_value or trial.logs_effects):
+        odd = [[*one.earlier, *with_odd_texts(one.field)] for one in trial.examples[:32]]
+        _kill_after(trial, at_once([*chain(*odd), *trial.commands[:8]]), "a state with odd texts")
+
+
+def _kill_after(trial: Trial, history: Chunks, what: str) -> None:
+    with trial.case(history) as case:
+        directory = trial.directory()
+        process = trial.spawn(_apply_and_flush, directory, _many_chunks(case))
+        steady = case.open()
+        steady.apply_all(_cut(case, 500))
+        case.history = [f"apply_chunk beside flush(), for {len(case.log)} entries, then flush()"]
+        next(process)
+        process.kill()
+        process.wait()
+        case.history.append("the process is killed")
+        driver = case.open(directory)
+        case.expect(f"last_applied() of {what}", steady.last_applied(), driver.last_applied())
+        case.expect_same(what, _state(trial, steady), _state(trial, driver))
+
+
+def _apply_and_flush(
+    subject: Subject, directory: Path, chunks: Sequence[Sequence[Entry]]
+) -> Iterator[None]:
+    driver = subject.open(directory)
+
+    def flush_until(has_ended: threading.Event) -> None:
+        while not has_ended.wait(0.005):
+            driver.machine.flush()
+
+    with in_threads(stumbling(flush_until)):  # a compaction must not lose concurrent chunks
+        driver.apply_all(chunks)
+    driver.flush()
+    yield

@@ -1,0 +1,96 @@
+"""Varies example commands with ordinary values: other names, amounts and dates."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from random import Random
+from typing import Any
+
+from dengine_sm.conformance._commands.messages import MOST_FIELDS, MOST_OFFSET, Field, readings
+
+_NAMES = ["Zo\u00eb", "bob", "\u6771\u4eac", "carol", "dave", "erin", "zed", "ab", "abc", "mia"]
+_COUNTS = [1, 2, 10, 3, 9, 0, 7, 11, 100, 4, 20, 256, 1000, 70_000]
+_AMOUNTS = ["0.10", "0.20", "19.99", "1.00", "0.70", "2.675", "0.00", "1234567.89"]
+_DAYS = ["2028-02-29", "2027-01-31", "2028-12-31", "2027-01-01", "2027-03-28", "1969-12-31"]
+_MOST_VARIANTS = 120
+
+
+def ordinary_fields(command: bytes) -> list[Field]:
+    """Return a command's fields that hold a single value, except a first word that is a verb."""
+    message = next(readings(command))
+    if message.form == "raw":
+        return message.fields[1:MOST_OFFSET]
+    fields = [one for one in message.fields if type(one.value) in (str, bytes, int, float)]
+    has_verb = len(fields) > 1 and fields[0].form == "words" and text_of(fields[0]).isalpha()
+    return fields[has_verb:MOST_FIELDS]
+
+
+def text_of(field: Field) -> str:
+    """Return a field's value as text, so that values compare equal across encodings.
+
+    For example, the word `5` in a text command and the number 5 in a JSON command both give "5".
+    """
+    if field.form == "raw":
+        return str(field.value[0])
+    if isinstance(field.value, bytes):
+        return field.value.decode(errors="replace")
+    return (
+        hex(field.value)
+        if isinstance(field.value, int) and field.value >> 999 > 0
+        else str(field.value)
+    )
+
+
+def similar_to(text: str) -> list[str]:
+    """Return other values that a field probably accepts if it accepts `text`."""
+    if re.fullmatch(r"-?[0-9]{1,18}", text):
+        others = [*map(str, [int(text) + 1, *_COUNTS])]
+    elif re.fullmatch(r"-?[0-9]+\.[0-9]+", text):
+        others = _AMOUNTS
+    elif re.match(r"\d{4}-\d\d-\d\d", text):
+        others = [day + text[len(day) :] for day in _DAYS]
+    elif parts := re.fullmatch(r"(\D*|.*?\D)([0-9]{1,18})(\D*)", text[:200]):
+        others = [f"{parts[1]}{count:0{len(parts[2])}}{parts[3]}" for count in _COUNTS] + _NAMES[:1]
+    else:
+        letters = "abcdefghijkl".upper() if text[:1].isupper() else "abcdefghijkl"
+        others = [*_NAMES[:4], text.swapcase(), *(one + text[1:] for one in letters), *_NAMES[4:]]
+    return [one for one in dict.fromkeys(others) if one != text]
+
+
+def _holding(field: Field, text: str) -> bytes:
+    kind: Any = {"raw": int, "words": str}.get(field.form, type(field.value))
+    try:
+        return field.holding(text.encode() if kind is bytes else kind(text))
+    except ValueError:  # a number cannot take this text
+        return field.spliced(b"")
+
+
+def renamed(command: bytes, old: str, new: str) -> bytes:
+    """Return a command with `new` in the first field that holds `old`, if there is such a field."""
+    fields = (one for one in ordinary_fields(command) if text_of(one) == old)
+    return next((_holding(field, new) for field in fields), command)
+
+
+def values_in(commands: Iterable[bytes]) -> list[str]:
+    """Return the distinct values in the fields of commands."""
+    return [*{text_of(field): None for one in commands for field in ordinary_fields(one)}]
+
+
+def varied(examples: Sequence[bytes]) -> list[bytes]:
+    """Return variants of the example commands, and about as many copies of the examples.
+
+    A variant has other values in one or two fields. The values come from a small pool, so that
+    different commands often refer to the same item, such as one account.
+    """
+    rng, known, variants = Random(0), values_in(examples), []  # noqa: S311 - no secret
+    for command in rng.choices(examples, k=_MOST_VARIANTS):
+        for _ in range(rng.choice([1, 1, 2])):
+            if fields := ordinary_fields(command):
+                text = text_of(field := rng.choice(fields))
+                # A value from another example makes commands use the same item, as in a transfer to
+                # oneself.
+                met = [one for one in known if one[:1].isdigit() == text[:1].isdigit()]
+                command = _holding(field, rng.choice([*similar_to(text)[:8], *met[:8]]))
+        variants.append(command)
+    return [*examples] * (1 + _MOST_VARIANTS // len(examples)) + variants

@@ -1,1 +1,0 @@
-"""Tests with commands derived from the workload's: hostile values, reloads and hash seeds."""

@@ -1,1 +1,0 @@
-"""The workload and the reference model for key-value machines."""

@@ -1,1 +1,0 @@
-"""Checks with large states and large chunks."""

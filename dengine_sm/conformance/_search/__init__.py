@@ -1,0 +1,12 @@
+"""The search that runs before any check, so that a finding names the cause of a mistake.
+
+histories.py       short histories of the workload's commands, with the inputs that real data has
+diagnosis.py       tests one history against the clauses, each before those that depend on it
+first_pass.py      runs the diagnosis on all short histories, and on those of the guided search
+guided.py          keeps each history that reaches something new in the author's code, and varies it
+edits.py           the guided search's changes to commands and histories
+runs.py            one history of the guided search, in which a value may refer to an earlier answer
+causes.py          lets one check report a cause, and lists the other checks as not tested
+counting_lines.py  runs each check with probes, and reports the statements that are left
+never_ran.py       the lines that no check has reached, for the summary and the reports
+"""

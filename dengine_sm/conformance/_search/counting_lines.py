@@ -1,0 +1,74 @@
+"""Runs each check of a test class with probes, and reports the statements that are left."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from typing import Any
+
+import attrs
+import pytest
+
+from dengine_sm.conformance._harness.base_trial import clause_of
+from dengine_sm.conformance._harness.fork_server import ForkServer, ProcessFailedError
+from dengine_sm.conformance._search.never_ran import PROPERTY
+from dengine_sm.conformance._subject.authors_code import classes_of
+from dengine_sm.conformance._subject.probes import Probes
+from dengine_sm.conformance._subject.trial import Trial
+
+
+@attrs.define
+class _Lines:
+    """What the checks of one test class share for one class of the author's."""
+
+    name: str
+    probes: Probes
+    has_imported: bool = False
+    """Whether another process has imported the code, and so has counted the lines of the import."""
+    reported: object = None
+
+
+_BY_VARIANT = pytest.StashKey[dict[str, _Lines | None]]()
+_BY_CLASSES = pytest.StashKey[dict[tuple[type, ...], _Lines]]()
+
+
+@contextmanager
+def counting_lines(trial: Trial, item: Any, server: Callable[..., ForkServer]) -> Iterator[None]:
+    """Count the author's lines during a test, and then add those that never ran to its report."""
+    lines = _lines_for(trial, item)
+    if lines is None or not len(lines.probes):
+        yield
+        return
+    trial.probes = probes = lines.probes
+    if load := trial.subject.load:
+        trial.subject = attrs.evolve(trial.subject, load=probes.elsewhere(load))
+    with probes.inserted():
+        yield
+    if clause_of(item) == "START-1":  # it is the first check, and need not wait for the fork server
+        return
+    with suppress(ProcessFailedError), ExitStack() as stack:  # the checks report a failed process
+        if not lines.has_imported:
+            own = None if load else stack.enter_context(closing(ForkServer(probes.elsewhere(None))))
+            lines.has_imported = all((own or server(trial.subject.load)).start(_has_loaded))
+        if lines.reported != (statements := probes.never_ran()):
+            item.user_properties.append((PROPERTY, {"of": lines.name, "statements": statements}))
+            lines.reported = statements
+
+
+def _lines_for(trial: Trial, item: Any) -> _Lines | None:
+    """Return the same object for all tests of a class, also with other parameters of a fixture."""
+    by_variant = item.parent.stash.setdefault(_BY_VARIANT, {})
+    if (variant := item.name.partition("[")[2]) not in by_variant:
+        by_variant[variant] = None
+        # The library runs the commands of a `Machine`, and `MachineTests` reports on them.
+        if trial.unstarted is not None and not trial.logs_effects:
+            by_classes = item.parent.stash.setdefault(_BY_CLASSES, {})
+            if (classes := classes_of(trial.unstarted)) not in by_classes:
+                by_classes[classes] = _Lines(repr(classes), trial.probes)
+            by_variant[variant] = by_classes[classes]
+    lines: _Lines | None = by_variant[variant]
+    return lines
+
+
+def _has_loaded(_: object) -> Iterator[bool]:
+    yield True

@@ -1,0 +1,284 @@
+"""Tests one history against the clauses, each clause before those that depend on it.
+
+Each test changes one circumstance of a plain run. So the first difference names its cause: a
+clock makes every later comparison fail, and a query that changes the state spoils a snapshot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Sequence
+from itertools import groupby, takewhile
+from typing import Any
+
+import attrs
+
+from dengine_sm._simple.adapter import Adapter
+from dengine_sm.conformance._checks import hash_seeds
+from dengine_sm.conformance._checks.determinism import expect_log_alone
+from dengine_sm.conformance._checks.snapshot import has_its_checksum
+from dengine_sm.conformance._commands.times import FIRST_TIME_MS
+from dengine_sm.conformance._harness.findings import Finding, Steps, differ, shown
+from dengine_sm.conformance._harness.shrinking import shortened
+from dengine_sm.conformance._search.histories import History
+from dengine_sm.conformance._subject import divergence
+from dengine_sm.conformance._subject.case import Case
+from dengine_sm.conformance._subject.driver import Driver
+from dengine_sm.conformance._subject.subject import query_reads
+from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.contract import ApplyResult, Entry
+from dengine_sm.entries import EntryBlock
+
+_PLAIN_TIME = Entry(0, 1, FIRST_TIME_MS, 1, b"")
+_MOST_READS = 400
+"""`with_reads` reads only around this many last entries, since reading a large state is slow."""
+
+
+class Diagnosis:
+    """Finds which clause of the contract a machine breaks on one history of commands.
+
+    Each test method reruns the history with one circumstance changed, such as reads between the
+    entries, so the first test that fails names the cause. Only findings under `clauses` count.
+    """
+
+    def __init__(self, trial: Trial, history: History, clauses: Container[str]) -> None:
+        self._trial, self._history, self._clauses = trial, history, clauses
+        self._reads = query_reads(history.queries)
+        self.log: list[Entry] = []
+        self._chunks: list[EntryBlock] = []
+        for term, steps in groupby(history.steps, lambda step: step and step.term):
+            if term:
+                numbered = enumerate(filter(None, steps), len(self.log) + 1)
+                self._chunks.append(
+                    EntryBlock.of([attrs.evolve(one, index=at) for at, one in numbered])
+                )
+                self.log += self._chunks[-1]
+        self.results: list[ApplyResult] = []
+        """The result of each entry in `plain_run`, which applies one entry at a time, without reads
+        between them.
+        """
+        self._state: dict[str, Any] = {}
+        self.states: list[dict[str, Any]] = []
+        """The machine's state before the first entry and after each entry, as the answers of all
+        reads. The test `with_reads` fills this list; early states of a long history are empty.
+        """
+
+    def run(self, tests: Sequence[_Test]) -> tuple[_Test, Finding] | None:
+        """Return the first test that fails, and its finding."""
+        try:
+            for test in tests:
+                with Case(self._trial) as case:
+                    self._trial.clause = TESTS[test]  # a test may change the clause as it goes
+                    test(self, case)
+                for finding in case.findings[:1]:
+                    if (clause := finding.clause or self._trial.clause) in self._clauses:
+                        return test, attrs.evolve(finding, clause=clause)
+                    if test is Diagnosis.plain_run:  # the other tests need its results
+                        return None
+            return None
+        finally:
+            self._trial.discard()
+
+    def plain_run(self, case: Case) -> None:
+        """Apply the entries one at a time, and keep the results and state for the other tests.
+
+        No command or read may raise, each entry must have its result, and a second machine that
+        gets no entries must stay empty.
+        """
+        trial = self._trial
+        bystander, driver = case.open(is_noted=False), case.open()
+        trial.clause = self._clause_of_reads
+        empty = bystander.state(self._reads)
+        self._read_again(case, bystander, empty)
+        if case.findings:
+            return
+        for entry in self.log:
+            trial.clause = "APPLY-5"
+            results = driver.apply(EntryBlock.of([entry]))
+            trial.clause = "APPLY-1"
+            case.expect("indices of the results", [entry.index], [one.index for one in results])
+            if not case.findings:
+                trial.clause = "APPLY-2" if entry.data and results[0].succeeded else "APPLY-5"
+                case.expect("last_applied()", entry.log_id, driver.last_applied())
+            if case.findings:
+                return
+            self.results += results
+        trial.clause = "READ-5" if trial.workload.queries else "APPLY-5"
+        self._state = driver.state(self._reads)
+        if not differ(now := bystander.state(self._reads), self._state):
+            trial.clause = "START-2"
+            case.expect_same("another instance gets no command, but shares the state", empty, now)
+
+    def _one_by_one(self) -> list[EntryBlock]:
+        """Return the log in chunks of one entry each.
+
+        The chunks of a `SimpleStateMachine` are not split, because its `apply` gets single commands
+        anyway.
+        """
+        if isinstance(self._trial.unstarted, Adapter):
+            return self._chunks
+        return [EntryBlock.of([entry]) for entry in self.log]
+
+    def _read_again(self, case: Case, driver: Driver, state: dict[str, Any]) -> None:
+        case.history.append(f"twice: {self._names(driver)}")
+        case.expect_same("a second read gives another answer", state, driver.state(self._reads))
+        case.history.pop()
+
+    def _names(self, driver: Driver) -> str:
+        names = ", ".join({**driver.reads, **self._reads})
+        return names.replace("handle_query(", "query(") if driver.has_four_methods else names
+
+    @property
+    def _clause_of_reads(self) -> str:
+        return "READ-5" if self._trial.workload.queries else "READ-1"
+
+    def watched(self, case: Case) -> None:
+        """Test that applying uses no clock, randomness, environment, file or network."""
+        if self.log and self._trial.subject.load:
+            expect_log_alone(case, self._one_by_one())
+
+    def repeated(self, case: Case) -> None:
+        """Test that a second instance gives the same results and state as in `plain_run`."""
+        driver = case.open()
+        results = driver.apply_all(self._one_by_one())
+        where = "in a second instance"
+        case.expect_same_results(f"result of an entry {where}", self.log, self.results, results)
+        state = driver.state(self._reads)
+        if not case.findings:
+            self._trial.clause = self._clause_of_reads
+            self._read_again(case, driver, state)
+        if not case.findings:
+            self._trial.clause = "DET-1"
+            case.expect_same(f"the state {where}", self._state, state)
+
+    def with_reads(self, case: Case) -> None:
+        """Test that neither reads between the entries nor rejected commands change the state."""
+        self._trial.clause, driver = self._clause_of_reads, case.open()
+        case.history.append(f"another run also reads before each entry: {self._names(driver)}")
+        unread = len(self.log) - _MOST_READS
+        self.states, results = [driver.state(self._reads) if unread <= 0 else {}], []
+        for entry in self.log:
+            results += driver.apply(EntryBlock.of([entry]))
+            self.states.append(driver.state(self._reads) if entry.index >= unread else {})
+        what = "an earlier read changes"
+        case.expect_same_results(f"{what} the result of an entry", self.log, self.results, results)
+        case.expect_same(f"{what} a later answer", self._state, driver.state(self._reads))
+        for at in () if case.findings or driver.has_deadlines else self.still_rejections():
+            if self.states[at] and differ(*self.states[at : at + 2]):
+                self._trial.clause, case.history = "APPLY-5", []
+                case.note_log([self.log[: at + 1]])
+                case.history.append(f"  which is rejected: {reason_of(results[at])}")
+                what = "a rejected command changes the state"
+                case.expect_same(what, *self.states[at : at + 2], has_reference=True)
+                return
+
+    def still_rejections(self) -> list[int]:
+        """Return the positions in `self.log` of the rejected commands that must change nothing.
+
+        A rejection counts only after a command was accepted at the same time. The first entry with
+        a later time could change the state even though its command is rejected, for example by
+        letting something expire.
+        """
+        places, accepted_at = [], None
+        for at, (entry, result) in enumerate(zip(self.log, self.results, strict=True)):
+            times = entry.time_ms, entry.elapsed_ms
+            places += [at] * (accepted_at == times and not result.succeeded)
+            accepted_at = times if result.succeeded and entry.data else accepted_at
+        return places
+
+    def in_chunks(self, case: Case) -> None:
+        """Test that applying many entries at once gives the same results and state as one by one.
+
+        Afterwards, `last_applied()` and the checksum of a snapshot are checked too.
+        """
+        if isinstance(self._trial.unstarted, Adapter):  # its class only ever gets single commands
+            return
+        driver = case.open()
+        results = driver.apply_all(self._chunks)
+        if (indices := [one.index for one in results]) != (due := [one.index for one in self.log]):
+            self._trial.clause = "APPLY-1"
+            case.expect("indices of the results", due, indices)
+            return
+        where = "as single entries and in chunks"
+        case.expect_same_results(f"result of an entry, {where}", self.log, self.results, results)
+        case.expect_same(f"the state, {where}", self._state, driver.state(self._reads))
+        if self.log and not case.findings:
+            self._trial.clause = "APPLY-2"
+            case.expect("last_applied()", self.log[-1].log_id, driver.last_applied())
+        if self.log and not case.findings:
+            self._trial.clause = "SNAP-1"
+            has_its_checksum(case, *case.snapshot(driver))
+
+    def elsewhere(self, case: Case) -> None:
+        """Test that a process with another hash seed and time zone gives the same answers."""
+        if self._trial.subject.load:
+            hash_seeds.expect_same_elsewhere(case, self._chunks, reads=self._reads)
+
+    def with_reloads(self, case: Case) -> None:
+        """Test that a replica that restarts or installs a snapshot gives the same answers."""
+        case.findings += filter(
+            None, [divergence.replay(self._trial, self._history.steps, self._reads)[0]]
+        )
+
+
+_Test = Callable[[Diagnosis, Case], None]
+TESTS: dict[_Test, str] = {
+    Diagnosis.plain_run: "START-2",
+    Diagnosis.watched: "DET-2",
+    Diagnosis.repeated: "DET-1",
+    Diagnosis.with_reads: "READ-5",
+    Diagnosis.in_chunks: "APPLY-4",
+    Diagnosis.elsewhere: "DET-1",
+    Diagnosis.with_reloads: "SNAP-2",
+}
+"""The tests of a `Diagnosis` in the order in which they run. Each has the clause under which its
+findings are reported, unless the test sets another.
+"""
+IN_PROCESSES = Diagnosis.watched, Diagnosis.elsewhere
+_NEED_PLAIN_RUN = Diagnosis.repeated, Diagnosis.with_reads, Diagnosis.in_chunks
+
+
+def reason_of(result: ApplyResult) -> str:
+    """Return why a command was rejected, as one line."""
+    return shown(repr(result.value.decode(errors="replace"))) if result.value else "no reason given"
+
+
+def repeats(
+    trial: Trial, history: History, clauses: Container[str], test: _Test, finding: Finding
+) -> Finding | None:
+    """Return the finding of `test` on another history, if it breaks the clause of `finding`."""
+    tests = [Diagnosis.plain_run] * (test in _NEED_PLAIN_RUN) + [test]
+    found = Diagnosis(trial, history, clauses).run(tests)
+    return found[1] if found and (found[0], found[1].clause) == (test, finding.clause) else None
+
+
+def shortest(
+    trial: Trial, history: History, clauses: Container[str], test: _Test, finding: Finding
+) -> Finding:
+    """Shrink the history in which `test` has failed; return the finding of the shortest one.
+
+    If an earlier test fails on the short history, that test's finding is returned instead.
+    """
+
+    def fails(steps: Steps) -> bool:
+        nonlocal finding
+        found = repeats(trial, attrs.evolve(history, steps=steps), clauses, test, finding)
+        finding = found or finding
+        return found is not None
+
+    steps = [*history.steps]
+    if not history.is_short:
+        steps = shortened(steps, fails, trial.shrinking_steps)
+    for time_of in filter(None, [_PLAIN_TIME, *steps[:1]]):  # show times only if they matter
+        if fails(still := [step and attrs.evolve(time_of, data=step.data) for step in steps]):
+            steps = shortened(still, fails, trial.shrinking_steps // 4)
+            break
+    # In the longer history, an earlier test may have been left out, or have passed by chance.
+    history = attrs.evolve(history, steps=steps)
+    if earlier := Diagnosis(trial, history, clauses).run(
+        [*takewhile(lambda one: one is not test, TESTS)]
+    ):
+        return shortest(trial, history, clauses, *earlier)
+    if test is Diagnosis.with_reloads:
+        blamed = divergence.blame(trial, steps, query_reads(history.queries))
+        return blamed if blamed and blamed.clause in clauses else finding
+    return finding

@@ -1,0 +1,390 @@
+"""The random changes to commands and histories, with the constants of the author's code."""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Iterator, Sequence
+from random import Random
+from typing import Any, TypeVar
+
+import attrs
+
+from dengine_sm.conformance._commands.messages import (
+    Field,
+    Message,
+    Reference,
+    converted,
+    values_of,
+)
+from dengine_sm.conformance._commands.mutations import ODD_VALUES
+from dengine_sm.conformance._commands.variations import similar_to
+from dengine_sm.conformance._search.runs import Run, Step
+
+T = TypeVar("T")
+Constants = Sequence[int | float | str]
+
+_DAY_MS = 86_400_000
+_WAITS_MS = (1, 1000, 61_000, 3_600_000, _DAY_MS, 31 * _DAY_MS, 366 * _DAY_MS)
+_UNITS_MS = (1, 1000, 1000, 60_000, 3_600_000, _DAY_MS)
+_MOST_WAIT_MS = 800 * _DAY_MS
+_VERB_NAMES = {"op", "type", "kind", "cmd", "command", "action", "verb"}
+_MOST_LENGTH, _MOST_ITEMS = 70_000, 1100
+_MOST_WORD = 40
+_MOST_REFUSALS = 5
+
+
+class Editor:
+    """Makes the random choices of the search. Its methods look at the run so far, for values.
+
+    Args:
+        rng: the source of all choices.
+        constants: the numbers and texts of the author's code.
+        examples: show which words are verbs.
+        near: if given, only these constants are tried, which are near a branch that was not taken.
+    """
+
+    def __init__(
+        self, rng: Random, constants: Constants, examples: Sequence[Step], near: Constants = ()
+    ) -> None:
+        self._rng = rng
+        self._words = {word: at for at, word in enumerate(_words_in(constants))}
+        self._verbs = {
+            one.value
+            for step in examples
+            for at, one in enumerate(step.message.fields)
+            if isinstance(one.value, str) and one.value in self._words
+            if one.name in _VERB_NAMES or (at == 0 and one.path[-1] in (0, 1))
+        }
+        self._all_words = [*self._words]
+        self._word_list = _words_in(near) or self._all_words or ["x"]
+        self._numbers = _numbers_in(near) or [*dict.fromkeys([0, 1, 2, *_numbers_in(constants)])]
+        self._is_aimed = bool(near)
+        self.sizes = sorted({int(one) for one in self._numbers if one >= 2})
+        """The constants that may be a length or a count."""
+
+    def varied(self, step: Step, run: Run) -> Step:
+        """Return a step with another value or field, two values swapped, or a longer list."""
+        message, rng = step.message, self._rng
+        if message.form == "raw" and rng.random() < 0.7:
+            window = self._window(message)
+            if isinstance(window.value, bytes):
+                changed = window.message.holding(window.path, self._other(window.value, "raw", run))
+                return attrs.evolve(step, message=changed)
+        if rng.random() < (0.3 if self._is_aimed else 0.15) or not message.fields:
+            return attrs.evolve(step, message=self._reshaped(message, run))
+        field = self._field(message)
+        path, old = field.path, field.value
+        if rng.random() < (0.5 if isinstance(old, Reference) else 0.1):
+            alike = [one for one in message.fields[:12] if type(one.value) is type(old)]
+            other = rng.choice(alike or [field])
+            if other is not field and not (self._is_verb(old) or self._is_verb(other.value)):
+                swapped = message.holding(path, other.value).holding(other.path, old)
+                return attrs.evolve(step, message=swapped)
+        old = run.value_of(old) if isinstance(old, Reference) else old
+        new = self._other(old, message.form, run)
+        if self._is_verb(old) and self._is_verb(new):  # its answers would count for the wrong kind
+            return step
+        return attrs.evolve(step, message=message.holding(path, new))
+
+    def related(self, step: Step, run: Run) -> Step:
+        """Return a step with values from earlier answers and commands, to act on the same item."""
+        message, rng = step.message, self._rng
+        back = rng.choice((0, 0, 0, 1, -1, rng.randrange(8)))
+        offers: list[tuple[object, Any, tuple[int, int] | None]] = [
+            (name, value, (kind, position))
+            for kind, answers in self._some([*run.answers.items()], 3)
+            for position, (name, value) in enumerate(values_of(answers[-1 - back % len(answers)]))
+        ]
+        for one in run.accepted[-1:] + self._some(run.accepted, 1):
+            offers += [(field.name, field.value, None) for field in one.message.fields[:12]]
+        if not offers or not message.fields:
+            return step
+        places, share = [self._field(message)], rng.choice((0, 0.3, 0.6, 0.9))
+        if message.form == "raw":  # it has no fields, so some bytes make room for an answer
+            offers = self._some(offers[: rng.choice((1, 99))], 1)
+            size = len(offers[0][1]) if isinstance(offers[0][1], bytes) else 0
+            window = self._window(message, size)
+            message, places, share = window.message, [window], 0
+        for field in message.fields[:12]:
+            if isinstance(old := field.value, Reference):
+                own = rng.choice((old.back, old.back + back, back, rng.randrange(4)))
+                moved = run.reference(old.kind, old.position, own, old.example)
+                message = message.holding(field.path, moved)
+                places += [field] * (rng.random() < 0.1)
+            elif rng.random() < share * self._weight(field):
+                places.append(field)
+        sources: list[tuple[int, int]] = []
+        for path, field in {one.path: one for one in places}.items():
+            if self._is_verb(old := field.value):
+                continue
+            old = old.example if isinstance(old, Reference) else old
+            # A value that merely looks alike must not crowd out the answers.
+            some = [one for one in offers if one[2]] if rng.random() < 0.5 else []
+            weights = [
+                _likeness(field.name, old, name, value) * (5 if source in run.ids else 1)
+                for name, value, source in some or offers
+            ]
+            ((_, new, source),) = rng.choices(some or offers, weights)
+            if source:
+                # Two fields of one kind mostly name two items, as in a transfer.
+                new = run.reference(*source, back + sources.count(source), old)
+                sources.append(source)
+            elif isinstance(new, Reference):
+                new = attrs.evolve(new, example=old)
+            else:
+                new = converted(new, old, message.form)
+            message = message.holding(path, new)
+        return attrs.evolve(step, message=message)
+
+    def scaled(self, steps: Sequence[Step], run: Run) -> list[Step]:
+        """Return steps with one number in most amounts, since a large order needs a large stock."""
+        numbers = [one.value for one in _fields_in(steps) if type(one.value) is int]
+        new = int(self._number(1, run))
+        olds = [one for one in dict.fromkeys(numbers) if self._rng.random() < 0.8]
+        return [_with_values(step, olds, lambda _: new) for step in steps]
+
+    def delayed(self, step: Step, run: Run) -> Step:
+        """Return a step after a wait, such as a duration that the code or a command names."""
+        rng = self._rng
+        number = rng.choice([self._used_number(run), rng.choice(self._numbers)])
+        wait_ms = number * rng.choice(_UNITS_MS) + rng.choice((-1, 0, 0, 1, 1000))
+        if rng.random() < 0.3 or not 0 < wait_ms < _MOST_WAIT_MS:
+            wait_ms = rng.choice(_WAITS_MS)
+        return attrs.evolve(step, wait_ms=int(wait_ms))
+
+    def renamed(self, steps: Sequence[Step], run: Run) -> list[Step]:
+        """Return steps in which one value is replaced everywhere, as for a second customer."""
+        message = self._rng.choice(steps).message
+        if not message.fields or isinstance(old := self._field(message).value, Reference):
+            return [*steps]
+        new = old if self._is_verb(old) else self._other(old, message.form, run)
+        return [_with_values(step, [old], lambda _: new) for step in steps]
+
+    @staticmethod
+    def with_latest_answers(step: Step) -> Step:
+        """Return a step whose references lead to the latest answers, as after fresh commands."""
+        references = step.message.references
+        least = min((one.back for one in references), default=0)
+        return _with_values(step, references, lambda one: attrs.evolve(one, back=one.back - least))
+
+    def _names_in(self, steps: Sequence[Step]) -> list[Any]:
+        """Choose the values that differ in each repetition of some steps: none, some, or all."""
+        rng = self._rng
+        fields = (one for one in _fields_in(steps) if self._weight(one) == 1)
+        names = [one.value for one in fields if type(one.value) in (str, bytes, int)]
+        texts = [one for one in names if not isinstance(one, int)]
+        some = self._some(names, rng.choice((1, len(names) // 2 + 1)))
+        # With these, each repetition of a single step takes another of the earlier items.
+        references = steps[0].message.references * (len(steps) == 1 and rng.random() < 0.4)
+        return [*rng.choice([[], some, some, texts, names, names]), *references]
+
+    def repeated(self, steps: Sequence[Step], count: int, run: Run) -> Iterator[Step]:
+        """Yield some steps `count` times. If the last is rejected, other values are numbered."""
+        names, rounds, refusals = self._names_in(steps), 0, 0
+        while rounds < count and refusals < _MOST_REFUSALS:
+            numbered = functools.partial(_numbered, number=1 + rounds + refusals)
+            yield from (_with_values(step, names, numbered) for step in steps)
+            if run.done[-1].is_accepted:
+                rounds += 1
+            else:
+                names, refusals = self._names_in(steps), refusals + 1
+
+    def count(self, most: int) -> int:
+        """Return a length or a number of repetitions, mostly one that is next to a constant."""
+        rng = self._rng
+        sizes = [one for one in self.sizes if one <= most]
+        size = rng.choice(sizes if sizes and self._is_aimed else [*sizes, 3, 3, 10])
+        return rng.choice((size - 1, size, size, size + 1, size + 1, 2 * size + 1))
+
+    def _some(self, items: Sequence[T], count: int) -> list[T]:
+        return self._rng.sample(items, min(len(items), count))
+
+    def _weight(self, field: Field) -> float:
+        """Return how much a field is worth varying. Another verb mostly spoils the command."""
+        message, path, value = field.message, field.path, field.value
+        if not isinstance(value, str):
+            return 0.1 if message.form == "raw" and path == (1, 0) and message.tree[1][1:] else 1
+        if value in self._words:
+            return 0.05 if value in self._verbs else 0.7
+        is_first = field is message.fields[0] and len(message.fields) > 1
+        return 0.3 if is_first and value.isalpha() else 1
+
+    def _is_verb(self, value: object) -> bool:
+        return isinstance(value, str) and value in self._verbs
+
+    def _field(self, message: Message) -> Field:
+        fields = self._some(message.fields, 12)
+        return self._rng.choices(fields, [*map(self._weight, fields)])[0]
+
+    def _other(self, old: Any, form: str, run: Run) -> Any:
+        rng = self._rng
+        new: Any
+        if rng.random() < 0.08:
+            new = rng.choice(ODD_VALUES)
+            return converted(new, old, form) if form == "raw" else new
+        if isinstance(old, bool):
+            return not old
+        if isinstance(old, int | float) or old is None or (form == "raw" and rng.random() < 0.7):
+            new = self._number(old if isinstance(old, int | float) else 0, run)
+        else:
+            new = self._text(old.decode(errors="replace") if type(old) is bytes else str(old), run)
+        return converted(new, old, form)
+
+    def _number(self, old: float, run: Run) -> float:
+        rng = self._rng
+        constant, used = rng.choice(self._numbers), self._used_number(run)
+        near = rng.choice((constant, constant, constant, used, used, old, rng.randrange(10)))
+        if rng.random() < 0.25:
+            scale = rng.choice((1, 1000))
+            now = [run.time_ms // scale + constant] * (old > 10**9)
+            near = rng.choice(
+                [old + constant * scale, used + constant, old + used, old * 10, used // 2, *now]
+            )
+        near += rng.choice((-1, 0, 0, 1))
+        return near if abs(near) < 1e30 else constant
+
+    def _used_number(self, run: Run) -> float:
+        """Return a number from an earlier command or answer, or else a constant."""
+        rng = self._rng
+        values = [one.value for one in _fields_in(self._some(run.accepted, 2))]
+        for answers in self._some([*run.answers.values()], 1):
+            values += (value for _, value in values_of(answers[-1]))
+        numbers = [one for one in values if type(one) in (int, float) and abs(one) < 1e30]
+        number: float = rng.choice(numbers or self._numbers)
+        return number
+
+    def _text(self, old: str, run: Run) -> str:
+        rng, choice = self._rng, self._rng.random()
+        if old in self._words and choice < 0.6:  # the alternatives are near it in the code
+            at = self._words[old] + rng.randint(-5, 5)
+            return self._all_words[at % len(self._all_words)]
+        if re.fullmatch(r"-?[0-9]{1,18}(\.[0-9]{1,9})?", old) and choice < 0.6:
+            whole, point, fraction = old.partition(".")
+            return f"{int(self._number(int(whole), run))}{point}{fraction}"
+        choice, word = rng.random(), rng.choice(self._word_list)
+        if choice < 0.3:
+            return word
+        if choice < 0.45:
+            return rng.choice((word + old, old + word, f"{old} {word}", old + word + old))
+        if choice < (0.8 if self._is_aimed and self.sizes else 0.6):
+            size = self.count(_MOST_LENGTH if rng.random() < 0.1 else _MOST_ITEMS)
+            return old[:size].ljust(size, rng.choice((old[-1:] or "x", "x", "\u00e9")))
+        return rng.choice(similar_to(old)[: rng.choice((3, 30))])
+
+    def _reshaped(self, message: Message, run: Run) -> Message:
+        """Add or remove a field, or give a list as many items as a constant."""
+        rng = self._rng
+        place = rng.choice([one for one in message.places if isinstance(one.value, dict | list)])
+        path, old = place.path, place.value
+        words, number = self._word_list, self._number(1, run)
+        word = words[at := rng.randrange(len(words))]
+        following = words[(at + 1) % len(words)]  # as in `get("tier") == "gold"`
+        extra = rng.choice([following, following, rng.choice(words), number, number, True])
+        if message.form != "raw" and rng.random() < 0.2 and message.fields:
+            extra = rng.choice(message.fields).value
+        choice, new = rng.random(), old.copy()
+        if old and choice < 0.2:
+            del new[rng.choice([*old]) if isinstance(old, dict) else rng.randrange(len(old))]
+        elif isinstance(old, dict) and (choice < 0.8 or len(path) == 1 or not old):
+            new[word] = extra
+        elif path == (0,) and (choice < 0.6 or not old):
+            new += rng.choice(
+                [[[" ", word]], [[" ", number]], [[" ", word], [rng.choice(" ="), extra]]]
+            )
+        elif not old or choice < 0.35:
+            new.append(extra)
+        elif len(message.places) < _MOST_ITEMS // 10 and len(repr(old)) < _MOST_ITEMS:
+            count = self.count(_MOST_ITEMS if rng.random() < 0.2 else 20) if choice < 0.85 else 2
+            new = _lengthened(old, count, is_words=path == (0,), is_same=rng.random() < 0.3)
+        return message.holding(path, new)
+
+    def _window(self, message: Message, size: int = 0) -> Field:
+        """Choose some pieces of raw bytes, and return them as one field."""
+        count, rng = len(message.tree[1]) or 1, self._rng
+        size = size or rng.choice((1, 2, 4, 4, 8, count))
+        return message.window(rng.choice((1, -size, rng.randrange(count))) % count, size)
+
+
+def _fields_in(steps: Sequence[Step]) -> list[Field]:
+    return [field for step in steps for field in step.message.fields]
+
+
+def _words_in(constants: Constants) -> list[str]:
+    texts = [one for one in constants if isinstance(one, str)]
+    words = (one for text in texts for one in (text, *re.findall(r"\w+", text), *text.split()))
+    return [one for one in dict.fromkeys(words) if 0 < len(one) <= _MOST_WORD]
+
+
+def _numbers_in(constants: Constants) -> list[float]:
+    """Return the numbers, also those within a text such as a regular expression or SQL."""
+    numbers = [one for one in constants if not isinstance(one, str) and abs(one) < 1e30]
+    for text in (one for one in constants if isinstance(one, str)):
+        numbers += map(int, re.findall(r"\b[0-9]{1,18}\b", text))
+    return [*dict.fromkeys(numbers)]
+
+
+def _lengthened(old: Any, count: int, *, is_words: bool, is_same: bool) -> Any:
+    """Return a list or a dict with `count` items, which are variants of its last one."""
+    if isinstance(old, dict):
+        key = [*old][-1]
+        return old | {_numbered(key, at): old[key] for at in range(1, count - len(old) + 1)}
+    if not is_words:
+        return old + [
+            _numbered(old[-1], at * (not is_same)) for at in range(1, count - len(old) + 1)
+        ]
+    gap, *word = old[-1]  # an unknown number of words precedes the list
+    return old + [[gap or " ", *_numbered(word, at * (not is_same))] for at in range(1, count)]
+
+
+def _numbered(value: Any, number: int) -> Any:
+    """Return a variant of a value for each number, and the value itself for 0."""
+    if not number or isinstance(value, bool):
+        return value
+    if isinstance(value, Reference):
+        return attrs.evolve(value, back=value.back + number)
+    if isinstance(value, int):
+        return value + number
+    if isinstance(value, bytes):  # a field of raw bytes has a fixed size
+        return ((int.from_bytes(value) + number) % 256 ** len(value)).to_bytes(len(value))
+    if isinstance(value, str):
+        if digits := re.search(r"[0-9]{1,9}(?=[^0-9]*$)", value[:200]):
+            numeral = f"{int(digits[0]) + number:0{len(digits[0])}}"
+            return value[: digits.start()] + numeral + value[digits.end() :]
+        letters = "".join(chr(ord("a") + int(digit)) for digit in str(number))
+        return value + (letters.upper() if value.isupper() else letters)
+    if isinstance(value, list) and value:
+        return [_numbered(value[0], number), *value[1:]]
+    if isinstance(value, dict) and value:
+        return value | {key: _numbered(value[key], number) for key in [*value][:1]}
+    return value
+
+
+def _with_values(step: Step, olds: Sequence[Any], new_for: Any) -> Step:
+    message = step.message
+    for one in message.fields[:24] if olds else ():
+        if one.value in olds:
+            message = message.holding(one.path, new_for(one.value))
+    return step if message is step.message else attrs.evolve(step, message=message)
+
+
+def _likeness(name: object, value: Any, other_name: object, other: Any) -> float:
+    """Return how likely a field is to take the value of another, such as the id in an answer."""
+    other = other.example if isinstance(other, Reference) else other
+    (pattern, length), (other_pattern, other_length) = _outline(value), _outline(other)
+    likeness = (4 if pattern == other_pattern else 1) * (2 if length == other_length else 1)
+    if isinstance(name, str) and isinstance(other_name, str):
+        likeness *= 3 if name in other_name or other_name in name else 1
+    return likeness * (3 if name == other_name else 1)
+
+
+def _outline(value: Any) -> tuple[str, int]:
+    return _outline_of_text(value[:200] if isinstance(value, str | bytes) else str(value))
+
+
+@functools.lru_cache(maxsize=4096)
+def _outline_of_text(text: str | bytes) -> tuple[str, int]:
+    """Return the kinds of character in a text, and its length. Ids of one kind share them."""
+    if isinstance(text, bytes):
+        return "bytes", len(text)
+    return re.sub(r"\d+", "9", re.sub(r"[0-9a-fA-F]{8,}|[^\W\d]+", "a", text)), len(text)

@@ -1,0 +1,220 @@
+"""Runs the short histories, and notes what they have exercised."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import attrs
+
+from dengine_sm._base.source_lines import defined_at
+from dengine_sm._simple.adapter import Adapter
+from dengine_sm.conformance._checks.each_command import snapshot_before_last_command
+from dengine_sm.conformance._engine.operations import run_scenarios
+from dengine_sm.conformance._harness.findings import CLAUSES, Finding, describe_error, differ, shown
+from dengine_sm.conformance._search.diagnosis import (
+    IN_PROCESSES,
+    TESTS,
+    Diagnosis,
+    reason_of,
+    repeats,
+    shortest,
+)
+from dengine_sm.conformance._search.guided import GuidedSearch
+from dengine_sm.conformance._search.histories import Histories, History
+from dengine_sm.conformance._subject.case import Case
+from dengine_sm.conformance._subject.driver import Driver
+from dengine_sm.conformance._subject.replicas import lost_attributes
+from dengine_sm.conformance._subject.subject import query_reads
+from dengine_sm.conformance._subject.tally import Tally
+from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.entries import EntryBlock
+from dengine_sm.errors import QueryError
+
+_MOST_LISTED = 3
+"""The most rejected commands that the report lists if the machine has accepted no command at all.
+The limit applies only to generated commands; the author's own examples are all listed.
+"""
+
+
+class FirstPass:
+    """A quick search for a plugin's first mistake, which runs before the kit's full checks.
+
+    It applies short histories of commands, and stops at the first finding under one of `clauses`.
+    """
+
+    def __init__(self, trial: Trial, clauses: Container[str] = CLAUSES) -> None:
+        self._trial, self._clauses, self.tally = trial, clauses, Tally()
+        self.warnings: dict[str, tuple[str, str]] = {}
+        """For each clause, the warning that its check is to report, as the (what, remedy) of
+        `Trial.warn`.
+        """
+
+    def run(self) -> Finding | None:
+        """Return the first finding, with the clause that it breaks; None if there is none."""
+        with self._trial.probes.inserted():
+            found = self.short_histories()
+            if found or self._trial.is_key_value or not self.tally.accepted:
+                return found
+            found = self.follow_the_code()
+        if len(answers := self.tally.answers) == 1 and len(self.tally.states) > 1:
+            self.warnings["DET-1"] = (
+                f"every accepted command has the answer {shown(next(iter(answers)) or None)}, so "
+                "hosts cannot notice by their answers that their states differ",
+                "return something that depends on the state, such as a total or a count",
+            )
+        return found
+
+    def short_histories(self) -> Finding | None:
+        """Do what `run` does, but without the search that follows the author's code."""
+        trial = self._trial
+        if clause := run_scenarios(trial):
+            finding = attrs.evolve(trial.findings.popitem()[1], clause=clause)
+            # The histories are not run, because the machine would only repeat the engine's mistake.
+            return finding if clause in self._clauses else None
+        histories = Histories(trial, self.tally)
+        if found := next(filter(None, map(self._test, histories.of_workload())), None):
+            return found
+        if trial.is_key_value:
+            return None
+        if found := next(filter(None, map(self._test, histories.with_many_items())), None):
+            return found
+        history = History(histories.malformed())
+        failed = Diagnosis(trial, history, self._clauses).run([Diagnosis.plain_run])
+        return failed and shortest(
+            trial, History(failed[1].steps or history.steps), self._clauses, *failed
+        )
+
+    def follow_the_code(self) -> Finding | None:
+        """Run the search that follows the author's code, whose probes must be inserted."""
+        search = GuidedSearch(self._trial)
+        for run, history in search.runs():
+            if history and (found := self._test(history, partial(search.shortened, run))):
+                return found
+            for answer in run.accepted_answers():
+                self.tally.note_answer(answer)
+            for query, error in run.query_errors:
+                # A varied query may be malformed, for which `ValueError` is a fair answer.
+                if not isinstance(error.__cause__, ValueError):
+                    self._warn_of_query(query, error)
+        for example, is_query in search.linked:
+            # The example stays in the summary, because it may be meant to be rejected.
+            reasons = self.tally.queries if is_query else self.tally.commands
+            if reason := reasons.get(example):
+                reasons[example] = f"{reason} (but it works with a value from an earlier answer)"
+        if search.has_given_up:
+            self.warnings["APPLY-1"] = (
+                "the search that follows your code has ended early, because some commands are slow",
+                "lower the limits of their work in a subclass, and test that",
+            )
+            return None
+        # The library saves a class with four methods between two chunks.
+        if "SNAP-1" not in self._clauses or isinstance(self._trial.unstarted, Adapter):
+            return None
+        found = snapshot_before_last_command(self._trial, search.rare_commands())
+        return found and attrs.evolve(found, clause="SNAP-1")
+
+    def _test(
+        self, history: History, shrink: Callable[[Callable[..., bool]], History] | None = None
+    ) -> Finding | None:
+        """Test a history against the clauses. `shrink` knows a better way to remove its steps."""
+        trial, clauses = self._trial, self._clauses
+        diagnosis = Diagnosis(trial, history, clauses)
+        tests = [one for one in TESTS if history.uses_processes or one not in IN_PROCESSES]
+        if failed := diagnosis.run(tests):
+            earlier = [one for one in [*TESTS][: [*TESTS].index(failed[0])] if one not in tests]
+            test, finding = diagnosis.run(earlier) or failed
+            if shrink:
+                short = shrink(lambda one: bool(repeats(trial, one, clauses, test, finding)))
+                if found := repeats(trial, short, clauses, test, finding):
+                    history, finding = attrs.evolve(short, is_short=True), found
+            return shortest(trial, history, clauses, test, finding)
+        for entry, result in zip(diagnosis.log, diagnosis.results, strict=False):
+            if entry.data:
+                reason = None if result.succeeded else reason_of(result)
+                self.tally.count(entry.data, reason, result.value)
+        self.tally.states.update(hash(repr(state)) for state in diagnosis.states if state)
+        self.tally.snapshots += history.steps.count(None)
+        if diagnosis.states[1:] and not self._trial.is_key_value:
+            self._look_for_warnings(diagnosis)
+        return None
+
+    def _look_for_warnings(self, diagnosis: Diagnosis) -> None:
+        """Add warnings for behaviour that is usually a mistake, although all replicas agree.
+
+        Examples are a rejected command that affects a later result, and an attribute that a
+        snapshot loses.
+        """
+        rejected, log = diagnosis.still_rejections(), diagnosis.log
+        blanked = [
+            attrs.evolve(one, data=b"") if at in rejected else one for at, one in enumerate(log)
+        ]
+        with Case(self._trial) as case:  # an error is ignored here, since the checks report it
+            driver = case.open()
+            self._ask(driver, diagnosis.states)
+            results = driver.apply(EntryBlock.of(blanked))
+            self._ask(driver, ())
+            for at, pair in enumerate(zip(diagnosis.results, results, strict=True)):
+                if at not in rejected and differ(*pair):
+                    command = self._trial.describe(log[at].data)
+                    what = f"{command} has another result if earlier commands were rejected"
+                    self.warnings.setdefault(
+                        "APPLY-5", (what, "reject a command before any change")
+                    )
+                    break
+            if isinstance(driver.machine, Adapter) and "SNAP-2" not in self.warnings:
+                (copy := case.open()).install(*case.snapshot(driver))
+                if lost := lost_attributes(driver, copy):
+                    place = defined_at(driver.machine.runner.cls, "save")
+                    self.warnings["SNAP-2"] = (
+                        f"{lost}{place}, which no answer shows",
+                        "save it and give a query for it, or begin a cache's name with _",
+                    )
+
+    def _ask(self, driver: Driver, states: Sequence[Mapping[str, Any]]) -> None:
+        """Record in `self.tally`, for each of the workload's queries, whether it was ever answered.
+
+        `states` has the answers of earlier reads. Each query is also asked on `driver`, to get the
+        text of its error.
+        """
+        for query in self._trial.workload.queries:
+            (name,) = query_reads([query])
+            if any(state[name] is not QueryError for state in states if state):
+                self.tally.queries[query] = None
+            try:
+                driver.machine.handle_query(query)
+            except QueryError as exc:
+                self.tally.queries.setdefault(query, shown(repr(str(exc))))
+                self._warn_of_query(query, exc)
+
+    def _warn_of_query(self, query: bytes, error: QueryError) -> None:
+        # The adapter turns any exception into a `QueryError` that begins with the name of its
+        # cause. A `QueryError` that the author raises does not.
+        cause = error.__cause__
+        if "READ-5" not in self.warnings and cause and str(error).startswith(type(cause).__name__):
+            what = f"the query {shown(query)} raises {describe_error(cause)}"
+            self.warnings["READ-5"] = what, "raise Rejected if that is meant"
+
+    def summary(self) -> dict[str, Any]:
+        """Return what the short histories have covered, for the field `exercised` of the report.
+
+        The dict has counts of commands, states and snapshots. It also lists the commands that were
+        never accepted and the queries that were never answered, each with the reason.
+        """
+        tally, trial = self.tally, self._trial
+        examples = trial.given_examples or (
+            [] if tally.accepted else [*tally.commands][:_MOST_LISTED]
+        )
+        return tally.summary() | {
+            "never_accepted": [
+                {"example": trial.describe(one), "reason": reason}
+                for one in examples
+                if (reason := tally.commands.get(one))
+            ],
+            "never_answered": [
+                {"example": shown(one), "reason": reason}
+                for one, reason in tally.queries.items()
+                if reason
+            ],
+        }

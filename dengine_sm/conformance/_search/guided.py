@@ -1,0 +1,411 @@
+"""Keeps each history that reaches something new in the author's code, and varies it further."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from functools import partial
+from itertools import pairwise
+from random import Random
+from time import process_time
+
+import attrs
+
+from dengine_sm._simple.adapter import Adapter
+from dengine_sm.conformance._commands.messages import Reference, readings
+from dengine_sm.conformance._harness.shrinking import shortened
+from dengine_sm.conformance._search.edits import Editor
+from dengine_sm.conformance._search.histories import History
+from dengine_sm.conformance._search.runs import Done, Plan, Run, Step
+from dengine_sm.conformance._subject.trial import Trial
+
+_WORD = re.compile(rb"\w+")
+_MOST_EXAMPLES = 60
+_MOST_EXAMPLE_BYTES = 10_000
+_SHORT = 40
+"""The most repetitions in an ordinary run. Larger counts have their own share of the steps."""
+_SHARE_OF_LONG = 0.35
+_STEPS_BETWEEN_SAMPLES = 10_000
+_STEPS_OF_A_DIAGNOSIS = 500
+_MOST_S = 15, 100, 3600
+"""The processor time after which the search gives up, by profile. Its steps take several times
+less, unless a command does much work in native code, which the probes do not count.
+"""
+
+_Key = tuple[tuple[Hashable, ...], str, int]
+"""A path, which begins with whether its step was accepted, and the name and value of a context."""
+
+
+class GuidedSearch:
+    """Runs ever new variants of the examples, until a number of steps is spent.
+
+    Each run begins with a history that was kept, perhaps edited, and goes on with random steps that
+    use the answers so far. A history is kept if its last step takes a new *path*, which is the set
+    of statements that ran, with a rough count of each. Paths with rare statements are varied most.
+    """
+
+    def __init__(self, trial: Trial) -> None:
+        self._trial, self._rng = trial, Random(trial.seed)  # noqa: S311 - no secret
+        self._attempts: Counter[int] = Counter()
+        """How many runs have tried to get beyond each probe."""
+        commands = trial.given_examples or [one for kind in trial.kinds for one in kind[:4]]
+        commands = [one for one in commands if len(one) <= _MOST_EXAMPLE_BYTES]
+        examples = [(one, False) for one in [*dict.fromkeys(commands)][:_MOST_EXAMPLES]]
+        examples += [(one, True) for one in trial.workload.queries[:_MOST_EXAMPLES]]
+        self._examples = examples
+        self.linked: set[tuple[bytes, bool]] = set()
+        """The examples that were accepted with an id from an earlier answer in place of their own,
+        each with whether it is a query.
+        """
+        self._steps = [
+            [Step(kind, message, is_query) for message in readings(data)]
+            for kind, (data, is_query) in enumerate(examples)
+        ]
+        """For each example, its readings and then its variants that have taken a new path."""
+        examples_read = [steps[0] for steps in self._steps]
+        self._new_editor = partial(Editor, self._rng, trial.probes.code.constants(), examples_read)
+        self._editors: dict[int | None, Editor] = {None: self._new_editor()}
+        """The editor with all constants, and for some probes one with the constants near them."""
+        self._editor = self._editors[None]
+        """The editor of the present run."""
+        self._readings = [*map(len, self._steps)]
+        self._histories: dict[_Key, tuple[list[Step], int, Step]] = {}
+        """For each path in each context, the shortest history: `steps[:count]`, and a last step."""
+        self._keys_with: dict[int, list[_Key]] = defaultdict(list)
+        """For each probe, the keys of `_histories` whose paths include it."""
+        self._visits: Counter[int] = Counter()
+        self._paths: set[Hashable] = set()
+        self._accepted: set[int] = set()
+        """The kinds of which a step was ever accepted."""
+        self._tested = {(probe, 1) for probe in trial.probes.take()}
+        """The probes, each with a rough count, that a fully tested history has reached."""
+        self._long_runs: set[Hashable] = set()
+        self.has_given_up = False
+        """Whether the search has ended before its steps were spent, because they were too slow."""
+
+    def _budget(self) -> int:
+        """Return the number of steps for the search, which grows with the size of the code."""
+        trial = self._trial
+        size = min(max(len(trial.probes), 20), 80)
+        steps = trial.if_fast(size * trial.effort(80, 2200, 40_000))
+        if isinstance(trial.unstarted, Adapter):
+            return steps
+        return steps // (6 if trial.subject.is_durable else 2)  # their steps take longer
+
+    def runs(self) -> Iterator[tuple[Run, History | None]]:
+        """Yield each run, with its history if that is suspicious or new, and needs all tests."""
+        budget, spent, spent_on_long, sampled = self._budget(), 0.0, 0.0, 0.0
+        until_s = process_time() + self._trial.effort(*_MOST_S)
+        while self._steps and spent < budget:
+            run = Run(self._trial, is_watchful=self._rng.random() < 0.3, until_s=until_s)
+            is_long = spent > budget / 5 and spent_on_long < _SHARE_OF_LONG * spent
+            plan = (
+                self._plan(run, is_long) if spent > min(budget / 5, 5000) else self._in_order(run)
+            )
+            restarts = self._trial.subject.is_durable and self._rng.random() < 0.5
+            run.follow(plan, restarts=restarts, elsewhere=self._rng.random() < 0.15)
+            if process_time() > until_s and not run.is_suspicious:
+                self.has_given_up = True
+                return
+            spent, spent_on_long = spent + run.cost, spent_on_long + run.cost * is_long
+            new_at = self._learn(run.done)
+            is_sampled = not is_long and spent - sampled > _STEPS_BETWEEN_SAMPLES
+            if run.is_suspicious or is_sampled or new_at is not None:
+                sampled = spent if is_sampled else sampled
+                spent += _STEPS_OF_A_DIAGNOSIS * run.is_suspicious
+                yield run, run.history(reloads_before=None if run.is_suspicious else new_at)
+            else:
+                yield run, None
+
+    def shortened(self, run: Run, fails: Callable[[History], bool]) -> History:
+        """Return the history of a run without the steps that are not needed for `fails`.
+
+        The references are resolved anew for each attempt, so a token may change with its index.
+        """
+        best = run.history()
+
+        def attempt(steps: list[Step | None]) -> bool:
+            nonlocal best
+            # Reloads cannot change the answers of this machine, and so are not needed here.
+            (again := Run(self._trial, reloads=False)).follow(iter(steps))
+            if has_failed := fails(history := again.history()):
+                best = history
+            return has_failed
+
+        steps = shortened(run.steps, attempt, self._trial.shrinking_steps)
+        for at, step in enumerate(steps if len(steps) < _SHORT else ()):
+            if step and step.wait_ms:
+                still = [*steps[:at], attrs.evolve(step, wait_ms=0), *steps[at + 1 :]]
+                steps = still if attempt(still) else steps
+        return best
+
+    def rare_commands(self) -> Iterator[list[tuple[bytes, int]]]:
+        """Yield the kept histories that end with an accepted command, each command with its wait.
+
+        The shortest history of each path comes first, and then the path's other contexts.
+        """
+        trial, ranked = self._trial, []
+        ranks: Counter[Hashable] = Counter()
+        by_length = sorted(self._histories.items(), key=lambda one: one[1][1])
+        for (path, *_), (steps, length, last) in by_length:
+            if path[0] and not last.is_query and length <= trial.effort(_SHORT, 300, 3000):
+                ranks[path] += 1
+                ranked.append((ranks[path], [*steps[:length], last]))
+        ranked.sort(key=lambda one: one[0])
+        for _, steps in ranked[: trial.if_fast(trial.effort(15, 200, 2000))]:
+            (run := Run(trial, reloads=False)).follow(iter(steps))
+            log = [*filter(None, run.history().steps)][len(trial.with_settings([])) :]
+            times = pairwise([1, *(entry.elapsed_ms for entry in log)])
+            yield [(one.data, now - then) for one, (then, now) in zip(log, times, strict=True)]
+
+    def _learn(self, done: Sequence[Done]) -> int | None:
+        """Keep what is new in a run. Return the position of its last step with untested code."""
+        kept: list[Step] = []
+        new_at, wait_ms, previous = None, 0, 0
+        times: Counter[Hashable] = Counter()
+        sources = {value.kind for one in done for value in one.step.message.references}
+        counts_matter = self._trial.profile != "quick"
+        for at, (step, is_accepted, counts, answer) in enumerate(done):
+            rough = [(probe, _rough(count)) for probe, count in counts.items()]
+            path, is_command = (is_accepted, *rough), is_accepted and not step.is_query
+            times[path] += is_command
+            wait_ms += step.wait_ms
+            last = step if wait_ms == step.wait_ms else attrs.evolve(step, wait_ms=wait_ms)
+            if path not in self._paths:
+                self._paths.add(path)
+                self._steps[step.kind] += [attrs.evolve(step, wait_ms=0)] * (1 + 2 * is_accepted)
+                reached = {(probe, count if counts_matter else 1) for probe, count in rough}
+                new_at = at if reached - self._tested else new_at
+                self._tested |= reached
+            # The same path may leave another state after another command, after many of its own,
+            # or with a larger amount. A longer answer shows more of the state.
+            keys: list[_Key] = [(path, "times", _rough(times[path]))]
+            if is_command:
+                keys += [(path, "after", previous), (path, "amount", _magnitude(step))]
+            if is_accepted:
+                keys.append((path, "answer", _rough(len(_WORD.findall(answer, 0, 500)) // 2)))
+                new_at = at if counts_matter and keys[-1] not in self._histories else new_at
+            for key in keys:
+                if key not in self._histories:
+                    for probe in counts or [-1]:
+                        self._keys_with[probe].append(key)
+                if key not in self._histories or len(kept) < self._histories[key][1]:
+                    self._histories[key] = kept, len(kept), last
+            if is_command or (is_accepted and step.kind in sources):  # others change nothing
+                kept.append(last)
+                wait_ms, previous = 0, hash((*counts,))
+        accepted = [one.step for one in done if one.is_accepted]
+        self._accepted.update(one.kind for one in accepted)
+        self.linked.update(self._examples[one.kind] for one in accepted if self._is_linked(one))
+        self._visits.update({probe for one in done for probe in one.counts})
+        return new_at
+
+    def _is_linked(self, step: Step) -> bool:
+        """Tell whether a step is its example with references in place of some of the values."""
+        if not step.message.references or self._examples[step.kind] in self.linked:
+            return False
+        own = [one for one in step.message.fields if not isinstance(one.value, Reference)]
+        examples = self._steps[step.kind][: self._readings[step.kind]]
+        values = ({field.path: field.value for field in one.message.fields} for one in examples)
+        return bool(own) and any(all(of.get(one.path) == one.value for one in own) for of in values)
+
+    def _in_order(self, run: Run) -> Plan:
+        """Yield the examples in order, each with other earlier answers until it is accepted.
+
+        Some are left out, because an example such as `cancel` may use up what a later one needs.
+        """
+        rng, order = self._rng, list[list[Step]]()
+        for steps, count in zip(self._steps, self._readings, strict=True):
+            # A query may need an item that a later command deletes.
+            order.insert(
+                rng.randint(1, len(order) or 1) if steps[0].is_query else len(order), steps[:count]
+            )
+        for steps in order * 2:
+            if self._histories and rng.random() < 0.25:
+                continue
+            yield steps[0]
+            for _ in range(20):
+                if run.done[-1].is_accepted:
+                    break
+                yield self._editor.related(rng.choice((steps[0], rng.choice(steps))), run)
+        yield from self._more(10, 0, run)
+
+    def _plan(self, run: Run, is_long: bool) -> Plan:
+        """Choose a plan. Half of them aim at a statement that no run has got beyond."""
+        rng, probes, probe = self._rng, self._trial.probes, None
+        borders = [
+            before
+            for at, before in probes.previous.items()
+            if at not in self._keys_with and before in self._keys_with
+        ]
+        if borders and rng.random() < 0.5:
+            probe = min(rng.choices(borders, k=2), key=self._attempts.__getitem__)
+            self._attempts[probe] += 1
+            if probe not in self._editors:
+                self._editors[probe] = self._new_editor(probes.constants_near(probe))
+        self._editor = self._editors[probe]
+        if probe is None and not is_long and rng.random() < 0.05:
+            return self._in_order(run)
+        if is_long:
+            return self._long(probe, run)
+        if probe is not None and rng.random() < 0.4:
+            return self._last_varied(probe, run)
+        if rng.random() < 0.3:
+            return self._last_postponed(self._parent(probe), run)
+        return self._edited(self._parent(probe), run)
+
+    def _parent(self, probe: int | None = None) -> list[Step]:
+        """Choose a kept history that ends at a probe; by default, rather at a rare one."""
+        rng = self._rng
+        if not self._keys_with:  # the first step has raised, under a clause that is left out
+            return [rng.choice(self._steps)[0]]
+        probes = rng.choices([*self._keys_with], k=rng.choice((1, 3, 12)))
+        probes = probes if probe is None else [probe]
+        keys = rng.choices(self._keys_with[min(probes, key=self._visits.__getitem__)], k=2)
+        steps, length, last = min((self._histories[key] for key in keys), key=lambda one: one[1])
+        if probe is None and rng.random() * length > 2 * _SHORT:  # it takes the time of many
+            return self._parent()
+        return [*steps[:length], last]
+
+    def _last_varied(self, probe: int, run: Run) -> Plan:
+        """Yield a history that ends at a probe, and variants of the step that gets there."""
+        rng, editor = self._rng, self._editor
+        *earlier, last = self._parent(probe)
+        yield from earlier
+        for tries in range(1, _SHORT):
+            (edit,) = rng.choices((editor.varied, editor.related, editor.delayed), (8, 2, 1))
+            step = edit(last, run)
+            yield editor.varied(step, run) if rng.random() < 0.2 else step
+            # An accepted variant or a wait may have used up the item that the step needs.
+            if tries >= 5 and not any(probe in one.counts for one in run.done[-5:]):
+                return
+
+    def _last_postponed(self, steps: list[Step], run: Run) -> Plan:
+        """Yield a kept history with other steps before its last one, which keeps its item."""
+        rng, editor = self._rng, self._editor
+        *earlier, last = steps
+        yield from earlier
+        last = run.pinned(last)
+        if earlier and rng.random() < 0.35:
+            # A rejection must change nothing only after an accepted command of the same time, so
+            # the wait moves to these steps.
+            again = editor.renamed(self._span(earlier[: rng.randint(1, len(earlier))]), run)
+            if rng.random() < 0.5:
+                again[-1] = rng.choice((editor.varied, editor.related))(again[-1], run)
+            yield from (attrs.evolve(again[0], wait_ms=last.wait_ms), *again[1:])
+            last = attrs.evolve(last, wait_ms=0)
+        elif earlier and rng.random() < 0.6:
+            span = self._span(earlier[: rng.choice((len(earlier), rng.randint(1, len(earlier))))])
+            yield from editor.repeated(span, editor.count(10), run)
+        else:
+            yield from self._more(rng.choice((1, 2, 6)), -1, run)
+        yield from [None] * (rng.random() < 0.5)
+        yield from (last, last, editor.varied(last, run), editor.related(last, run))
+
+    def _edited(self, steps: list[Step], run: Run) -> Plan:
+        """Yield a kept history with a few edits, and then random steps."""
+        rng = self._rng
+        if len(steps) < _SHORT and rng.random() < 0.25:
+            other = self._parent()[:_SHORT]
+            steps = (self._editor.renamed(other, run) if rng.random() < 0.5 else other) + steps
+        if len(steps) < _SHORT and rng.random() < 0.15:
+            steps = self._editor.scaled(steps, run)
+        last = len(steps) - 1
+        edits = {rng.choice((last, rng.randint(0, last))) for _ in range(rng.choice((0, 1, 1, 2)))}
+        more = rng.choice((10, 30)) + min(len(steps) // 4, 200)
+        reload_at = rng.choice((last, last + 1, rng.randint(0, last), last + rng.randrange(more)))
+        for at, step in enumerate(steps):
+            if at == reload_at:
+                yield None
+            yield from self._edit(steps[: at + 1], run) if at in edits else [step]
+        yield from self._more(more, reload_at - len(steps), run)
+
+    def _edit(self, steps: Sequence[Step], run: Run) -> Iterator[Step]:
+        """Yield what takes the place of the last of some steps."""
+        rng, editor, step = self._rng, self._editor, steps[-1]
+        span, choice = self._span(steps), rng.random()
+        if choice < 0.3:
+            yield editor.varied(step, run)
+        elif choice < 0.4:
+            yield editor.delayed(step, run)
+        elif choice < 0.5:
+            yield from (step, *editor.renamed(span, run))
+        elif choice < 0.65:
+            step = run.pinned(step)
+            yield from filter(None, self._more(rng.choice((1, 3)), -1, run))
+            yield step
+        elif choice < 0.95:
+            yield step
+            if rng.random() < 0.2:
+                span = [editor.delayed(span[0], run), *span[1:]]
+            yield from editor.repeated(span, editor.count(_SHORT), run)
+
+    def _span(self, steps: Sequence[Step]) -> Sequence[Step]:
+        """Choose steps to repeat: the last few, or the last one and those that it needs."""
+        if self._rng.random() < 0.6:
+            return steps[-self._rng.choice((1, 1, 1, 2, 3, 8)) :]
+        span, needed = list[Step](), {steps[-1].kind}
+        is_whole = self._rng.random() < 0.3  # a step may also need what no answer names
+        for step in reversed(steps):
+            if (is_whole or step.kind in needed) and all(step.kind != one.kind for one in span):
+                needed.update(one.kind for one in step.message.references)
+                span.insert(0, step)
+        return [self._editor.with_latest_answers(one) for one in span]
+
+    def _more(self, count: int, reload_at: int, run: Run) -> Plan:
+        """Yield random steps. The odds vary, so that deletions do not always keep a state small."""
+        rng, editor = self._rng, self._editor
+        weights = [rng.expovariate(1) * (0.4 if one[0].is_query else 1) for one in self._steps]
+        weights = [one * (1 if kind in self._accepted else 3) for kind, one in enumerate(weights)]
+        waits = rng.choice((0, 0.1, 0.3))
+        for at in range(count):
+            if at == reload_at:
+                yield None
+            (steps,) = rng.choices(self._steps, weights)
+            step = steps[0] if rng.random() < 0.25 else rng.choice(steps)
+            if run.accepted and rng.random() < 0.2:
+                step = attrs.evolve(rng.choice(run.accepted[-8:]), wait_ms=0)
+            if rng.random() < 0.5:
+                step = editor.related(step, run)
+            while rng.random() < 0.35:
+                step = editor.varied(step, run)
+            yield editor.delayed(step, run) if rng.random() < waits else step
+
+    def _long(self, probe: int | None, run: Run) -> Plan:
+        """Yield a history that repeats its last steps as often as a large constant says."""
+        rng, editor, trial = self._rng, self._editor, self._trial
+        most = trial.if_fast(trial.effort(300, 12_000, 120_000))
+        sizes = [one for one in editor.sizes if _SHORT < one <= most]
+        if not sizes and probe is not None:
+            self._editor = self._editors[None]
+            yield from self._long(None, run)
+            return
+        if probe is None:  # a limit may also be a product of constants, or lie in a library
+            sizes.append(min(1100, most))
+        for _ in range(20):
+            steps = self._parent(probe)[: 2 * _SHORT]
+            span = self._span(steps)
+            (size,) = rng.choices(sizes, [one**-0.5 for one in sizes])
+            key = size, *sorted({one.kind for one in span}), rng.randrange(3)
+            # The same repetition is tried a few times, since other values may be numbered.
+            if key not in self._long_runs and not span[-1].is_query:
+                break
+        yield from steps
+        yield from editor.repeated(span, size + rng.choice((-1, 0, 1, 1, 2)), run)
+        if len(run.accepted) >= size:
+            self._long_runs.add(key)
+        yield None
+        yield from editor.repeated(span, rng.choice((0, 3)), run)
+        yield from self._more(30, rng.randrange(-30, 30), run)
+
+
+def _magnitude(step: Step) -> int:
+    """Return about the number of digits of the largest number in a step, up to 10."""
+    numbers = (one.value for one in step.message.fields[:12] if type(one.value) is int)
+    return min(max(numbers, default=0).bit_length() // 3, 10)
+
+
+def _rough(count: int) -> int:
+    """Return the same number for similar counts: 1, 2, 3, 4 to 7, 8 to 15, and more."""
+    return count if count < 4 else min(count.bit_length() + 1, 6)

@@ -1,0 +1,139 @@
+"""Short histories of a workload's commands, with the inputs that real data has."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import chain, islice, zip_longest
+from random import Random
+
+import attrs
+
+from dengine_sm.conformance._commands.messages import fields_of
+from dengine_sm.conformance._commands.mutations import FIXED, mutants_of, truncations
+from dengine_sm.conformance._commands.times import AWKWARD_TIMES_MS, FIRST_TIME_MS
+from dengine_sm.conformance._commands.variations import renamed, similar_to, values_in
+from dengine_sm.conformance._harness.findings import Steps
+from dengine_sm.conformance._subject.tally import Tally
+from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.contract import Entry
+
+_WAITS_MS = (0, 0, 0, 1, 1000, 61_000, 3_600_000, 86_400_000)
+_MOST_EXAMPLES, _MOST_VALUES, _MOST_MALFORMED = 24, 8, 1000
+
+
+@attrs.frozen
+class History:
+    """A history for a `Diagnosis`: entries, and points at which replicas restart or reload."""
+
+    steps: Steps
+    queries: Sequence[bytes] = ()
+    """Queries to ask besides the workload's own. They read the items that this history adds under
+    new names.
+    """
+    uses_processes: bool = False
+    """Whether the history also gets the tests that need another process, which cost more time."""
+    is_short: bool = False
+    """Whether the history has been shrunk already."""
+
+
+class Histories:
+    """Generates the short histories of commands that the kit runs before its checks.
+
+    The caller records in `tally` which commands were accepted, and later histories prefer those.
+    """
+
+    def __init__(self, trial: Trial, tally: Tally) -> None:
+        self._tally = tally
+        self._trial, self._rng = trial, Random(trial.seed)  # noqa: S311 - no secret
+        self._commands = trial.single_commands
+        self._examples = trial.given_examples or [*dict.fromkeys(self._commands)][:_MOST_EXAMPLES]
+
+    def of_workload(self) -> Iterator[History]:
+        """Yield histories of the example commands: in order, shuffled, varied, on awkward dates."""
+        rng, examples, trial = self._rng, self._examples, self._trial
+        again = self._entries(examples, FIRST_TIME_MS)
+        yield History(self._steps(examples) + again, uses_processes=True)
+        # Key-value commands do not depend on dates, and their strategy varies them already.
+        if trial.is_key_value:
+            yield History(self._steps([], self._drawn(60)))
+            return
+        yield History(self._steps([*examples[::-1], *chain(*zip(examples, examples, strict=True))]))
+        for time_ms in AWKWARD_TIMES_MS:
+            still = [*self._drawn(rng.choice([0, 3])), *examples, *self._drawn(3)]
+            yield History(self._steps(still, rng.choices(examples, k=4) + self._drawn(8), time_ms))
+        for size in (6, 6, 12, 12, 60)[-trial.if_fast(5) :]:
+            steps = self._steps(self._drawn(size), self._drawn(size))
+            yield History(steps, uses_processes=size > 50)
+
+    def with_many_items(self) -> Iterator[History]:
+        """Yield histories that fill the state with many items, made from the example commands.
+
+        Each history replaces one value in the accepted examples, such as a name, by a dozen similar
+        values. The other fields stay, so different keys get equal values. All variants of an
+        example run before the next example, which may delete the items.
+
+        The last history instead repeats unchanged examples many times, to exceed any fixed
+        capacity.
+        """
+        accepted = [one for one, reason in self._tally.commands.items() if reason is None]
+        examples = ([one for one in self._examples if one in accepted] or accepted)[:12]
+        queries = self._trial.workload.queries
+        values = values_in(examples)
+        for old in self._rng.sample(values, min(len(values), self._trial.if_fast(_MOST_VALUES))):
+            names = [old, *similar_to(old)[:13]]
+            groups = [[*dict.fromkeys(renamed(one, old, new) for new in names)] for one in examples]
+            steps = self._steps([])
+            for group in groups:
+                steps += self._entries(group, FIRST_TIME_MS) + [None] * (len(group) > 1)
+            asked = {renamed(one, old, new): None for one in queries[:4] for new in names[:5]}
+            steps += self._entries(examples, FIRST_TIME_MS)
+            yield History(steps, [*asked], uses_processes=True)
+        steps = self._steps(examples)
+        for one in examples[:2]:
+            steps += [*self._entries([one] * self._trial.if_fast(110), FIRST_TIME_MS), None]
+        yield History(steps)
+
+    def malformed(self) -> Steps:
+        """Return a history of examples with a missing or wrong field, likely mistakes first."""
+        examples = self._examples[:_MOST_EXAMPLES]
+        fields = [field for one in examples for field in fields_of(one) if field.form != "raw"]
+        kinds = [*map(truncations, examples), *(mutants_of(field) for field in fields), FIXED]
+        drawn = islice(
+            filter(None, chain(*zip_longest(*kinds))), self._trial.if_fast(_MOST_MALFORMED)
+        )
+        commands = [
+            *examples,
+            b"x",
+            *(field.holding("x") for field in fields),
+            *sorted(drawn, key=len),
+        ]
+        return [*filter(None, self._steps(commands))]
+
+    def _drawn(self, count: int) -> list[bytes]:
+        """Return random commands, and fewer of those that were always rejected so far."""
+        weights = [1 if self._tally.commands.get(one) else 6 for one in self._commands]
+        return self._rng.choices(self._commands, weights, k=count)
+
+    def _steps(
+        self, still: Sequence[bytes], later: Sequence[bytes] = (), time_ms: int = FIRST_TIME_MS
+    ) -> list[Entry | None]:
+        """Turn commands into the entries of a history.
+
+        The commands in `still` all get the time `time_ms`. The commands in `later` follow, with
+        random waits between them. A None is inserted at two random places and at the end. It marks
+        where replicas restart or install a snapshot.
+        """
+        settings = [command for chunk in self._trial.with_settings([]) for command, _ in chunk]
+        steps, waited_ms = self._entries([*settings, *still], time_ms), 0
+        for command in later:
+            waited_ms += self._rng.choice(_WAITS_MS)
+            steps.append(Entry(0, 1, time_ms + waited_ms, 1 + waited_ms, command))
+        if still or later:
+            steps.insert(self._rng.randint(1, len(steps)), None)
+            steps.insert(self._rng.randint(1, len(steps) // 2), None)
+            steps.append(None)
+        return steps
+
+    @staticmethod
+    def _entries(commands: Sequence[bytes], time_ms: int) -> list[Entry | None]:
+        return [Entry(0, 1, time_ms, 1, command) for command in commands]

@@ -1,0 +1,267 @@
+"""One history of the search on a machine, in which a value may refer to an earlier answer."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from time import process_time
+from typing import Any, NamedTuple
+
+import attrs
+
+from dengine_sm._simple.adapter import Adapter
+from dengine_sm.conformance._checks import hash_seeds
+from dengine_sm.conformance._commands.messages import Message, Reference, converted, values_of
+from dengine_sm.conformance._commands.times import FIRST_TIME_MS
+from dengine_sm.conformance._harness.findings import differ
+from dengine_sm.conformance._search.histories import History
+from dengine_sm.conformance._subject.case import Case
+from dengine_sm.conformance._subject.driver import Driver
+from dengine_sm.conformance._subject.shapes import read
+from dengine_sm.conformance._subject.subject import query_reads
+from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.contract import ApplyResult, Entry
+from dengine_sm.entries import EntryBlock
+from dengine_sm.errors import QueryError
+
+_MOST_QUERIES = 8
+_MOST_WATCHED = 150
+"""After this many entries, the state is no longer read around each command, which takes long."""
+_STATEMENTS_IN_A_STEP = 200
+_BYTES_IN_A_STEP = 1000
+_ENTRIES_IN_A_STEP = 4000
+"""A step counts once more for this many entries before it, since a large state is slower."""
+_LAST_TIME_MS = FIRST_TIME_MS + 50 * 365 * 86_400_000
+"""Time stands still from here on. A correct machine need not handle dates in a far future."""
+_STEPS_OF_A_START = 20
+_STEPS_OF_A_PROCESS = 60
+
+
+@attrs.frozen
+class Step:
+    """A command or a query, with the time that passes before it."""
+
+    kind: int
+    """The number of the example from which the message was derived."""
+    message: Message
+    is_query: bool = False
+    wait_ms: int = 0
+
+
+Plan = Iterator[Step | None]
+"""The steps of a run, which may depend on its answers so far. At a None, a replica is reloaded."""
+
+
+class Done(NamedTuple):
+    """A step that has run."""
+
+    step: Step
+    is_accepted: bool
+    counts: dict[int, int]
+    """How often each probe has run during the step."""
+    answer: bytes
+
+
+class Run:
+    """Runs one plan, and notices cheaply whether the machine may have broken a clause.
+
+    A suspicion is no finding. `Diagnosis` tests the history, and names the clause.
+
+    Args:
+        trial: has the machine.
+        is_watchful: whether to compare the state before and after each rejected command.
+        reloads: whether to reload a replica where the plan says so, or only to note the place.
+        until_s: the processor time of this process at which the run ends early.
+    """
+
+    def __init__(
+        self,
+        trial: Trial,
+        *,
+        is_watchful: bool = False,
+        reloads: bool = True,
+        until_s: float = math.inf,
+    ) -> None:
+        self._until_s = until_s
+        self._trial, self._is_watchful, self._has_replica = trial, is_watchful, reloads
+        self._most_cost = trial.effort(3000, 80_000, 2_500_000)
+        self.steps: list[Step | None] = []
+        """The steps that have begun, including one that has raised."""
+        self.done: list[Done] = []
+        self.accepted: list[Step] = []
+        self.answers: dict[int, list[bytes]] = defaultdict(list)
+        """The answers so far that are not empty, by the kind of their steps."""
+        self.ids: set[tuple[int, int]] = set()
+        """The kind and position of each value in answers that an accepted command has used."""
+        self.query_errors: list[tuple[bytes, QueryError]] = []
+        self.is_suspicious = False
+        self.cost = 0.0
+        """The work that the run has taken, in steps. A long or slow step counts as several."""
+        self.time_ms = FIRST_TIME_MS
+        self._log: list[Entry] = []
+        self._results: list[ApplyResult] = []
+        self._reloads: list[int] = []
+        self._queries: dict[bytes, bool] = {}
+        """Whether each query was answered; the latest comes last."""
+        self._accepted_at_ms = 0
+
+    def follow(self, plan: Plan, *, restarts: bool = False, elsewhere: bool = False) -> None:
+        """Run the steps. A replica from a snapshot, or after a restart, repeats the later ones.
+
+        With `elsewhere`, a process with another hash seed repeats all of them too.
+        """
+        trial = self._trial
+        with Case(trial) as case:
+            driver, replica = self._open(case), None
+            for chunk in trial.with_settings([]):
+                self._apply(driver, chunk[0][0])
+            while True:
+                begin = len(self._log)
+                has_more = _in_its_thread(driver, lambda: self._until_reload(driver, plan))
+                if replica:
+                    self._compare(driver, replica, begin)
+                if self.is_suspicious or not has_more:
+                    break
+                self._reloads.append(len(self._log))
+                if self._has_replica:
+                    replica = self._restarted(case) if restarts else self._installed(case, driver)
+            if elsewhere and self._log and trial.subject.load and not self.is_suspicious:
+                self._compare_elsewhere(driver)
+        self.is_suspicious |= bool(case.findings)
+        trial.discard()
+
+    def history(self, *, reloads_before: int | None = None) -> History:
+        """Return what has run as a history with plain bytes, which ends with a reload.
+
+        `reloads_before` is the position in `self.done` of a step that gets a reload before it too.
+        """
+        places = {*self._reloads, len(self._log)}
+        if reloads_before is not None:
+            places.add(sum(not one.step.is_query for one in self.done[:reloads_before]))
+        steps: list[Entry | None] = [*self._log]
+        for at in sorted(places, reverse=True):
+            steps.insert(at, None)
+        return History(steps, self._asked(), uses_processes=True)
+
+    def _asked(self) -> list[bytes]:
+        """Return the latest queries, and rather those that were answered."""
+        return sorted(self._queries, key=self._queries.__getitem__)[-_MOST_QUERIES:]
+
+    def _open(self, case: Case, *directory: Any) -> Driver:
+        self.cost += _STEPS_OF_A_START
+        return case.open(*directory, is_noted=False)
+
+    def _installed(self, case: Case, driver: Driver) -> Driver:
+        (replica := self._open(case)).install(*case.snapshot(driver))
+        return replica
+
+    def _restarted(self, case: Case) -> Driver:
+        first = self._open(case, directory := self._trial.directory())
+        if self._log:
+            first.apply_unnoted(EntryBlock.of(self._log))
+        case.close(first)
+        return self._open(case, directory)
+
+    def _compare(self, driver: Driver, replica: Driver, begin: int) -> None:
+        """Apply the entries from `begin` on to the replica, which has got none of the queries."""
+        if later := self._log[begin:]:
+            results = replica.apply_unnoted(EntryBlock.of(later))
+            self.is_suspicious |= results != self._results[begin:]
+        self.is_suspicious |= differ(self._state(driver), self._state(replica))
+
+    def _compare_elsewhere(self, driver: Driver) -> None:
+        trial, reads = self._trial, query_reads(self._asked())
+        self.cost += _STEPS_OF_A_PROCESS
+        chunks = [EntryBlock.of(self._log)]
+        [(results, _, state)] = trial.spawn(hash_seeds.replay, trial.directory(), chunks, reads)
+        self.is_suspicious |= results != self._results or differ(self._state(driver), state)
+
+    def _state(self, driver: Driver) -> dict[str, Any]:
+        self.cost += (len(driver.reads) + len(asked := self._asked())) / 4
+        return driver.state(query_reads(asked))
+
+    def _until_reload(self, driver: Driver, plan: Plan) -> bool:
+        for step in plan:
+            self.steps.append(step)
+            if step is None:
+                return True
+            self._do(driver, step)
+            if self.is_suspicious or self.cost > self._most_cost or process_time() > self._until_s:
+                break
+        return False
+
+    def _do(self, driver: Driver, step: Step) -> None:
+        take, form = self._trial.probes.take, step.message.form
+        data = step.message.encoded(lambda one: converted(self.value_of(one), one.example, form))
+        self.time_ms = min(self.time_ms + step.wait_ms, _LAST_TIME_MS)
+        # At a new time, even a rejected command may let something expire.
+        is_still = self._accepted_at_ms == self.time_ms and not driver.has_deadlines
+        is_watched = self._is_watchful and is_still and len(self._log) < _MOST_WATCHED
+        before = self._state(driver) if is_watched and not step.is_query else None
+        take()
+        is_accepted, answer = (self._ask if step.is_query else self._apply)(driver, data)
+        counts, answer = take(), bytes(answer or b"")  # a bytearray is not hashable
+        self.done.append(Done(step, is_accepted, counts, answer))
+        self.cost += 1 + sum(counts.values()) / _STATEMENTS_IN_A_STEP
+        self.cost += (len(data) + len(answer)) / _BYTES_IN_A_STEP
+        self.cost += len(self._log) / _ENTRIES_IN_A_STEP
+        if is_accepted and answer:
+            self.answers[step.kind].append(answer)
+        if is_accepted and data and not step.is_query:
+            self.accepted.append(step)
+            self.ids.update((one.kind, one.position) for one in step.message.references)
+            self._accepted_at_ms = self.time_ms
+        elif before is not None:
+            self.is_suspicious |= differ(before, self._state(driver))
+
+    def _apply(self, driver: Driver, command: bytes) -> tuple[bool, bytes | None]:
+        index, times = len(self._log) + 1, (self.time_ms, 1 + self.time_ms - FIRST_TIME_MS)
+        self._log.append(Entry(index, 1, *times, command))
+        (result,) = driver.apply_unnoted(EntryBlock(index, 1, [times], [command]))
+        self._results.append(result)
+        return result.succeeded, result.value
+
+    def _ask(self, driver: Driver, query: bytes) -> tuple[bool, bytes | None]:
+        self._queries.pop(query, None)
+        self._queries[query] = True
+        try:
+            return True, read(driver.machine, "handle_query", query)
+        except QueryError as exc:
+            self._queries[query] = False
+            self.query_errors.append((query, exc))
+            return False, None
+
+    def reference(self, kind: int, position: int, back: int, example: Any) -> Reference:
+        """Return a reference to an answer so far; `back` may be -1 for the oldest, or too large."""
+        return Reference(kind, position, back % max(len(self.answers.get(kind, ())), 1), example)
+
+    def pinned(self, step: Step) -> Step:
+        """Return a step whose references keep their present answers, whatever answers follow."""
+        message = step.message
+        for field in message.fields:
+            path, one = field.path, field.value
+            if isinstance(one, Reference) and (count := len(self.answers.get(one.kind, ()))):
+                message = message.holding(path, attrs.evolve(one, back=one.back % count - count))
+        return attrs.evolve(step, message=message)
+
+    def value_of(self, reference: Reference) -> Any:
+        """Return the value in an earlier answer that a reference stands for."""
+        if answers := self.answers.get(reference.kind):
+            answer = answers[-1 - reference.back % len(answers)]
+            with suppress(IndexError):
+                return values_of(answer)[reference.position][1]
+        return reference.example
+
+    def accepted_answers(self) -> set[bytes]:
+        """Return the distinct answers of the accepted commands."""
+        pairs = zip(self._log, self._results, strict=False)
+        return {bytes(one.value or b"") for entry, one in pairs if entry.data and one.succeeded}
+
+
+def _in_its_thread(driver: Driver, function: Callable[[], bool]) -> bool:
+    """Call a function in the machine's own thread, if it has one, which saves most of the time."""
+    if getattr(driver.machine.apply_chunk, "__func__", None) is Adapter.apply_chunk:
+        return bool(driver.machine.runner.thread.call(function))
+    return function()

@@ -1,0 +1,21 @@
+"""The state machine under test, and the histories that the checks apply to it.
+
+subject.py             the machine, and how another process finds it
+trial.py               Trial: one run of a check on the machine, and the decorator `check`
+case.py                Case: one history within a Trial
+driver.py              blocking calls to a machine
+shapes.py              the types that a plugin's methods must return
+effect_log.py          turns commands into log entries, for a machine that logs effects
+replicas.py            machines that restart or install snapshots, beside a machine that does not
+divergence.py          explains why those replicas differ
+observers.py           threads that read while entries are applied
+example_commands.py    the fields and kinds of the workload's commands
+large_states.py        the commands that add items to the state
+key_value_workload.py  the commands and reads for key-value machines
+key_value_model.py     the expected results of those commands
+calls.py               the lines that show a history in a finding
+source.py              the lines of the plugin's source code that a finding points to
+tally.py               counts what a run has exercised
+authors_code.py        the classes, functions and constants that the plugin consists of
+probes.py              counts the statements of that code, in every thread and process of a run
+"""

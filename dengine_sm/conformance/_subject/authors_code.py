@@ -1,0 +1,237 @@
+"""The classes, functions and constants that a plugin's machine or engine consists of.
+
+A module may also hold tests, a client or another machine. So only the definitions count that the
+plugin's class leads to, by the names in its source code.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+import sys
+import tokenize
+import warnings
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from datetime import timedelta
+from decimal import Decimal
+from enum import Enum
+from types import CodeType, FunctionType, ModuleType
+
+import attrs
+
+from dengine_sm._simple.adapter import Adapter
+from dengine_sm.conformance._harness.findings import is_stdlib
+from dengine_sm.conformance._subject.subject import engine_of
+
+_DEFINITIONS = ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef
+_MOST_ITEMS = 100
+_MOST_DEPTH = 3
+_LINES_BEFORE = 2
+
+
+@attrs.frozen(eq=False)
+class SourceFile:
+    """One of the author's modules, with its syntax tree."""
+
+    module: ModuleType
+    path: str
+    lines: Sequence[str]
+    tree: ast.Module = attrs.field(init=False)
+    reached: dict[ast.stmt, None] = attrs.field(init=False, factory=dict)
+    """The statements of `tree` that belong to the plugin, as an ordered set."""
+
+    @tree.default
+    def parsed(self) -> ast.Module:
+        """Return a new syntax tree of the file."""
+        with warnings.catch_warnings(action="ignore"):
+            return ast.parse("".join(self.lines))
+
+    def compiled(self, tree: ast.Module) -> CodeType:
+        """Compile a tree as an import of this file would, but without repeating its warnings."""
+        with warnings.catch_warnings(action="ignore"):
+            return compile(tree, self.path, "exec", dont_inherit=True)
+
+
+def classes_of(machine: object) -> tuple[type, ...]:
+    """Return the class of a machine as its author wrote it, and the class of its engine."""
+    own = machine.runner.cls if isinstance(machine, Adapter) else type(machine)
+    return own, type(engine_of(machine))
+
+
+class AuthorsCode:
+    """Collects the source code that some classes lead to, without libraries."""
+
+    def __init__(self, classes: Sequence[type]) -> None:
+        self._packages = {cls.__module__.partition(".")[0] for cls in classes}
+        self._bases = [base for cls in classes for base in cls.__mro__]
+        self._files: dict[str, SourceFile | None] = {}
+        self._seen: set[object] = set()
+        self._values: list[object] = []
+        self._pending: list[tuple[SourceFile, ast.stmt]] = []
+        for base in self._bases:
+            self._follow_value(base)
+        while self._pending:
+            self._follow_names(*self._pending.pop())
+        self.files = [one for one in self._files.values() if one and one.reached]
+
+    def constants(self) -> list[int | float | str]:
+        """Return the numbers and texts of the code, except its docstrings and error messages."""
+        values: list[object] = []
+        for file in self.files:
+            values += (
+                one for top in file.reached for node in _in_order(top) for one in _literals_of(node)
+            )
+        return [*dict.fromkeys(one for value in values + self._values for one in _scalars(value))]
+
+    def constants_near(self, file: SourceFile, line: int) -> list[int | float | str]:
+        """Return the constants on a line and around it, also those that are named there."""
+        nodes = [
+            node
+            for node in _in_order(file.tree)
+            if isinstance(node, ast.expr) and -_LINES_BEFORE <= node.lineno - line <= 1
+        ]
+        values: list[object] = []
+        for node in nodes:
+            if isinstance(node, ast.Name | ast.Attribute):
+                name = node.id if isinstance(node, ast.Name) else node.attr
+                values += (vars(one).get(name) for one in (file.module, *self._bases))
+            values += _literals_of(node)
+        return [*dict.fromkeys(one for value in values for one in _scalars(value))]
+
+    def _file(self, name: object) -> SourceFile | None:
+        """Return the source of the module with this name; None if it is not the author's."""
+        if not isinstance(name, str):
+            return None
+        if name not in self._files:
+            self._files[name], package = None, name.partition(".")[0]
+            path = str(getattr(sys.modules.get(name), "__file__", ""))
+            is_library = "-packages" in path and package not in self._packages
+            if path.endswith(".py") and not (
+                package == "dengine_sm" or is_library or is_stdlib(path)
+            ):
+                # The file may have changed since its import.
+                with suppress(OSError, SyntaxError, ValueError), tokenize.open(path) as opened:
+                    self._files[name] = file = SourceFile(sys.modules[name], path, [*opened])
+                    self._follow_registered(file)
+        return self._files[name]
+
+    def _follow_registered(self, file: SourceFile) -> None:
+        """Add the definitions that one of the author's decorators may have put into a table."""
+        for statement in file.tree.body:
+            for decorator in getattr(statement, "decorator_list", ()):
+                name = re.split(r"\W", ast.unparse(decorator))[0]
+                if self._file(getattr(vars(file.module).get(name), "__module__", None)):
+                    self._add(file, statement)
+
+    def _add(self, file: SourceFile, statement: ast.stmt) -> None:
+        if statement not in file.reached:
+            file.reached[statement] = None
+            self._pending.append((file, statement))
+
+    def _follow_names(self, file: SourceFile, statement: ast.stmt) -> None:
+        for node in ast.walk(statement):
+            if isinstance(node, ast.Name):
+                self._follow_global(file, node.id)
+            elif isinstance(node, ast.Attribute):
+                owner: object = file.module
+                for name in ast.unparse(node.value).split("."):
+                    owner = vars(owner).get(name) if type(owner) is ModuleType else None
+                if type(owner) is ModuleType and (other := self._file(owner.__name__)):
+                    self._follow_global(other, node.attr)
+
+    def _follow_global(self, file: SourceFile, name: str) -> None:
+        if name in vars(file.module) and (file, name) not in self._seen:
+            self._seen.add((file, name))
+            for statement in file.tree.body:
+                if name in _names_bound_by(statement):
+                    self._add(file, statement)
+            self._follow_value(vars(file.module)[name])
+
+    def _follow_value(self, value: object, depth: int = 0) -> None:
+        """Add the definition of a class or a function, also if a table or an object leads to it."""
+        if id(value) in self._seen or depth > _MOST_DEPTH:
+            return
+        self._seen.add(id(value))
+        self._values.append(value)  # which also keeps its id from being used again
+        parts: list[object] = []
+        if isinstance(value, type | FunctionType):
+            if not (file := self._file(value.__module__)):
+                return
+            nodes = ast.walk(file.tree) if "<locals>" in value.__qualname__ else file.tree.body
+            name = value.__qualname__.rpartition("<locals>.")[2].partition(".")[0]
+            for node in nodes:
+                if isinstance(node, _DEFINITIONS) and node.name == name:
+                    self._add(file, node)
+            if isinstance(value, type):
+                parts += (one for name, one in vars(value).items() if not name.startswith("__"))
+                # The subclasses of a command are commands, but those of a machine are not its own.
+                parts += type.__subclasses__(value) if value not in self._bases else ()
+        elif isinstance(value, dict | list | tuple):
+            parts += [*(value.values() if isinstance(value, dict) else value)][:_MOST_ITEMS]
+        elif self._file(type(value).__module__):
+            parts.append(type(value))
+        for part in parts:
+            self._follow_value(part, depth + 1)
+
+
+def _names_bound_by(node: ast.AST) -> Iterator[str]:
+    if isinstance(node, _DEFINITIONS):
+        yield node.name
+    elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+        yield node.id
+    elif not (isinstance(node, ast.If) and "__main__" in ast.unparse(node.test)):
+        for child in ast.iter_child_nodes(node):
+            if not isinstance(child, ast.comprehension):
+                yield from _names_bound_by(child)
+
+
+def _in_order(node: ast.AST) -> Iterator[ast.AST]:
+    """Yield a node and those within it, except docstrings, error messages and parts of numbers."""
+    is_text = isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
+    if not (is_text or isinstance(node, ast.Raise)):
+        yield node
+        for child in ast.iter_child_nodes(node) if _computed(node) is None else ():
+            yield from _in_order(child)
+
+
+def _literals_of(node: ast.AST) -> list[object]:
+    if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
+        return [node.target.id]  # a field of a model may be an optional field of a command
+    return [node.value if isinstance(node, ast.Constant) else _computed(node)]
+
+
+def _computed(node: ast.AST) -> int | None:
+    """Return the value of an expression such as `24 * 3600` or `1 << 20`, or else None."""
+    match node:
+        case ast.Constant(int(value)):
+            return value
+        case ast.BinOp(left, operator, right):
+            one, other = _computed(left), _computed(right)
+            if one is None or other is None:
+                return None
+            if isinstance(operator, ast.Mult):
+                return one * other
+            if isinstance(operator, ast.Pow | ast.LShift) and 0 <= other <= 64:
+                return int(one**other) if isinstance(operator, ast.Pow) else one << other
+    return None
+
+
+def _scalars(value: object, depth: int = 0) -> Iterator[int | float | str]:
+    if isinstance(value, Enum):
+        yield from (*_scalars(value.name), *_scalars(value.value))  # a flag may have no name
+    elif type(value) in (int, float, str):
+        assert isinstance(value, int | float | str)
+        yield value
+    elif isinstance(value, bytes):
+        yield value.decode(errors="replace")
+    elif isinstance(value, Decimal) and value.is_finite():
+        yield float(value)
+    elif isinstance(value, timedelta):
+        yield value // timedelta(milliseconds=1)
+    elif isinstance(value, re.Pattern):
+        yield from _scalars(value.pattern)
+    elif isinstance(value, dict | set | frozenset | list | tuple) and not depth:
+        items = [*value, *(value.values() if isinstance(value, dict) else ())]
+        found = [one for item in items if len(items) <= _MOST_ITEMS for one in _scalars(item, 1)]
+        yield from sorted(found, key=repr)  # a set has another order in each process

@@ -1,0 +1,52 @@
+"""Formats the calls in a finding's history, with the method names of the machine's author."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+
+from dengine_sm.conformance._commands.times import shown_time
+from dengine_sm.contract import Entry
+
+
+class ChunkCall(str):
+    """The line in a history that says that one chunk was applied.
+
+    It keeps the chunk's entries, which `spelled_out` describes only when there is a finding.
+    """
+
+    entries: Sequence[Entry]
+    prefix: str
+    has_four_methods: bool
+
+    @classmethod
+    def of(cls, entries: Sequence[Entry], has_four_methods: bool, prefix: str = "") -> ChunkCall:
+        """Return the history line for a chunk of entries; `prefix` names the machine."""
+        method = "apply" if has_four_methods else "apply_chunk"
+        line = cls(f"{prefix}{method}(entries {entries[0].index} to {entries[-1].index})")
+        line.entries, line.prefix, line.has_four_methods = entries, prefix, has_four_methods
+        return line
+
+
+def spelled_out(history: Iterable[str], describe: Callable[[bytes], str]) -> Iterator[str]:
+    """Yield the lines of a history, with each `ChunkCall` expanded into its commands.
+
+    The time of an entry is shown whenever it changes.
+    """
+    now = None
+    for line in history:
+        if not isinstance(line, ChunkCall):
+            yield line
+            continue
+        if not line.has_four_methods:
+            yield str(line)
+        for entry in line.entries:
+            time, elapsed_ms = shown_time(entry.time_ms), entry.elapsed_ms
+            if line.has_four_methods:
+                if now != (now := (entry.time_ms, elapsed_ms)):
+                    yield f"at {time}, elapsed_ms {elapsed_ms}:"
+                call = f"apply({describe(entry.data)})" if entry.data else "an entry without data"
+                yield line.prefix + call
+            else:
+                has_jumped = now != (now := (entry.time_ms - elapsed_ms, entry.term))
+                when = f"  (term {entry.term}, {time})" * has_jumped
+                yield f"  {entry.index} at {elapsed_ms} ms: {describe(entry.data)}{when}"

@@ -1,0 +1,436 @@
+"""One history of a check: a log, the machines that apply it, and the expected results."""
+
+from __future__ import annotations
+
+import itertools
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+from types import TracebackType
+from typing import TYPE_CHECKING, Any
+
+import attrs
+
+from dengine_sm._simple.adapter import Adapter
+from dengine_sm.conformance._commands.times import FIRST_TIME_MS
+from dengine_sm.conformance._harness.findings import Finding, describe_error, differ, shown_apart
+from dengine_sm.conformance._harness.fork_server import ProcessFailedError
+from dengine_sm.conformance._subject.calls import ChunkCall, spelled_out
+from dengine_sm.conformance._subject.driver import Driver
+from dengine_sm.conformance._subject.effect_log import EffectLog
+from dengine_sm.conformance._subject.shapes import ShapeError
+from dengine_sm.conformance.workload import Model
+from dengine_sm.contract import ApplyResult, Entry, LogId, Outcome, SnapshotMetadata
+from dengine_sm.entries import EntryBlock
+from dengine_sm.errors import QueryError
+from dengine_sm.storage._model import MismatchError, ModelledEngine
+
+if TYPE_CHECKING:
+    from dengine_sm.conformance._subject.trial import Trial
+
+Chunks = Sequence[Sequence[tuple[bytes, int]]]
+"""A list of chunks, in which each command is paired with the milliseconds that pass before it."""
+
+_GET = re.compile(r"\w+\.get\(")
+_MOST_FINDINGS = 10
+_LONG_GAP = 400
+_YEAR_MS = 365 * 24 * 3600 * 1000
+
+
+class Case:
+    """One test case of a check: a log in chunks, the machines that apply it, and the findings.
+
+    As a context manager, it closes the machines, and turns an exception into a finding.
+
+    Args:
+        trial: the run of the check, which has the state machine under test.
+        chunks: the commands; or another case, to use its log again.
+    """
+
+    def __init__(self, trial: Trial, chunks: Chunks | Case = ()) -> None:
+        self.trial = trial
+        self.findings: list[Finding] = []
+        self.history: list[str] = []
+        self.answers: list[tuple[Entry, ApplyResult | None]] = []
+        """Each command with its result, or with None if it could not be parsed. The list is filled
+        only if the log holds the effects of commands instead of the commands, as for a `Machine`.
+        """
+        self.chunks: list[EntryBlock] = []
+        self.log: list[Entry] = []
+        self._commands: dict[bytes, bytes | None] = {}
+        """Maps the data of each log entry to the command that produced it, for a machine that logs
+        the effects of commands, such as a `Machine`. If a command produced several entries, all but
+        the last map to None.
+        """
+        self._drivers: list[Driver] = []
+        self._engines: list[ModelledEngine] = []
+        if isinstance(chunks, Case):
+            self.chunks, self._commands = chunks.chunks, chunks._commands
+        elif chunks and trial.logs_effects:
+            with self:
+                self._evaluate(_blocks(chunks))
+        else:
+            self.chunks += _blocks(chunks)
+        self.log += itertools.chain.from_iterable(self.chunks)
+        self.ends = [0, *(chunk.last_id.index for chunk in self.chunks)]
+        """The log indexes at which a chunk ends, beginning with 0 for the empty state."""
+        self.end_ids = {LogId.ZERO, *(chunk.last_id for chunk in self.chunks)}
+        self.half = (len(self.chunks) + 1) // 2
+        """The number of chunks in the first half of the log."""
+        self.last_id = self.id_at(len(self.log))
+        self.due = Oracle(self._new_model, self.log)
+
+    def _evaluate(self, chunks: Iterable[EntryBlock]) -> None:
+        """Build this case's log for a machine that logs the effects of commands, like a `Machine`.
+
+        The commands run once on a reference machine, and the entries that they produce become the
+        log.
+        """
+        driver, new_model = self.open(), self.trial.workload.model
+        model = new_model() if new_model else None
+        with closing(EffectLog(driver, self.trial.directory())) as reference:
+            for chunk in chunks:
+                start = len(reference.entries)
+                self.history.append("evaluate(commands)")
+                for command in chunk:
+                    self.history.append(
+                        f"  at {command.elapsed_ms} ms: {self.trial.describe(command.data)}"
+                    )
+                    count, result = len(reference.entries), reference.evaluate(command)
+                    self.answers.append((command, result))
+                    *others, last = (entry.data for entry in reference.entries[count:])
+                    self._commands |= {**dict.fromkeys(others), last: command.data}
+                    if model and result:
+                        observed = result.outcome, result.value
+                        self.expect("result of a command", model.apply(command), observed)
+                if model:
+                    due, state = model.state(), driver.state()
+                    self.expect("the state", due, {name: state.get(name) for name in due})
+                self.chunks.append(EntryBlock.of(reference.entries[start:]))
+        self.history = []
+
+    def describe(self, data: bytes) -> str:
+        """Return a log entry's data in readable words.
+
+        If the entry holds the changes that a command made, the words are "the effect of" that
+        command.
+        """
+        command = self._commands.get(data, data)
+        if command is None:
+            return "an entry of the evaluator"
+        words = self.trial.describe(command)
+        return words if command == data else f"the effect of {words}"
+
+    def __enter__(self) -> Case:
+        return self
+
+    def __exit__(
+        self, _: type[BaseException] | None, error: BaseException | None, __: TracebackType | None
+    ) -> bool:
+        if isinstance(error, MismatchError):
+            self.add(*error.args, clause=error.clause if isinstance(error, ShapeError) else "")
+        elif isinstance(error, Exception):
+            call = next((line for line in reversed(self.history) if line[0] != " "), "the machine")
+            is_elsewhere = isinstance(error, ProcessFailedError)
+            observed = str(error) if is_elsewhere else describe_error(error)
+            self.add(f"{call.partition('(')[0]} fails", "no exception", observed)
+        for driver in self._drivers:
+            # A broken machine may fail to stop, which another check reports.
+            with suppress(Exception):
+                driver.close()
+        self._drivers = []
+        while self._engines:
+            self._engines.pop().abandon()
+        return isinstance(error, Exception)
+
+    def open(
+        self,
+        directory: Path | None = None,
+        *,
+        start: bool = True,
+        name: str = "",
+        is_noted: bool = True,
+    ) -> Driver:
+        """Construct a machine, and start it.
+
+        Args:
+            directory: the machine's directory; by default, a new one.
+            start: whether to start the machine.
+            name: distinguishes this machine's calls from those of others in the history.
+            is_noted: whether the history shows the machine's calls. It always shows a read that
+                fails.
+        """
+        driver = self._construct(directory)
+        driver.note = partial(self._note, name) if is_noted else self._note_read
+        if start:
+            driver.start()
+        return driver
+
+    def open_engine(self, directory: Path | None = None, name: str = "") -> ModelledEngine:
+        """Open the storage engine of a machine; the arguments are those of `open`."""
+        directory = self.trial.state_directory(directory)
+        self._engines.append(self.trial.subject.open_engine(directory, partial(self._note, name)))
+        return self._engines[-1]
+
+    def _note(self, name: str, line: str) -> None:
+        """Add a call of the machine `name` to the history.
+
+        Of several consecutive `get` calls, only the last is kept.
+        """
+        if self.history and _GET.match(line) and _GET.match(self.history[-1]):
+            self.history.pop()
+        if name and isinstance(line, ChunkCall):
+            line = ChunkCall.of(line.entries, line.has_four_methods, f"{name}: ")
+        elif name and line[0] != " ":
+            line = f"{name}: {line}"
+        self.history.append(line)
+
+    def _note_read(self, line: str) -> None:
+        if line.startswith("the read"):
+            self.history.append(line)
+
+    def note_log(self, chunks: Iterable[Sequence[Entry]]) -> None:
+        """Add a line for each chunk to the history that findings show, without applying anything.
+
+        This is for chunks that were applied elsewhere, such as in another process.
+        """
+        has_four_methods = isinstance(self.trial.unstarted, Adapter)
+        self.history += [ChunkCall.of(chunk, has_four_methods) for chunk in chunks]
+
+    def snapshot(self, driver: Driver) -> tuple[SnapshotMetadata, Path]:
+        """Write a snapshot into a new directory; return the arguments for `Driver.install`."""
+        directory = self.trial.directory() / "snapshot"
+        return driver.snapshot(directory), directory
+
+    def restart_if_durable(self, driver: Driver) -> None:
+        """Restart a machine, unless its state is only in memory."""
+        if self.trial.subject.is_durable:
+            driver.restart()
+
+    def close(self, driver: Driver) -> None:
+        """Stop a machine for good, before the case ends."""
+        self._drivers.remove(driver)
+        driver.note("stop()")
+        driver.close()
+
+    def _construct(self, directory: Path | None = None) -> Driver:
+        driver = self.trial.subject.open(self.trial.state_directory(directory), start=False)
+        self._drivers.append(driver)
+        return driver
+
+    def _new_model(self) -> Model:
+        new_model = self._reference
+        if new_model and not self.trial.workload.queries:
+            return new_model()
+        driver = self._construct()
+        driver.start()
+        return _OneByOne(driver, new_model() if new_model else None)
+
+    @property
+    def _reference(self) -> Callable[[], Model] | None:
+        return None if self.trial.logs_effects else self.trial.workload.model
+
+    def add(
+        self,
+        what: str,
+        expected: str,
+        observed: str,
+        *,
+        has_reference: bool = True,
+        clause: str = "",
+    ) -> None:
+        """Note a finding, with the calls that led to it; the arguments are those of `Finding`."""
+        if len(self.findings) < _MOST_FINDINGS and all(one.what != what for one in self.findings):
+            calls = [line for line in self.history if isinstance(line, ChunkCall)]
+            entries = {entry.index: entry for call in calls for entry in call.entries}
+            lines = self.history
+            # The history does not show the log from its first entry, so the log is put first.
+            if lines and 1 not in entries:
+                lines = [ChunkCall.of(chunk, False, "the log: ") for chunk in self.chunks] + lines
+            steps = [entries[index] for index in sorted(entries)] if 1 in entries else self.log
+            history = tuple(spelled_out(lines, self.describe))
+            self.findings.append(
+                Finding(
+                    what, expected, observed, history, has_reference, clause=clause, steps=steps
+                )
+            )
+
+    def expect(self, what: str, expected: Any, observed: Any) -> None:
+        """Note a finding if two values differ; the check goes on."""
+        if expected != observed:
+            self.add(what, *shown_apart(expected, observed))
+
+    def expect_agreement(self, what: str, one: Any, other: Any) -> None:
+        """Note a finding if two answers of the plugin differ; either may be the wrong one."""
+        if one != other:
+            self.add(what, *shown_apart(one, other), has_reference=False)
+
+    def expect_same(
+        self,
+        what: str,
+        due: Mapping[str, Any],
+        state: Mapping[str, Any],
+        *,
+        has_reference: bool = False,
+    ) -> None:
+        """Note a finding for the first read whose answer differs between two states."""
+        for name in due:
+            if differ(due[name], state[name]):
+                self.add(what, *self._shown_read(name, due, state), has_reference=has_reference)
+                return
+
+    def _shown_read(self, name: str, *states: Mapping[str, Any]) -> tuple[str, str]:
+        values = (state.get(name) for state in states)
+        one, other = shown_apart(
+            *("QueryError" if one is QueryError else repr(one) for one in values)
+        )
+        if isinstance(self.trial.unstarted, Adapter):
+            name = name.removeprefix("handle_")
+        return f"{name} = {one}", f"{name} = {other}"
+
+    def expect_same_results(
+        self,
+        what: str,
+        entries: Sequence[Entry],
+        one: Sequence[ApplyResult],
+        other: Sequence[ApplyResult],
+    ) -> None:
+        """Note a finding for the first entry whose result differs between two runs."""
+        for at, pair in enumerate(zip(one, other, strict=True)):
+            if pair[0] != pair[1]:
+                command = self.describe(entries[at].data)
+                first, second = (f"{command}: {text}" for text in shown_apart(*map(_words, pair)))
+                self.add(what, first, second, has_reference=False)
+                return
+
+    def apply(self, driver: Driver, *chunks: Sequence[Entry]) -> None:
+        """Apply chunks to a machine, and compare its results with the expected results."""
+        for chunk in chunks:
+            self.expect_results(chunk, driver.apply(chunk))
+
+    def expect_results(self, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
+        """Compare the results of entries with the expected results, which `self.due` gives."""
+        for entry, result in zip(entries, results, strict=False):
+            outcome, value = self.due.result(entry.index)
+            expected = ApplyResult(entry.index, outcome, value)
+            compare = self.expect if self._reference else self.expect_agreement
+            compare("result of an entry", expected, result)
+
+    def expect_state(self, what: str, driver: Driver, last: LogId | None = None) -> None:
+        """Compare a machine's state with the state that is expected at its `last_applied()`.
+
+        Args:
+            what: names the state in a finding.
+            driver: the machine.
+            last: what `last_applied()` must be, if that is known.
+        """
+        observed = driver.last_applied()
+        if last is not None:
+            self.expect(f"last_applied() of {what}", last, observed)
+        self.expect_state_at(what, observed, driver.state())
+
+    def expect_state_at(self, what: str, last: LogId | None, state: Mapping[str, Any]) -> None:
+        """Compare the answers of reads with the expected state after the entry `last`.
+
+        Nothing is compared if `last` is None.
+        """
+        if last is None:
+            return
+        if last != self.id_at(last.index):
+            self.expect(f"last_applied() of {what}", "the id of an entry in the log", str(last))
+            return
+        due = self.due.state(last.index)
+        wrong = [name for name in state if name not in due or due[name] != state[name]]
+        if wrong:
+            expected, observed = self._shown_read(wrong[0], due, state)
+            is_modelled = bool(self._reference) and not wrong[0].startswith("handle_query(")
+            what = f"{what}, compared at its last_applied()"
+            self.add(what, expected, observed, has_reference=is_modelled)
+
+    def id_at(self, index: int) -> LogId | None:
+        """Return the id of an entry; None if the log has no such index."""
+        if not 0 < index <= len(self.log):
+            return None if index else LogId.ZERO
+        return LogId(self.log[index - 1].term, index)
+
+
+class Oracle:
+    """Computes the expected results and states of a log, by applying the log to a model."""
+
+    def __init__(self, new_model: Callable[[], Model], log: Sequence[Entry]) -> None:
+        self._new_model = new_model
+        self._log = log
+        self._model: Model | None = None
+        self._applied = 0
+        self._results: dict[int, tuple[Outcome, bytes | None]] = {}
+        self._states: dict[int, Mapping[str, Any]] = {}
+
+    def result(self, index: int) -> tuple[Outcome, bytes | None]:
+        """Return the expected outcome and value of the entry at a log index."""
+        if index not in self._results:
+            self.state(index)
+        return self._results[index]
+
+    def state(self, index: int) -> Mapping[str, Any]:
+        """Return the expected answer of each read after the entry at a log index."""
+        if index not in self._states:
+            if self._model is None or index < self._applied:
+                self._model, self._applied = self._new_model(), 0
+            # Single entries would take quadratic time on a machine that copies its large state.
+            while isinstance(self._model, _OneByOne) and index - self._applied > _LONG_GAP:
+                if self._model.model:
+                    break
+                entries = self._log[self._applied : self._applied + 100]
+                for result in self._model.driver.apply(entries):
+                    self._results[result.index] = result.outcome, result.value
+                self._applied += len(entries)
+            for entry in self._log[self._applied : index]:
+                self._results[entry.index] = self._model.apply(entry)
+            self._applied = index
+            self._states[index] = self._model.state()
+        return self._states[index]
+
+
+@attrs.frozen
+class _OneByOne:
+    """Supplies expected values from a second instance of the tested machine, fed single entries.
+
+    If the workload has a model of its own, that model's values take precedence. The second instance
+    then supplies only what the model lacks, such as the answers of queries.
+    """
+
+    driver: Driver
+    model: Model | None
+    """The model with which the workload predicts results and reads, or None if it has none. Its
+    predictions take precedence over the answers of the machine in `driver`.
+    """
+
+    def apply(self, entry: Entry) -> tuple[Outcome, bytes | None]:
+        (result,) = self.driver.apply([entry])
+        return self.model.apply(entry) if self.model else (result.outcome, result.value)
+
+    def state(self) -> Mapping[str, Any]:
+        return {**self.driver.state(), **(self.model.state() if self.model else {})}
+
+
+def _words(result: ApplyResult) -> str:
+    return (
+        f"entry {result.index} is {'applied' if result.succeeded else 'rejected'}, {result.value!r}"
+    )
+
+
+def _blocks(chunks: Chunks) -> Iterator[EntryBlock]:
+    """Yield chunks of commands as the blocks of entries that a node passes to a machine.
+
+    The term rises every three chunks, and the wall clock jumps by a year every four.
+    """
+    index, elapsed_ms = 1, 1
+    for number, chunk in enumerate(chunks):
+        times = []
+        for _, wait_ms in chunk:
+            elapsed_ms += wait_ms
+            times.append((FIRST_TIME_MS + number // 4 * _YEAR_MS + elapsed_ms, elapsed_ms))
+        yield EntryBlock(index, 1 + number // 3, times, [command for command, _ in chunk])
+        index += len(chunk)

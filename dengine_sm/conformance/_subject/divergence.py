@@ -1,0 +1,119 @@
+"""Explains why replicas differ or raise: shrinks the history, and finds a rejection to blame."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import attrs
+
+from dengine_sm.conformance._harness.findings import Finding, Steps
+from dengine_sm.conformance._harness.shrinking import shortened
+from dengine_sm.conformance._subject.case import Case, Chunks
+from dengine_sm.conformance._subject.driver import Reads
+from dengine_sm.conformance._subject.replicas import RESTARTED, Replicas
+from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.contract import Entry
+from dengine_sm.entries import EntryBlock
+
+_MOST_BLAMED = 20
+_MOST_READS = 50
+"""Of more reads than this, as for the items of a large state, only the failed one is replayed."""
+_LONG = 4000
+"""The steps for shrinking are granted once more for this many entries, to halve a long history."""
+_RENEWAL: Sequence[Entry | None] = [None]
+
+
+def run_on_replicas(
+    trial: Trial, chunks: Chunks, run: Callable[[Case, Replicas], None], reads: Reads | None = None
+) -> None:
+    """Call `run` with new `Replicas`, and keep its first finding, with a shrunk history."""
+    steps: list[Sequence[Entry] | None] = []
+    with Case(trial, trial.with_settings(chunks)) as case:
+        replicas = Replicas(case, reads)
+        steps = replicas.steps
+        run(case, replicas)
+    if case.findings:  # later findings follow from the first, and have the same history
+        singles = [entry for step in steps for entry in step or _RENEWAL]
+        trial.keep([_explained(case, singles, reads) or case.findings[0]])
+    trial.discard()
+
+
+def _explained(case: Case, steps: list[Entry | None], reads: Reads | None) -> Finding | None:
+    """Shrink a history in which replicas disagreed or raised, and return the shorter finding.
+
+    Return None if the history cannot be shrunk. That is so if the failure does not recur with one
+    entry in each chunk, or if the log holds the effects of commands, as that of a `Machine` does.
+    """
+    trial = case.trial
+    # A log of effects cannot be shrunk, because each effect needs all effects before it.
+    if trial.logs_effects:
+        return None
+    if reads and len(reads) > _MOST_READS:
+        failed = f"{case.findings[0].what} {case.findings[0].expected}"
+        reads = {name: read for name, read in reads.items() if name in failed}
+    finding, rejected = replay(trial, steps, reads)
+    if not finding:
+        return None
+
+    def fails(fewer: Steps) -> bool:
+        return replay(trial, fewer, reads)[0] is not None
+
+    steps = [*finding.steps]  # they end at the failure
+    if rejected and fails(accepted := [one for at, one in enumerate(steps) if at not in rejected]):
+        steps = accepted
+    budget = trial.shrinking_steps * (1 + len(steps) / _LONG)
+    return blame(trial, shortened(steps, fails, budget), reads)
+
+
+def blame(trial: Trial, steps: Steps, reads: Reads | None) -> Finding | None:
+    """Replay a short history on replicas, and return its finding, if any.
+
+    If the replicas agree without one of the rejected commands, the finding names that command as
+    the cause, under APPLY-5.
+    """
+    finding, rejected = replay(trial, steps, reads)
+    # A rejected command can be the cause only if the replicas were reloaded after it, and so have
+    # lost what it left in memory.
+    replayed = finding.steps if finding else ()
+    renewed = max((at for at, step in enumerate(replayed) if step is None), default=0)
+    for at, entry in [*rejected.items()][-_MOST_BLAMED:]:
+        without = [*steps[:at], attrs.evolve(entry, data=b""), *steps[at + 1 :]]
+        if finding and at < renewed and replay(trial, without, reads)[0] is None:
+            what = f"a rejected command left something in memory: {finding.what}"
+            cause = f"without the rejected {trial.describe(entry.data)}, the replicas agree"
+            return attrs.evolve(
+                finding, what=what, history=(*finding.history, cause), clause="APPLY-5"
+            )
+    return finding
+
+
+def replay(
+    trial: Trial, steps: Steps, reads: Reads | None
+) -> tuple[Finding | None, dict[int, Entry]]:
+    """Apply steps to new `Replicas`, one entry at a time, and reload them at each None.
+
+    Return the first finding, with the steps up to it, or None; and the rejected entries by
+    their positions in `steps`.
+    """
+    rejected, index, at = {}, 0, 0
+    with Case(trial) as case:
+        replicas = Replicas(case, reads)
+        for at, step in enumerate(steps):
+            if step is None:
+                if replicas.others:  # compare first, because `renew` replaces a diverged replica
+                    replicas.compare()
+                replicas.renew()
+            else:
+                index += 1
+                (result,) = replicas.apply(EntryBlock.of([attrs.evolve(step, index=index)]))
+                if not result.succeeded:
+                    rejected[at] = step
+                    case.history.append("  which is rejected")
+            if case.findings:
+                break
+        else:
+            replicas.compare()
+    for finding in case.findings:
+        clause = "CRASH-2" if RESTARTED in finding.what else ""
+        return attrs.evolve(finding, clause=clause, steps=steps[: at + 1]), rejected
+    return None, rejected

@@ -1,0 +1,224 @@
+"""Calls a state machine from code that is not async."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, TypeVar
+
+from dengine_sm._base.signatures import attribute, offered
+from dengine_sm._base.threads import awaited
+from dengine_sm._loader.source import as_machine_sees
+from dengine_sm._loader.structure import check_can_install
+from dengine_sm._simple.adapter import Adapter
+from dengine_sm.conformance._subject.calls import ChunkCall
+from dengine_sm.conformance._subject.shapes import (
+    coroutine_of,
+    read,
+    refuse_coroutine,
+    results_of,
+    returned,
+)
+from dengine_sm.contract import (
+    ApplyResult,
+    BaseStateMachine,
+    Entry,
+    LogId,
+    SnapshotMetadata,
+    StateMachine,
+    SupportsScan,
+)
+from dengine_sm.errors import StorageError
+from dengine_sm.kv import Range
+
+Result = TypeVar("Result")
+Reads = Mapping[str, Callable[[Any], Any]]
+"""Functions that read from a machine, by the name under which a finding shows them."""
+
+
+class Driver:
+    """Wraps a state machine in blocking calls, and describes each call to `self.note`.
+
+    Args:
+        machine: the machine, as its factory made it.
+        reads: the reads that show its state.
+    """
+
+    FLUSHES = (
+        "flush",
+        "flush_async",
+        "save_hard_state",
+        "persist_last_applied",
+        "persist_last_snapshot_metadata",
+    )
+    """The methods that make everything applied durable."""
+
+    def __init__(self, machine: StateMachine, reads: Reads) -> None:
+        self.machine: Any = machine
+        self.reads = {"len()": lambda machine: read(machine, "len"), **reads}
+        # A node uses `next_deadline` even without the rest of `SupportsDeadlines`.
+        self.has_deadlines = hasattr(machine, "next_deadline")
+        self.has_scan = offered(machine, SupportsScan) is not None
+        if self.has_scan:
+            self.reads["scan_prefix(b'')"] = lambda machine: (
+                read(machine, "scan_prefix", b"").entries
+            )
+        if hasattr(machine, "events"):
+            self.reads["range()"] = lambda machine: machine.range(Range(b"", b"\0")).entries
+            self.reads["events()"] = lambda machine: machine.events(0)
+        self.note: Callable[[str], None] = lambda line: None
+        """A function that gets a line of text before each call of the machine, for the history of a
+        finding.
+        """
+        self.has_four_methods = isinstance(machine, Adapter)
+        self._runner = asyncio.Runner()
+
+    def run(self, call: Awaitable[Result]) -> Result:
+        """Run a coroutine in the event loop of this machine."""
+        # `Runner.run` is avoided, because setting up its handler for Ctrl-C takes longer than most
+        # calls.
+        return self._runner.get_loop().run_until_complete(call)
+
+    def finish(self, result: object) -> Any:
+        """Return the result of a method that may be async."""
+        return self.run(awaited(result)) if inspect.isawaitable(result) else result
+
+    def start(self) -> None:
+        """Start the machine."""
+        self.note("__init__()" if self.has_four_methods else "start()")
+        self.finish(self.machine.start())
+
+    def stop(self) -> None:
+        """Stop the machine."""
+        self.note("stop()")
+        self.finish(self.machine.stop())
+
+    def restart(self) -> None:
+        """Stop the machine and start it again, so that later reads show what it has stored."""
+        self.stop()
+        self.start()
+
+    def note_chunk(self, entries: Sequence[Entry]) -> None:
+        """Add the line for applying a chunk to the history, without applying the chunk."""
+        self.note(ChunkCall.of(entries, self.has_four_methods))
+
+    def apply(self, entries: Sequence[Entry]) -> list[ApplyResult]:
+        """Apply a chunk."""
+        self.note_chunk(entries)
+        return self.apply_unnoted(entries)
+
+    def apply_unnoted(self, entries: Sequence[Entry]) -> list[ApplyResult]:
+        """Apply a chunk without adding a line to the history."""
+        method = self.machine.apply_chunk
+        if getattr(method, "__func__", None) is Adapter.apply_chunk:
+            runner = method.__self__.runner  # a turn of the event loop costs more than `apply`
+            return list(runner.thread.call(lambda: runner.apply_all(entries)))
+        results = self.run(coroutine_of(self.machine, "apply_chunk", entries))
+        return results_of(self.machine, entries, results)
+
+    def apply_all(self, chunks: Iterable[Sequence[Entry]]) -> list[ApplyResult]:
+        """Apply chunks one after the other, and return the results of all their entries."""
+        return [result for chunk in chunks for result in self.apply(chunk)]
+
+    def flush(self, name: str = "flush") -> None:
+        """Call the machine's flushing method of this name, which is one of `FLUSHES`."""
+        self.note(f"{name}()")
+        method = getattr(self.machine, name)
+        if name == "flush_async":
+            self.run(coroutine_of(self.machine, name))
+        elif name == "persist_last_applied":
+            method(self.last_applied())
+        elif name == "persist_last_snapshot_metadata":
+            method(SnapshotMetadata(self.last_applied(), bytes(32)))
+        else:
+            method()
+
+    def own_flushes(self) -> list[str]:
+        """Return the names of the `FLUSHES`, besides `flush`, that the machine implements itself.
+
+        Only these need a test of their own, because the inherited methods call `flush`.
+        """
+        methods = {one: attribute(attribute(self.machine, one), "__func__") for one in self.FLUSHES}
+        return [one for one in self.FLUSHES[1:] if methods[one] is not vars(BaseStateMachine)[one]]
+
+    def reset(self) -> None:
+        """Reset the machine to the empty state."""
+        self.note("reset()")
+        self.run(coroutine_of(self.machine, "reset"))
+
+    def last_applied(self) -> LogId:
+        """Return the id of the last entry applied."""
+        applied: LogId = read(self.machine, "last_applied")
+        return applied
+
+    def is_due(self, elapsed_ms: int) -> bool:
+        """Tell whether the machine has a deadline that an entry at `elapsed_ms` would reach."""
+        due_ms = read(self.machine, "next_deadline") if self.has_deadlines else None
+        return due_ms is not None and due_ms <= elapsed_ms
+
+    def state(self, more: Reads | None = None) -> dict[str, Any]:
+        """Return the answer of each read in `self.reads` and in `more`, by the read's name."""
+        state = {}
+        for name, ask in {**self.reads, **(more or {})}.items():
+            try:
+                state[name] = ask(self.machine)
+                refuse_coroutine(self.machine, state[name])
+            except Exception:
+                # The finding is named after the last line of the history.
+                self.note(f"the read {name}")
+                raise
+        return state
+
+    def look(self) -> tuple[LogId | None, dict[str, Any]]:
+        """Return `last_applied()` and the answers of the reads, tolerating `StorageError`.
+
+        A read that raises this error is left out, and the id is None if `last_applied()` raises it.
+        """
+        last, state = None, {}
+        with suppress(StorageError):
+            last = self.last_applied()
+        for name, ask in self.reads.items():
+            with suppress(StorageError):
+                state[name] = ask(self.machine)
+        return last, state
+
+    def snapshot(
+        self, directory: Path, meanwhile: Sequence[Sequence[Entry]] = ()
+    ) -> SnapshotMetadata:
+        """Write a snapshot into a new directory, and apply the chunks `meanwhile` during that."""
+        directory.mkdir()
+        return self.run(self._snapshot(directory, meanwhile))
+
+    async def _snapshot(
+        self, directory: Path, meanwhile: Sequence[Sequence[Entry]]
+    ) -> SnapshotMetadata:
+        last = self.last_applied()
+        call = "save(path)" if self.has_four_methods else f"generate_snapshot_data(at {last})"
+        self.note(call + " begins" * bool(meanwhile))
+        method = "generate_snapshot_data"
+        writing = asyncio.ensure_future(coroutine_of(self.machine, method, directory, last))
+        # As in a node, the machine gets one turn of the event loop to pin its state.
+        await asyncio.sleep(0)
+        for chunk in meanwhile:
+            self.note_chunk(chunk)
+            await coroutine_of(self.machine, "apply_chunk", chunk)
+        name = getattr(self.machine, "snapshot_format", "")
+        return SnapshotMetadata(last, returned(self.machine, method, await writing), name)
+
+    def install(self, metadata: SnapshotMetadata, directory: Path) -> None:
+        """Fill the empty machine from a snapshot."""
+        call = f"apply_snapshot_from_file(at {metadata.last_included})"
+        self.note("load(path)" if self.has_four_methods else call)
+        check_can_install(self.machine)
+        seen = as_machine_sees(metadata)
+        self.run(coroutine_of(self.machine, "apply_snapshot_from_file", seen, directory))
+
+    def close(self) -> None:
+        """Stop the machine, and the event loop with its threads."""
+        try:
+            self.finish(self.machine.stop())
+        finally:
+            self._runner.close()

@@ -1,0 +1,111 @@
+"""Finds the fields of a workload's commands, from which the kit derives other commands."""
+
+from __future__ import annotations
+
+import random
+import re
+from collections import Counter
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import attrs
+
+from dengine_sm.conformance._commands.messages import Field, fields_of, readings
+from dengine_sm.conformance._subject.case import Case, Chunks
+
+if TYPE_CHECKING:
+    from dengine_sm.conformance._subject.trial import Trial
+
+_HISTORIES = 16
+_LENGTH = 24
+_MOST_VERBS = 16
+
+
+@attrs.frozen
+class Example:
+    """A field of a command, with the earlier commands that built the state in which it ran."""
+
+    earlier: Sequence[bytes]
+    command: bytes
+    field: Field
+    is_accepted: bool
+
+
+def at_once(*chunks: Sequence[bytes]) -> Chunks:
+    """Return a history of the given chunks of commands, in which no time passes."""
+    return [[(command, 0) for command in chunk] for chunk in chunks if chunk]
+
+
+def find_examples(trial: Trial) -> list[Example]:
+    """Run random commands of the workload, and return the fields in them that the kit can vary.
+
+    There is one `Example` for each field of each kind of command, such as the amount of a deposit.
+    Fields of accepted commands come first, and outer fields come before nested ones.
+    """
+    rng = random.Random(trial.seed)  # noqa: S311 - no secret
+    runs: list[tuple[Sequence[bytes], bytes, bool]] = []
+    for _ in range(_HISTORIES):
+        commands = rng.choices(trial.commands, k=_LENGTH)
+        # An exception is ignored here, because other checks report it.
+        with Case(trial, trial.with_settings(at_once(commands))) as case:
+            driver = case.open()
+            results = driver.apply_all(case.chunks)
+            for at, result in enumerate(results[-_LENGTH:]):
+                runs.append((commands[:at], commands[at], result.succeeded))
+    rng.shuffle(runs)
+    runs.sort(key=lambda run: not run[2])
+
+    fields = {command: fields_of(command) for _, command, _ in runs}
+    labels = {command: _labels(command) for command in fields}
+    counts = Counter(label for command in labels for label in labels[command])
+    # The kit cannot tell which field is the verb: any frequent value may be it.
+    verbs = dict(counts.most_common(_MOST_VERBS))
+    # A variant of an example has other values but the same verb, so the examples have all verbs.
+    if given := trial.given_examples:
+        verbs = {label: 1 for one in given for label in _labels(one)}
+    seen: set[Any] = set()
+    ranked = []
+    for earlier, command, is_accepted in runs:
+        kinds = [None, *(label for label in labels[command] if label in verbs)]
+        for field in fields[command]:
+            if new := {(kind, field.path, field.message.reading) for kind in kinds} - seen:
+                seen |= new
+                rank = not is_accepted, field.message.reading > 0, len(field.path)
+                ranked.append((rank, Example(earlier, command, field, is_accepted)))
+    return [example for _, example in sorted(ranked, key=lambda pair: pair[0])]
+
+
+def by_kind(commands: Sequence[bytes]) -> list[list[bytes]]:
+    """Group the distinct commands by their kind.
+
+    A command's kind is the most frequent of its `_labels`, which is usually its verb, such as
+    `add`.
+    """
+    labels = {command: _labels(command) for command in dict.fromkeys(commands)}
+    counts = Counter(label for command in commands for label in labels[command])
+    kinds: dict[Any, list[bytes]] = {}
+    for command in labels:
+        # A label of nearly all commands, such as a version, is no verb if there is another.
+        kind = max(
+            labels[command], key=lambda one: counts[one] < 0.9 * len(commands) and counts[one]
+        )
+        # Commands with rare labels share one group. Otherwise most groups would be commands of
+        # random bytes.
+        kinds.setdefault(kind if counts[kind] > len(commands) / 50 else None, []).append(command)
+    return [*kinds.values()]
+
+
+def _labels(command: bytes) -> list[Any]:
+    """Return the parts of a command that may be its verb, such as `add`.
+
+    One is the first word or byte. In JSON or CBOR, they are the top-level fields that hold a text,
+    come first in a list, or are named `op` or `type`.
+    """
+    message = next(readings(command))
+    beginning = word[0] if (word := re.match(rb"[A-Za-z_-]{3,}", command)) else command[:1]
+    labels: list[Any] = [
+        (one.name, repr(one.value))
+        for one in (message.places if message.form in ("json", "cbor") else ())
+        if len(one.path) == 2 and (isinstance(one.value, str) or one.name in (0, "op", "type"))
+    ]
+    return [beginning, *labels] if message.tree[0] or not labels else labels

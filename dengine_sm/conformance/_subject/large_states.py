@@ -1,0 +1,158 @@
+"""Commands that build a large state: the workload's, or ones that the kit derives."""
+
+from __future__ import annotations
+
+import base64
+import os
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+import attrs
+
+from dengine_sm.conformance._commands.messages import Field, bytes_of, readings
+from dengine_sm.conformance._subject.case import Case
+from dengine_sm.conformance._subject.example_commands import at_once
+from dengine_sm.kv import Put, encode_command
+
+if TYPE_CHECKING:
+    from dengine_sm.conformance._subject.trial import Trial
+
+REMEDY = "give Workload.grow or an example that adds an item; declare a fixed size as is_bounded"
+
+PROBES = 12
+_MOST_FIELDS, _MOST_KEYS = 150, 24
+_FIRST = 1000
+"""The offset that is added to an item's number in its key. It makes the keys differ from those of
+the workload, and gives the first 9,000 the same length.
+"""
+
+
+@attrs.frozen
+class Growth:
+    """A way to add any number of items to a machine's state, with one command for each item."""
+
+    command: Callable[[int, str], bytes]
+    """A function that returns the command that adds an item, given the item's number and a text for
+    it to hold, as `Workload.grow` does.
+    """
+    earlier: Sequence[bytes] = ()
+    """The commands that must be applied before the first command that adds an item."""
+    key: Callable[[int], bytes] | None = None
+    """Returns the key under which `get` finds an item, if that is known."""
+
+    def commands(self, count: int, text: str = "") -> list[bytes]:
+        """Return the commands that add `count` different items, each of which holds `text`."""
+        return [self.command(number, text) for number in range(count)]
+
+
+def find_growth(trial: Trial) -> Growth | None:
+    """Return a way to add items to the machine's state, or None if the kit finds none.
+
+    Without `Workload.grow`, the kit looks for a field of a command whose new values enlarge the
+    state.
+    """
+    if trial.is_key_value:
+        return Growth(_put, key=_key)
+    if trial.workload.grow:
+        return Growth(trial.workload.grow)
+    best, most = None, PROBES
+    for growth in _candidates(trial):
+        items, size = measure(trial, growth)
+        if items >= PROBES:
+            return _with_key(trial, growth)
+        if size > most:  # `len()` may count something else, such as lists that get longer
+            best, most = growth, size
+    return best
+
+
+def other_growths(trial: Trial, first: Growth) -> Iterator[Growth]:
+    """Yield ways to add items to other collections of the state than the one that `first` fills.
+
+    For example, `first` may add users, and another way orders. A candidate counts if it still
+    enlarges the state after the known ways have added items with the same names.
+    """
+    known = [*first.earlier, *first.commands(2 * PROBES)]
+    for growth in _candidates(trial):
+        commands = growth.commands(2 * PROBES)
+        if commands[0] in known:
+            continue
+        items, size = measure(trial, attrs.evolve(growth, earlier=[*growth.earlier, *known]))
+        if items >= PROBES or size >= PROBES * len(_key(0)):
+            yield growth
+            known += commands
+
+
+def _candidates(trial: Trial) -> list[Growth]:
+    if trial.is_key_value or trial.workload.is_bounded or trial.logs_effects:
+        return []
+    examples = [one for one in trial.examples if one.is_accepted and _takes_names(one.field)]
+    return [Growth(partial(_renamed, one.field), one.earlier) for one in examples[:_MOST_FIELDS]]
+
+
+def measure(trial: Trial, growth: Growth, text: str = "") -> tuple[int, int]:
+    """Return how much a dozen commands of `growth` add to `len()` and to a snapshot's bytes.
+
+    Return (0, 0) if one of these commands is rejected, or if anything raises.
+    """
+    with Case(trial) as outer:  # an exception, also from `grow`, counts as no growth
+        commands = growth.commands(2 * PROBES, text)
+        # The first dozen may replace a value by a longer one, which is no growth.
+        chunks = at_once([*growth.earlier, *commands[:PROBES]], commands[PROBES:])
+        *first, second = Case(trial, trial.with_settings(chunks)).chunks
+        driver, sizes = outer.open(), []
+        for part in (first, [second]):
+            results = driver.apply_all(part)
+            _, directory = outer.snapshot(driver)
+            size = sum(path.stat().st_size for path in directory.iterdir())
+            sizes.append((driver.machine.len(), size))
+        if all(result.succeeded for result in results):
+            return sizes[1][0] - sizes[0][0], sizes[1][1] - sizes[0][1]
+    return 0, 0
+
+
+def noise(size: int, randbytes: Callable[[int], bytes] = os.urandom) -> str:
+    """Return alphanumeric text that compresses badly."""
+    return base64.b64encode(randbytes(size * 3 // 4), b"aA").decode()
+
+
+def keys_in(commands: Iterable[bytes]) -> list[bytes]:
+    """Return the texts and numbers in the fields of commands, as keys to try with `get`.
+
+    The kit does not know under which key a command stores an item, so it guesses these.
+    """
+    messages = (next(one for one in readings(data) if one.form != "raw") for data in commands)
+    values = (field.value for message in messages for field in message.fields[:_MOST_KEYS])
+    return sorted({bytes_of(one) for one in values if type(one) in (str, int, bytes)})
+
+
+def _with_key(trial: Trial, growth: Growth) -> Growth:
+    chunks = trial.with_settings(at_once(growth.earlier, growth.commands(1)))
+    with Case(trial, chunks) as case:  # `get` may raise for a key that it does not know
+        driver = case.open()
+        driver.apply_all(case.chunks)
+        if driver.machine.get(_key(0)) is not None and driver.machine.get(_key(1)) is None:
+            return attrs.evolve(growth, key=_key)
+    return growth
+
+
+def _takes_names(field: Field) -> bool:
+    if field.form == "raw":
+        return len(field.value) > 1
+    return type(field.value) in (str, bytes, int)
+
+
+def _key(number: int) -> bytes:
+    return b"k%d" % (_FIRST + number)
+
+
+def _put(number: int, text: str) -> bytes:
+    return encode_command(Put(_key(number), text.encode() or b"%d" % number * 25))
+
+
+def _renamed(field: Field, number: int, text: str) -> bytes:
+    is_number = isinstance(field.value, int) or (field.form == "words" and field.value.isdigit())
+    if is_number or field.form == "raw":
+        return field.holding(_FIRST + number)
+    name = _key(number) + text.encode()
+    return field.holding(name.decode() if isinstance(field.value, str) else name)

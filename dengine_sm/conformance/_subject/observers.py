@@ -1,0 +1,245 @@
+"""Threads that read while entries are applied."""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+from bisect import bisect_right
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import partial
+from itertools import cycle, takewhile
+from operator import eq
+from random import Random
+from typing import TYPE_CHECKING, Any
+
+import attrs
+
+from dengine_sm.conformance._harness.findings import Finding, describe_error, shown_apart
+from dengine_sm.conformance._harness.overlap import overlap
+from dengine_sm.conformance._subject.calls import ChunkCall, spelled_out
+from dengine_sm.conformance._subject.case import Case, Chunks
+from dengine_sm.conformance._subject.driver import Driver, Reads
+from dengine_sm.contract import LogId
+from dengine_sm.storage._model import MismatchError
+
+if TYPE_CHECKING:
+    from dengine_sm.conformance._subject.trial import Trial
+
+_SWITCH_INTERVAL_S = 1e-5
+"""Python's thread switch interval during `observe`. It is so short that a reader can run between
+any two lines of the machine's code.
+"""
+MEANWHILE = "  in another thread: "
+"""The beginning of a line of a history that says what another thread does during later calls."""
+NEEDS_THREADS = "  this needs two threads: the same calls pass without the other thread"
+"""The last line of the history of a finding that has vanished without the other threads."""
+_HAS_THREADS = ContextVar("has_threads", default=True)
+
+
+@attrs.frozen
+class Observation:
+    """The result of one read that a thread made while entries were being applied.
+
+    `before` and `after` are the machine's `last_applied()` just before and just after the read.
+    """
+
+    name: str
+    before: LogId
+    value: Any
+    after: LogId
+    error: str = ""
+    """The description of the exception that the read raised; empty if the read returned."""
+
+
+@contextmanager
+def in_threads(
+    *loops: Callable[[threading.Event], None], switch_interval_s: float | None = None
+) -> Iterator[list[Future[None]]]:
+    """Run each function in a thread of its own while the `with` block runs.
+
+    Each function gets an event that is set when the block ends, and must then return. An exception
+    of a function is raised after the block.
+    """
+    has_ended, usual_s = threading.Event(), sys.getswitchinterval()
+    with ThreadPoolExecutor(len(loops)) as pool:
+        sys.setswitchinterval(switch_interval_s or usual_s)
+        try:
+            yield (running := [pool.submit(loop, has_ended) for loop in loops])
+        finally:
+            has_ended.set()
+            sys.setswitchinterval(usual_s)
+    for loop in running:
+        loop.result()
+
+
+def has_other_threads() -> bool:
+    """Tell whether a check may read in other threads, which it may not in `without_threads`."""
+    return _HAS_THREADS.get()
+
+
+@contextmanager
+def without_threads() -> Iterator[None]:
+    """Let a check repeat its calls without its readers, to see whether a finding needs them."""
+    token = _HAS_THREADS.set(False)
+    try:
+        yield
+    finally:
+        _HAS_THREADS.reset(token)
+
+
+def read_beside(name: str, read: Callable[..., None], *arguments: Any) -> None:
+    """Make a read beside a write; if it raises, let the finding name the read and not the write."""
+    try:
+        read(*arguments)
+    except MismatchError:
+        raise
+    except Exception as exc:
+        raise MismatchError(f"{name} during a write", "no exception", describe_error(exc)) from exc
+
+
+def stumbling(loop: Callable[[threading.Event], None]) -> Callable[[threading.Event], None]:
+    """Wrap a function for `in_threads` so that its thread pauses at random calls.
+
+    The pauses resemble those on a busy computer, and make races more likely.
+    """
+
+    def run(has_ended: threading.Event) -> None:
+        rng = Random(0)  # noqa: S311 - no secret
+        sys.setprofile(lambda *_: time.sleep(0.0005) if rng.random() < 0.03 else None)
+        loop(has_ended)
+
+    return run
+
+
+def log_to_observe(trial: Trial) -> Chunks:
+    """Return a history for `observe` that has the examples and all kinds of command."""
+    entries = trial.effort(300, 2000, 20_000)
+    if trial.is_only_an_engine or trial.logs_effects:  # the library applies their entries
+        return trial.sample(trial.effort(100, entries, entries))
+    commands = [*trial.given_examples * 2, *(kind[0] for kind in trial.kinds)]
+    pairs = [[(one, 0) for one in commands[at : at + 2]] for at in range(0, len(commands), 2)]
+    return [*pairs, *trial.mixed(*[8] * (entries // 16)), *trial.sample(entries // 2)]
+
+
+def observe(case: Case, reads: Reads | None = None) -> list[Observation]:
+    """Apply the case's log while two threads read; return their answers, without repetitions.
+
+    Args:
+        case: the case that has the log.
+        reads: the reads to make; by default, those that show the state.
+    """
+    driver = case.open()
+    reads = reads or driver.reads
+    seen: list[Observation] = []
+    has_read = threading.Event()
+
+    def read_until(has_ended: threading.Event) -> None:
+        latest: dict[str, Observation] = {}
+        while not has_ended.is_set():
+            for name, read in reads.items():
+                if (one := _observation(driver, name, read)) != latest.get(name):
+                    latest[name] = one
+                    seen.append(one)
+                has_read.set()
+
+    try:
+        readers = read_until, stumbling(read_until)
+        with in_threads(*readers, switch_interval_s=_SWITCH_INTERVAL_S) as running:
+            for chunk in case.chunks:
+                # On a busy computer, all chunks could otherwise be applied between two reads.
+                while not (has_read.wait(0.1) or running[0].done()):
+                    pass
+                has_read.clear()
+                driver.apply(chunk)
+        # The library's own reads of the other machines are atomic.
+        if not (driver.has_four_methods or case.trial.is_only_an_engine or case.trial.logs_effects):
+            case.history = []
+            seen += _overtaken_reads(case, reads)
+    except Exception:
+        history, case.history = case.history, []
+        case.open().apply_all(case.chunks)  # this raises too, unless the error needs the readers
+        case.history = [*history, NEEDS_THREADS]
+        raise
+    case.history = [f"entries 1 to {len(case.log)} are applied, while other threads read"]
+    return seen
+
+
+def _overtaken_reads(case: Case, reads: Reads) -> Iterator[Observation]:
+    """Apply the log to a new machine, every second chunk in the middle of a read.
+
+    The read is then repeated, because it may have left an old value in a cache. The other chunks
+    clear such a cache for the next read.
+    """
+    driver, names, steps = case.open(), cycle(reads), dict.fromkeys(reads, 0)
+    with ThreadPoolExecutor(1) as thread:
+        for number, chunk in enumerate(case.chunks):
+            if number % 2:
+                driver.apply(chunk)
+                continue
+            name = next(names)
+            read = partial(_observation, driver, name, reads[name])
+            # Multiples of the golden ratio spread evenly, however few there are.
+            step = 1 + int(steps[name] * (number * 0.309017 % 1))
+            one, steps[name] = overlap(thread, read, step, partial(driver.apply, chunk))
+            yield from (one, read())
+
+
+def _observation(driver: Driver, name: str, read: Callable[[Any], Any]) -> Observation:
+    try:
+        return Observation(name, driver.last_applied(), read(driver.machine), driver.last_applied())
+    except Exception as exc:
+        return Observation(name, LogId.ZERO, None, LogId.ZERO, describe_error(exc))
+
+
+def expect_whole_chunks(case: Case, reads: Reads | None = None) -> None:
+    """Apply the log while threads read; each answer must fit the state at the end of a chunk."""
+    for seen in observe(case, reads):
+        if seen.error:
+            case.expect(f"{seen.name} in another thread", "no error", seen.error)
+        elif not matching_ends(case, seen):
+            _add_torn_read(case, seen)
+
+
+def _add_torn_read(case: Case, seen: Observation) -> None:
+    """Note a finding with the nearest right answer, and only the chunks next to that answer.
+
+    The history is not shrunk, because a race may not recur.
+    """
+    what, observed = f"{seen.name} in another thread", repr(seen.value)
+    if any(one.what == what for one in case.findings):
+        return
+    # The chunk after `seen.after` may have begun to change the state.
+    first = max(bisect_right(case.ends, seen.before.index) - 1, 0)
+    last = max(bisect_right(case.ends, seen.after.index), first)
+    right = {end: repr(case.due.state(end)[seen.name]) for end in case.ends[first : last + 1]}
+    end = min(right, key=lambda one: _distance(right[one], observed))
+    at = case.ends.index(end)
+    lines = [
+        f"entries 1 to {len(case.log)} are applied, while other threads read",
+        f"the read begins at last_applied() {seen.before.index}, and ends at {seen.after.index}",
+        "left out: all chunks but those next to the expected answer",
+        *(ChunkCall.of(one, False) for one in case.chunks[max(at - 1, first) : min(at + 1, last)]),
+    ]
+    expected, observed = shown_apart(right[end], observed)
+    expected = f"what it is at the end of a chunk; the nearest is after entry {end}:\n{expected}"
+    history = tuple(spelled_out(lines, case.describe))
+    case.findings.append(Finding(what, expected, observed, history, steps=case.log))
+
+
+def _distance(one: str, other: str) -> int:
+    """Return the length of the part between the common beginning and end of two texts."""
+    same: int = sum(takewhile(bool, map(eq, one, other)))
+    same += sum(takewhile(bool, map(eq, reversed(one[same:]), reversed(other[same:]))))
+    return max(len(one), len(other)) - same
+
+
+def matching_ends(case: Case, observation: Observation) -> list[int]:
+    """Return the log indexes of the chunk ends at which the observed answer is the expected one.
+
+    Index 0 stands for the empty state.
+    """
+    return [end for end in case.ends if case.due.state(end)[observation.name] == observation.value]

@@ -1,0 +1,304 @@
+"""Counts the statements of the author's code, in every thread and process of a run.
+
+The author's functions are compiled again with a *probe* before each statement, which increments a
+counter. File names and line numbers stay, so tracebacks, coverage.py and debuggers work as before.
+
+`sys.settrace` would not do. It slows the whole kit, each thread has only one trace function, which
+a debugger or coverage.py may own, and a `RecursionError` switches it off unnoticed.
+"""
+
+from __future__ import annotations
+
+import ast
+import ctypes
+import gc
+import importlib
+import marshal
+import mmap
+import os
+import re
+import sys
+import tempfile
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from importlib.machinery import SourceFileLoader
+from itertools import compress
+from pathlib import Path
+from types import CodeType, FunctionType
+from typing import Any
+
+import attrs
+
+from dengine_sm.conformance._subject.authors_code import AuthorsCode, SourceFile
+
+_PLACEHOLDER = b"\0the counters of the probes"
+"""A constant that stands for the counters in compiled code, so that no global name is needed."""
+_COMPILERS = re.compile(r"jit|vectorize|cfunc")
+"""Matches the decorators that translate a function's bytecode, and could not translate a probe."""
+_COUNTER = ctypes.c_uint64
+_Key = tuple[str, str, int]
+"""The file, the qualified name and the first line of a function."""
+
+
+class _Counters(list[int]):
+    """A list that may be a constant of a code object, which must be hashable."""
+
+    __hash__ = object.__hash__  # type: ignore[assignment]  # by its identity
+    __eq__, __repr__ = object.__eq__, object.__repr__
+
+
+class Probes:
+    """The probes in the code that some classes lead to. They count only within `inserted`."""
+
+    def __init__(self, classes: Sequence[type]) -> None:
+        self.code = AuthorsCode(classes)
+        self._places: list[tuple[SourceFile, ast.stmt | None]] = []
+        """The statement that each probe precedes, or None for a probe within an expression."""
+        self.previous: dict[int, int] = {}
+        """For each probe, that of the statement before it, or else of the one around it."""
+        self._compiled = {file: self._with_probes(file) for file in self.code.files}
+        self._counters = _Counters([0] * len(self._places))
+        self._ran: set[int] = set()
+        """The probes that `take` has seen, and those of functions that could not be replaced."""
+        self._functions = [*self._replacements()]
+        self._imports: _Imports | None = None
+
+    def __len__(self) -> int:
+        return len(self._places)
+
+    def _with_probes(self, file: SourceFile) -> CodeType:
+        def probe(statement: ast.stmt | None, previous: int | None) -> int:
+            if previous is not None:
+                self.previous[len(self)] = previous
+            self._places.append((file, statement))
+            return len(self) - 1
+
+        starts = {(one.lineno, one.col_offset) for one in file.reached}
+        return file.compiled(_Inserter(starts, probe).visit(file.parsed()))
+
+    def _replacements(self) -> Iterator[tuple[FunctionType, CodeType, CodeType]]:
+        """Yield each existing function of the author's files, with its code and its new code."""
+        plain: dict[_Key, CodeType] = {}
+        probed: dict[_Key, CodeType] = {}
+        for file, code in self._compiled.items():
+            plain |= _functions_in(file.compiled(file.tree))
+            probed |= _functions_in(_bound(code, self._counters))
+        for function in _all_functions() if probed else ():
+            if _key(old := function.__code__) not in probed:
+                continue
+            new = probed[_key(old)]
+            is_of_test = "@pytest_ar" in old.co_names and old.co_freevars == new.co_freevars
+            if old == plain[_key(old)] or is_of_test:
+                yield function, old, new
+            else:  # An import hook has changed the function, so its lines cannot be counted.
+                lines = {line for _, _, line in new.co_lines()}
+                self._ran.update(
+                    at
+                    for at, (file, statement) in enumerate(self._places)
+                    if statement and file.path == old.co_filename and statement.lineno in lines
+                )
+
+    @contextmanager
+    def inserted(self) -> Iterator[None]:
+        """Let the author's functions run with probes for the block, in all threads."""
+        changed = [one for one in self._functions if one[0].__code__ is one[1]]
+        for function, _, new in changed:
+            function.__code__ = new
+        try:
+            yield
+        finally:
+            for function, old, _ in changed:
+                function.__code__ = old
+
+    def take(self) -> dict[int, int]:
+        """Return how often each probe has run in this process since the previous call."""
+        counters = self._counters
+        counts = {at: counters[at] for at in compress(range(len(counters)), counters)}
+        for at in counts:
+            counters[at] = 0
+        self._ran.update(counts)
+        return counts
+
+    def constants_near(self, probe: int) -> list[int | float | str]:
+        """Return the constants in and around the first line of a probe's statement."""
+        file, statement = self._places[probe]
+        return self.code.constants_near(file, statement.lineno) if statement else []
+
+    def elsewhere(self, load: Callable[[], Any] | None) -> Callable[[], Any]:
+        """Return a function for another process, which imports the code with probes.
+
+        It then returns what `load` does. Only such a process shows which lines run at import.
+        """
+        if self._imports is None:
+            descriptor, path = tempfile.mkstemp(prefix="dengine-sm-probes-")
+            weakref.finalize(self, Path(path).unlink, missing_ok=True)
+            with open(descriptor, "wb") as file:
+                file.write(bytes(ctypes.sizeof(_COUNTER) * (1 + len(self))))
+            modules = {
+                os.path.realpath(one.path): (one.module.__name__, marshal.dumps(code))
+                for one, code in self._compiled.items()
+            }
+            self._imports = _Imports(path, modules)
+        return partial(self._imports.load, load)
+
+    def never_ran(self) -> list[tuple[str, int, int, str]]:
+        """Return (file, first line, last line, source) of each statement that has run nowhere."""
+        self.take()
+        ran = {*self._ran}
+        if self._imports:
+            counts = memoryview(Path(self._imports.counters).read_bytes()).cast("Q")
+            ran.update(compress(range(len(self)), counts))
+        statements = [(at, file, one) for at, (file, one) in enumerate(self._places) if one]
+        lines = {(file, one.lineno) for at, file, one in statements if at in ran}
+        missed = {
+            (file.path, one.lineno): (_last_line(one), file.lines[one.lineno - 1].strip())
+            for _, file, one in statements
+            if (file, one.lineno) not in lines
+        }
+        return [(*place, *missed[place]) for place in sorted(missed)]
+
+
+class _Inserter(ast.NodeTransformer):
+    """Inserts probes into the functions within the statements that begin at one of `starts`."""
+
+    def __init__(self, starts: set[tuple[int, int]], probe: Callable[..., int]) -> None:
+        self._starts, self._probe = starts, probe
+        self._is_reached = self._is_in_function = False
+        self._previous: int | None = None
+
+    def visit(self, node: ast.AST) -> Any:
+        before = self._is_reached, self._is_in_function
+        if isinstance(node, ast.stmt):
+            self._is_reached |= (node.lineno, node.col_offset) in self._starts
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            if not self._is_reached:  # it may define a class that is
+                self.generic_visit(node)
+            elif not _COMPILERS.search(" ".join(map(ast.unparse, node.decorator_list))):
+                self._is_in_function = True
+                node.body = self._block(node.body)
+        elif isinstance(node, ast.ClassDef):  # a probe would be a member of an enum or a model
+            self._is_in_function = False
+            self.generic_visit(node)
+        elif not self._is_in_function:
+            self.generic_visit(node)
+        else:
+            self._within_function(node)
+        self._is_reached, self._is_in_function = before
+        return node
+
+    def _within_function(self, node: ast.AST) -> None:
+        for name, value in ast.iter_fields(node):
+            if isinstance(value, list) and value and isinstance(value[0], ast.stmt):
+                setattr(node, name, self._block(value))
+            else:
+                for child in value if isinstance(value, list) else [value]:
+                    if isinstance(child, ast.AST):
+                        self.visit(child)
+        # These probes tell the search that a part of a condition was met.
+        if isinstance(node, ast.BoolOp):
+            node.values[1:] = map(self._marked, node.values[1:])
+        elif isinstance(node, ast.IfExp):
+            node.body, node.orelse = self._marked(node.body), self._marked(node.orelse)
+        elif isinstance(node, ast.ListComp | ast.SetComp | ast.GeneratorExp):
+            node.elt = node.elt if isinstance(node.elt, ast.Starred) else self._marked(node.elt)
+
+    def _block(self, statements: list[ast.stmt]) -> list[ast.stmt]:
+        block, around = [], self._previous
+        for one in statements:
+            is_text = isinstance(one, ast.Expr) and isinstance(one.value, ast.Constant)
+            if not (is_text or isinstance(one, ast.Global | ast.Nonlocal)):
+                self._previous = self._probe(one, self._previous)
+                block.append(_placed(f"{_PLACEHOLDER!r}[{self._previous}] += 1", one))
+            block.append(self.visit(one))
+        self._previous = around
+        return block
+
+    def _marked(self, value: ast.expr) -> ast.expr:
+        mark = _placed(
+            f"{_PLACEHOLDER!r}.__setitem__({self._probe(None, self._previous)}, 1)", value
+        )
+        return ast.copy_location(ast.BoolOp(ast.Or(), [mark.value, value]), value)
+
+
+def _placed(source: str, beside: ast.stmt | ast.expr) -> Any:
+    """Parse a statement, and put all of it on the line on which another node begins."""
+    (statement,) = ast.parse(source).body
+    # The code of a decorated definition begins at its first decorator.
+    first = [*getattr(beside, "decorator_list", ()), beside][0]
+    for node in ast.walk(statement):
+        vars(node).update(lineno=first.lineno, end_lineno=first.lineno)
+        vars(node).update(col_offset=first.col_offset, end_col_offset=first.col_offset)
+    return statement
+
+
+def _last_line(statement: ast.stmt) -> int:
+    return statement.end_lineno or statement.lineno
+
+
+def _all_functions() -> list[FunctionType]:
+    """Return every function, since a table or a decorator may hold the only reference to one."""
+    was_frozen = gc.get_freeze_count() > 0  # the collector lists no frozen objects
+    gc.unfreeze()
+    functions = [one for one in gc.get_objects() if type(one) is FunctionType]
+    if was_frozen:
+        gc.freeze()
+    return functions
+
+
+def _key(code: CodeType) -> _Key:
+    return code.co_filename, code.co_qualname, code.co_firstlineno
+
+
+def _functions_in(code: CodeType) -> dict[_Key, CodeType]:
+    """Return the code of each named function, at any depth."""
+    found: dict[_Key, CodeType] = {}
+    for inner in code.co_consts:
+        if isinstance(inner, CodeType):
+            found |= _functions_in(inner)
+            if not inner.co_name.startswith(("<", "__annotate__")):
+                found[_key(inner)] = inner
+    return found
+
+
+def _bound(code: CodeType, counters: object) -> CodeType:
+    def replaced(value: object) -> object:
+        if isinstance(value, CodeType):
+            return _bound(value, counters)
+        return counters if type(value) is bytes and value == _PLACEHOLDER else value
+
+    return code.replace(co_consts=tuple(map(replaced, code.co_consts)))
+
+
+@attrs.frozen
+class _Imports:
+    """What another process needs in order to import the author's files with probes."""
+
+    counters: str
+    """The file that all such processes map as their counters, so that a kill loses no count."""
+    modules: Mapping[str, tuple[str, bytes]] = attrs.field(repr=False)
+    """The name and the compiled code of each module, by its real path."""
+
+    def load(self, load: Callable[[], Any] | None) -> Any:
+        """Call `load`, and import the modules that it has not imported."""
+        with open(self.counters, "r+b") as file:
+            memory = mmap.mmap(file.fileno(), 0)
+        array = _COUNTER * (len(memory) // ctypes.sizeof(_COUNTER))
+        hashable: Any = type("Counters", (array,), {"__hash__": object.__hash__})
+        counters, get_code = hashable.from_buffer(memory), SourceFileLoader.get_code
+
+        def with_probes(loader: SourceFileLoader, name: str) -> CodeType | None:
+            if found := self.modules.get(os.path.realpath(loader.path)):
+                return _bound(marshal.loads(found[1]), counters)  # noqa: S302 - our own code
+            return get_code(loader, name)
+
+        setattr(SourceFileLoader, "get_code", with_probes)  # noqa: B010 - the process is the kit's
+        loaded = load() if load else None
+        for path, (name, _) in self.modules.items():
+            if name not in sys.modules:
+                with suppress(Exception):
+                    # pytest imports test files under names that sys.path may not lead to.
+                    sys.path.append(str(Path(path).parents[name.count(".")]))
+                    importlib.import_module(name)
+        return loaded

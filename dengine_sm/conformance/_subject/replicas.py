@@ -1,0 +1,126 @@
+"""Compares a machine that keeps running with replicas that restart or install a snapshot."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from dengine_sm.conformance._subject.case import Case
+from dengine_sm.conformance._subject.driver import Driver, Reads
+from dengine_sm.contract import ApplyResult, Entry, LogId
+from dengine_sm.entries import EntryBlock
+
+RESTARTED = "a replica that restarted"
+_INSTALLED = "a replica that installed a snapshot"
+
+
+class Replicas:
+    """Several instances of the machine under test, which get the same entries and must agree.
+
+    One instance keeps running. The others are restarted or rebuilt from a snapshot along the way.
+
+    Args:
+        case: the case that takes the findings.
+        reads: more reads to compare, besides those of the workload.
+    """
+
+    def __init__(self, case: Case, reads: Reads | None = None) -> None:
+        self._case = case
+        self._reads = reads
+        self.steady = case.open()
+        """The machine that never restarts, with which the other replicas are compared."""
+        self.steps: list[Sequence[Entry] | None] = []
+        """The chunks that were applied so far, with None for each call of `renew`."""
+        self._last = Entry(0, 1, 1, 1, b"")
+        self.others: dict[str, Driver] = {}
+        """The replicas that `renew` restarts or replaces from a snapshot, by their names in
+        findings.
+        """
+        self._directory = case.trial.directory()
+        if case.trial.subject.is_durable:
+            self.others[RESTARTED] = case.open(self._directory, name=RESTARTED)
+
+    def apply(self, chunk: Sequence[Entry]) -> list[ApplyResult]:
+        """Apply a chunk to all replicas, compare their results, and return those of `steady`."""
+        self.steps.append(chunk)
+        results = self.steady.apply(chunk)
+        for name, other in self.others.items():
+            try:
+                observed = other.apply_unnoted(chunk)
+            except Exception:
+                other.note_chunk(chunk)
+                raise
+            self._case.expect_same_results(
+                f"result of an entry on {name}", chunk, results, observed
+            )
+        self._last = chunk[-1]
+        return results
+
+    def propose(self, *commands: bytes) -> list[ApplyResult]:
+        """Apply commands as the next chunk, at the time of the last entry."""
+        last = self._last
+        times = [(last.time_ms, last.elapsed_ms)] * len(commands)
+        return self.apply(EntryBlock(last.index + 1, last.term, times, [*commands]))
+
+    def wait(self, duration_ms: int) -> None:
+        """Let time pass, with an empty entry."""
+        last = self._last
+        # A node calls `next_deadline` too, and a faulty machine may raise there.
+        self.steady.is_due(last.elapsed_ms)
+        times = last.time_ms + duration_ms, last.elapsed_ms + duration_ms
+        self.apply(EntryBlock(last.index + 1, last.term, [times], [b""]))
+
+    def is_still(self) -> bool:
+        """Tell whether time alone cannot change the state when `propose` applies its next entry.
+
+        That holds if an entry with the same time was applied already, and no deadline of the
+        machine is due. A rejected command must then leave the state exactly as it was.
+        """
+        return self._last.index > 0 and not self.steady.is_due(self._last.elapsed_ms)
+
+    def state(self, driver: Driver | None = None) -> dict[str, Any]:
+        """Return the answers of all reads on `driver`, or by default on `self.steady`."""
+        return (driver or self.steady).state(self._reads)
+
+    def compare(self) -> None:
+        """Note a finding if a replica's state or `last_applied()` differs from that of `steady`."""
+        due = self.state()
+        for name, other in self.others.items():
+            last = self._last.log_id if self._last.index else LogId.ZERO
+            self._case.expect(f"last_applied() of {name}", last, other.last_applied())
+            self._case.expect_same(f"the state of {name}", due, self.state(other))
+
+    def renew(self) -> None:
+        """Reload the replicas, and compare them with `steady`, the machine that keeps running.
+
+        One replica is replaced by a new machine that installs a snapshot of `steady`. If the state
+        survives a restart, a second replica is restarted.
+        """
+        case = self._case
+        self.steps.append(None)
+        if RESTARTED in self.others:
+            case.close(self.others[RESTARTED])
+            self.others[RESTARTED] = case.open(self._directory, name=RESTARTED)
+        if _INSTALLED in self.others:
+            case.close(self.others[_INSTALLED])
+        snapshot = case.snapshot(self.steady)
+        self.others[_INSTALLED] = installed = case.open(name="another machine")
+        installed.note("all reads, on its empty state")
+        installed.state()  # a cache of these answers must not outlast the install
+        installed.install(*snapshot)
+        if lost := lost_attributes(self.steady, installed):
+            case.history.append(f"  {lost}")
+        self.compare()
+
+
+def lost_attributes(saved: Driver, loaded: Driver) -> str:
+    """Describe up to three attributes that differ between a machine and one that loaded its state.
+
+    A node would warn of the same attributes. The text is empty if none differs, or if the machine
+    is not written with `save` and `load`, as a `SimpleStateMachine` is.
+    """
+    if not saved.has_four_methods:
+        return ""
+    runner = loaded.machine.runner
+    names = runner.thread.call(lambda: runner.differences_from(saved.machine.runner))
+    return ", ".join(f"self.{name} differs after save and load" for name in names[:3])

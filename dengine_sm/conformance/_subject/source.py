@@ -1,0 +1,64 @@
+"""Finds the lines of the plugin's source code that a finding points to."""
+
+from __future__ import annotations
+
+import linecache
+import re
+from collections.abc import Iterable
+
+from dengine_sm._base.source_lines import defined_at
+from dengine_sm._simple.adapter import Adapter
+from dengine_sm.conformance._harness.findings import Finding
+from dengine_sm.conformance._subject.subject import engine_of
+from dengine_sm.kv import KeyValueStateMachine
+
+_PLACE = re.compile(r"(?:^|\()(/[^()\n]+\.py):(\d+)")
+_METHODS = {
+    "START-1": ("__init__", "__init__", "__init__"),
+    "START": ("__init__", "start stop", "open close"),
+    "CRASH-2": ("", "flush start", "flush write"),
+    "CRASH-3": ("", "flush", "flush"),
+    "CRASH": ("", "apply_chunk flush", "write"),
+    "SNAP-1": ("save", "generate_snapshot_data", "view"),
+    "SNAP-3": ("save", "generate_snapshot_data", "view"),
+    "SNAP": ("save load", "generate_snapshot_data apply_snapshot_from_file", "view"),
+    "READ-1": ("get", "apply_chunk get", "write get"),
+    "READ-2": ("scan_prefix", "scan_prefix", "view"),
+    "READ-5": ("query", "handle_query", ""),
+    "READ": ("get", "get", "get"),
+    "SHARE": ("", "", "open_shared_reader"),
+    "DET-1": ("apply query", "apply_chunk", "write"),
+    "": ("apply", "apply_chunk", "write"),
+}
+"""The methods whose source a finding points to, by a prefix of the id of the broken clause. Each
+value has three lists of names, separated by spaces: for a `SimpleStateMachine`, for a full
+`StateMachine`, and for an engine.
+"""
+
+
+def source_of(finding: Finding, clause: str, machine: object) -> str:
+    """Return the source lines to show with a finding, each as `file:line: text`.
+
+    These are the lines that the finding's text names. If it names none, they are the first lines of
+    the methods that are responsible for the clause.
+    """
+    if named := finding.source or lines_at([finding.observed, finding.what]):
+        return named
+    four, twenty, of_engine = next(_METHODS[one] for one in _METHODS if clause.startswith(one))
+    if isinstance(machine, Adapter):
+        owner, names = machine.runner.cls, four.split()
+    elif type(machine) is KeyValueStateMachine:
+        owner, names = engine_of(machine), of_engine.split()
+    else:
+        owner, names = type(machine), twenty.split()
+    if (call := re.match(r"(\w+)\(", finding.what)) and hasattr(owner, call[1]):
+        names.insert(0, call[1])
+    return lines_at(defined_at(owner, name) for name in names)
+
+
+def lines_at(texts: Iterable[str]) -> str:
+    """Return the source line at the last place that each text names, as `file:line: text`."""
+    places = dict.fromkeys(one for text in texts for one in _PLACE.findall(text)[-1:])
+    return "\n".join(
+        f"{file}:{at}: {linecache.getline(file, int(at)).strip()}" for file, at in places
+    )

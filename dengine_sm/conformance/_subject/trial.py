@@ -1,0 +1,481 @@
+"""One run of a check on a state machine, and the random histories that the check applies."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import shutil
+import timeit
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import Any, TypeVar
+
+import attrs
+import hypothesis
+from hypothesis import HealthCheck, Phase
+from hypothesis import strategies as st
+from hypothesis.errors import Flaky
+from hypothesis.strategies import SearchStrategy
+
+from dengine_sm._base.signatures import offered
+from dengine_sm._loader.load import survival_text
+from dengine_sm.conformance._commands.variations import varied
+from dengine_sm.conformance._harness.base_trial import BaseTrial
+from dengine_sm.conformance._harness.findings import Finding, shown, shown_command
+from dengine_sm.conformance._harness.fork_server import ForkServer, Process
+from dengine_sm.conformance._harness.shrinking import (
+    SHRINKING_STEPS,
+    STEPS_OF_AN_ATTEMPT,
+    shortened,
+)
+from dengine_sm.conformance._harness.skips import not_bound, not_tested
+from dengine_sm.conformance._subject.authors_code import classes_of
+from dengine_sm.conformance._subject.case import Case, Chunks
+from dengine_sm.conformance._subject.example_commands import (
+    Example,
+    at_once,
+    by_kind,
+    find_examples,
+)
+from dengine_sm.conformance._subject.key_value_workload import key_value_workload
+from dengine_sm.conformance._subject.large_states import Growth, find_growth
+from dengine_sm.conformance._subject.probes import Probes
+from dengine_sm.conformance._subject.source import source_of
+from dengine_sm.conformance._subject.subject import Subject, engine_of
+from dengine_sm.conformance.workload import Workload
+from dengine_sm.contract import SupportsEvaluation, SupportsSettings, Survives, destroy_method
+from dengine_sm.kv import Configure, KeyValueStateMachine, Limits, MemoryEngine, decode_command
+
+T = TypeVar("T")
+
+LOAD_REMEDY = "put the class at module level, and let the fixture ask for no other fixtures"
+
+_WAITS_MS = (0, 0, 0, 1, 9, 10, 1000, 3_600_000)
+MOST_FINDINGS = 10
+_SMALL_BYTES = 4096
+_SLOW_READ_S = 0.002
+_STEPS_OF_A_DRAW = 250
+"""Hypothesis takes as long to draw a simpler history as a machine takes for this many entries."""
+
+
+class Trial(BaseTrial):
+    """One run of a check on a state machine, its storage engine or its `Machine` class.
+
+    `server` returns the fork server for a `Subject.load`. See `BaseTrial` for the other arguments.
+    """
+
+    def __init__(
+        self,
+        subject: Subject,
+        profile: str,
+        root: Path,
+        seed: int | str = 0,
+        server: Callable[..., ForkServer] = ForkServer,
+    ) -> None:
+        super().__init__(profile, root, seed)
+        self.subject = subject
+        self.workload = subject.workload or key_value_workload()
+        self.is_key_value = subject.workload is None
+        commands = self.workload.commands
+        self.given_examples = [*commands] if isinstance(commands, Sequence) else []
+        self.run_check: Callable[[Trial, str, Callable[[], None]], None] = lambda _, __, run: run()
+        """The function through which each check is run. By default it just calls the check. The
+        pytest fixture `trial` replaces it by `Causes.run`, so that one mistake in a plugin fails
+        only one test.
+        """
+        self.shrinking_steps = SHRINKING_STEPS
+        """The steps that one search for a shorter history may replay."""
+        self._numbers = itertools.count(1)
+        self._server = server
+        self._seeded: dict[int, ForkServer] = {}
+        self._processes: list[Process] = []
+        self._states: set[Path] = set()
+
+    def if_fast(self, count: int) -> int:
+        """Return `count`, or a fifth of it for a slow machine, so that a check ends in time."""
+        return max(count // 5, 1) if self._is_slow else count
+
+    @functools.cached_property
+    def _is_slow(self) -> bool:
+        """Whether the machine reads as slowly as over a network, even in the best of 5 tries."""
+        with Case(self) as case:
+            driver = case.open()
+            seconds = min(timeit.repeat(driver.state, number=1, repeat=5))
+            return seconds > _SLOW_READ_S * len(driver.reads)
+        return False  # the machine does not start, which the check will report
+
+    @functools.cached_property
+    def unstarted(self) -> Any:
+        """An unstarted machine, to see which methods it offers; None if constructing it raises."""
+        with Case(self) as case:
+            return case.open(start=False).machine
+        return None  # the check will report the error
+
+    @functools.cached_property
+    def probes(self) -> Probes:
+        """The probes in the author's code. The checks of one test class share them."""
+        with suppress(RecursionError):  # the syntax tree is too deep, as with hundreds of `elif`
+            return Probes(classes_of(self.unstarted))
+        return Probes(())
+
+    @functools.cached_property
+    def has_engine(self) -> bool:
+        """Whether the machine has a storage engine that the kit should test directly.
+
+        The built-in `MemoryEngine` is tested only under a key-value machine, and not under a
+        `Machine`, which uses it by default.
+        """
+        engine = engine_of(self.unstarted)
+        return engine is not None and (self.is_key_value or type(engine) is not MemoryEngine)
+
+    @property
+    def is_only_an_engine(self) -> bool:
+        """Whether the machine is the library's `KeyValueStateMachine`, so only its engine is new.
+
+        The checks then spend their time on direct tests of the engine.
+        """
+        is_ours = type(self.unstarted) is KeyValueStateMachine
+        return is_ours and self.is_key_value and self.has_engine
+
+    @property
+    def logs_effects(self) -> bool:
+        """Whether the machine's log holds the changes that commands made, instead of the commands.
+
+        That is so for a `Machine`: a command runs once, and replicas only apply its changes.
+        """
+        return offered(self.unstarted, SupportsEvaluation) is not None
+
+    def describe(self, command: bytes) -> str:
+        """Return a command in readable words."""
+        with suppress(Exception):  # the workload need not know hostile commands
+            if self.workload.describe is not repr:
+                return shown(self.workload.describe(command))
+        return shown_command(command)
+
+    def _located(self, finding: Finding, clause: str) -> Finding:
+        machine = vars(self).get("unstarted")  # its constructor may be the call that hangs
+        return attrs.evolve(finding, source=source_of(finding, clause, machine))
+
+    def directory(self) -> Path:
+        """Return a new, empty directory."""
+        directory = self.root / str(next(self._numbers))
+        directory.mkdir()
+        return directory
+
+    def state_directory(self, directory: Path | None = None) -> Path:
+        """Register a machine's directory, so that `discard` destroys its state, and return it.
+
+        Without an argument, a new directory is made.
+        """
+        directory = directory or self.directory()
+        self._states.add(directory)
+        return directory
+
+    def retire_copy(self, directory: Path) -> None:
+        """Free disk space by deleting the large files in a copy of a state's directory.
+
+        The small files stay, because they may name the state's tables on a database server, which
+        `discard` must find and destroy at the end. The tables cannot be destroyed now, because the
+        original directory still uses them.
+        """
+        for path in list(directory.rglob("*")):
+            if path.is_file() and path.stat().st_size > _SMALL_BYTES:
+                path.unlink()
+
+    def discard(self) -> None:
+        """Destroy the state of every machine, also on a database server, and remove all files."""
+        if self._states and self.unstarted is not None and not destroy_method(self.unstarted):
+            # Nothing needs destroying, and constructing a machine for each state would slow the
+            # long searches.
+            self._states.clear()
+        while self._states:
+            with suppress(Exception):  # the machine may be broken, or its files damaged
+                if destroy := destroy_method(self.subject.create(self._states.pop())):
+                    destroy()
+        for path in self.root.iterdir():
+            shutil.rmtree(path, ignore_errors=True)
+
+    def spawn(
+        self, function: Callable[..., Iterator[Any]], *args: Any, hash_seed: int = 1
+    ) -> Process:
+        """Run `function(subject, *args)` in another process, which ends with the check.
+
+        Each argument that is a path is the directory of a state. The check is skipped if another
+        process cannot load the subject. The first use of another `hash_seed` is slow, because it
+        starts a new interpreter.
+        """
+        if self.subject.load is None:
+            not_tested("another process cannot call open_state_machine", LOAD_REMEDY)
+        self._states.update(one for one in args if isinstance(one, Path))
+        server = self._server(self.subject.load)
+        if hash_seed != 1 and hash_seed not in self._seeded:
+            self._seeded[hash_seed] = ForkServer(self.subject.load, hash_seed=hash_seed)
+            self._seeded[hash_seed].timeout_s = server.timeout_s
+        process = self._seeded.get(hash_seed, server).start(function, *args)
+        self._processes.append(process)
+        return process
+
+    def close(self) -> None:
+        """Kill the processes that still run, and then discard all states."""
+        for process in self._processes:
+            process.kill()
+        while self._seeded:
+            self._seeded.popitem()[1].close()
+        self.discard()
+
+    @contextmanager
+    def case(self, chunks: Chunks | Case = ()) -> Iterator[Case]:
+        """Yield a new `Case` for some chunks, and add its findings to this trial afterwards.
+
+        If `chunks` is another case, the log of that case is used again.
+        """
+        with Case(self, chunks if isinstance(chunks, Case) else self.with_settings(chunks)) as case:
+            yield case
+        self.keep(case.findings)
+
+    def sample(self, entries: int) -> Chunks:
+        """Return a long history of random commands."""
+        chunks = []
+        for chunk in itertools.cycle(_sample(self.workload, self.seed)):
+            chunks.append(chunk[:entries])
+            entries -= len(chunk)
+            if entries <= 0:
+                break
+        return chunks
+
+    def large_sample(self, entries: int) -> Chunks:
+        """Return a history in which each of `entries` commands adds an item to the state.
+
+        If the kit knows no way to grow the state, the commands are random instead.
+        """
+        if self.growth is None:
+            return self.sample(entries)
+        commands = self.growth.commands(entries)
+        chunks = (commands[at : at + 100] for at in range(0, entries, 100))
+        return at_once(self.growth.earlier, *chunks)
+
+    @functools.cached_property
+    def commands(self) -> list[bytes]:
+        """A few hundred commands that were drawn from the workload."""
+        drawn = [command for chunk in _sample(self.workload, self.seed) for command, _ in chunk]
+        if self.is_key_value or self.logs_effects:
+            return drawn
+        # Within one history, hypothesis repeats a few kinds of command, so add single ones.
+        return drawn + self.single_commands
+
+    @functools.cached_property
+    def single_commands(self) -> list[bytes]:
+        """Commands that were generated independently of each other, not as one history.
+
+        They are the workload's examples and variants of them, or else draws from its Hypothesis
+        strategy.
+        """
+        if self.given_examples:
+            return varied(self.given_examples)
+        return _drawn(self.strategy, 60 if self.is_key_value else 200, self.seed)
+
+    @property
+    def strategy(self) -> SearchStrategy[bytes]:
+        """The Hypothesis strategy that draws the workload's commands."""
+        return _strategy(self.workload)
+
+    @functools.cached_property
+    def kinds(self) -> list[list[bytes]]:
+        """The distinct commands in `self.commands`, grouped by their verbs, such as `add`."""
+        return by_kind(self.commands)
+
+    def mixed(self, *sizes: int) -> Chunks:
+        """Return chunks of random commands, with new odds for the kinds of command in each chunk.
+
+        With fixed odds, a command that deletes would keep every state small.
+        """
+        rng, chunks = self.rng, []
+        for size in sizes:
+            weights = [rng.expovariate(1) ** 2 for _ in self.kinds]
+            first, *rest = map(rng.choice, rng.choices(self.kinds, weights, k=size))
+            chunks.append([(first, rng.choice(_WAITS_MS)), *((one, 0) for one in rest)])
+        return chunks
+
+    @functools.cached_property
+    def examples(self) -> list[Example]:
+        """The fields that the kit can vary in the workload's commands, such as an amount.
+
+        Each `Example` has a field, its command, and the earlier commands that set up the state.
+        """
+        return find_examples(self)
+
+    @functools.cached_property
+    def growth(self) -> Growth | None:
+        """A way to build a large state; None if the kit knows none."""
+        return find_growth(self)
+
+    def explore(
+        self, run: Callable[[Case], None], commands: SearchStrategy[bytes] | None = None
+    ) -> None:
+        """Call `run` with random histories; keep each finding with its shortest history."""
+        commands = self.strategy if commands is None else commands
+        # A `Machine` may have a finding for each of its converters.
+        most = MOST_FINDINGS if self.logs_effects else 1
+        while len(self.findings) < most and (finding := self._search(run, commands)):
+            self.findings[finding.what] = finding
+
+    def _search(
+        self, run: Callable[[Case], None], commands: SearchStrategy[bytes]
+    ) -> Finding | None:
+        """Return a finding that is new to this trial, with its shortest history, or None."""
+        shortest: tuple[Chunks, Finding] | None = None
+        budget = 0
+
+        def fails(chunks: Chunks) -> bool:
+            nonlocal shortest
+            with Case(self, self.with_settings(chunks)) as case:
+                run(case)
+            self.discard()
+            for finding in case.findings:
+                if finding.what not in self.findings and (
+                    shortest is None or finding.what == shortest[1].what
+                ):
+                    if shortest is None or entries_in(chunks) <= entries_in(shortest[0]):
+                        shortest = chunks, finding
+                    return True
+            return False
+
+        def attempt(chunks: Chunks) -> None:
+            nonlocal budget
+            if budget <= 0:
+                raise _ShortEnoughError
+            is_shrinking = budget < self.shrinking_steps
+            has_failed = fails(chunks)
+            if is_shrinking or has_failed:
+                budget -= _STEPS_OF_A_DRAW + STEPS_OF_AN_ATTEMPT + entries_in(chunks)
+            if has_failed:
+                raise _FoundError
+
+        count = self.if_fast(self.effort(*((5, 40) if self.is_only_an_engine else (10, 80)), 2000))
+        if not any(map(fails, _drawn(_histories(commands), count, self.seed))):
+            return None
+        # Hypothesis draws the same histories again, and simplifies the values in the failing one.
+        if budget := self.shrinking_steps:
+            with suppress(_FoundError, _ShortEnoughError, Flaky):
+                _for_each(_histories(commands), count, self.seed, attempt)
+        assert shortest is not None
+        numbered = [(at, entry) for at, chunk in enumerate(shortest[0]) for entry in chunk]
+        shortened(numbered, lambda few: few and fails(_in_chunks(few)), self.shrinking_steps)
+        return shortest[1]
+
+    def with_settings(self, chunks: Chunks) -> Chunks:
+        """Return `chunks`, preceded by the command that stores the machine's settings, if any.
+
+        A real node commits that command before any other; see `SupportsSettings`.
+        """
+        return [*self._settings, *chunks]
+
+    @property
+    def limits(self) -> Limits:
+        """Return the limits of the key-value machine under test, such as its longest key."""
+        for chunk in self._settings:
+            match decode_command(chunk[0][0]):
+                case Configure() as limits:
+                    return Limits(*attrs.astuple(limits))
+        return Limits()
+
+    @functools.cached_property
+    def _settings(self) -> Chunks:
+        """A chunk with the settings command that a node commits first, if the machine has one."""
+        with Case(self) as case:
+            machine = offered(case.open().machine, SupportsSettings)
+            command = None if machine is None else machine.settings_command("")
+            return [] if command is None else [[(command, 0)]]
+        return []  # the machine does not start, which the check will report
+
+
+def entries_in(chunks: Chunks) -> int:
+    """Return the number of entries in some chunks."""
+    return sum(map(len, chunks))
+
+
+def _in_chunks(numbered: Sequence[tuple[int, tuple[bytes, int]]]) -> Chunks:
+    return [[one for _, one in same] for _, same in itertools.groupby(numbered, lambda one: one[0])]
+
+
+@functools.lru_cache(maxsize=16)
+def _strategy(workload: Workload) -> SearchStrategy[bytes]:
+    commands = workload.commands
+    return st.sampled_from(varied(commands)) if isinstance(commands, Sequence) else commands
+
+
+@functools.lru_cache(maxsize=16)
+def _histories(commands: SearchStrategy[bytes]) -> SearchStrategy[Chunks]:
+    entries = st.tuples(commands, st.sampled_from(_WAITS_MS))
+    return st.lists(st.lists(entries, min_size=1, max_size=12), min_size=1, max_size=12)
+
+
+def _for_each(
+    strategy: SearchStrategy[T], count: int, seed: int | str, function: Callable[[T], None]
+) -> None:
+    """Call a function with values that Hypothesis draws, and shrink a value for which it raises."""
+    settings = hypothesis.settings(
+        max_examples=count,
+        database=None,
+        deadline=None,
+        phases=[Phase.generate, Phase.shrink],
+        suppress_health_check=list(HealthCheck),
+    )
+
+    @hypothesis.seed(seed)
+    @settings
+    @hypothesis.given(strategy)
+    def run(value: T) -> None:
+        function(value)
+
+    run()
+
+
+def draw(strategy: SearchStrategy[T], count: int, seed: int | str) -> list[T]:
+    """Return random values, the simplest first."""
+    drawn: list[T] = []
+    _for_each(strategy, count, seed, drawn.append)
+    return drawn
+
+
+# Hypothesis is slow, so all checks of a class share what it has drawn.
+_drawn = functools.lru_cache(maxsize=24)(draw)
+
+
+def _sample(workload: Workload, seed: int | str) -> Chunks:
+    return [*itertools.chain.from_iterable(_drawn(_histories(_strategy(workload)), 20, seed))]
+
+
+class _FoundError(Exception):
+    """Raised when a history shows a new finding, so that Hypothesis looks for a shorter one."""
+
+
+class _ShortEnoughError(BaseException):
+    """Raised to stop Hypothesis when the steps for shrinking a history are spent.
+
+    It is a `BaseException`, because Hypothesis does not catch those.
+    """
+
+
+def check(clause: str, needs: Survives = Survives.NOTHING) -> Callable[..., Any]:
+    """Make a test method the check of a clause. The test fails if its trial has findings.
+
+    Args:
+        clause: the id of the clause, or the text of a promise that has no id.
+        needs: the clause applies only to a machine whose state survives at least this event.
+    """
+
+    def decorate(function: Callable[[Any, Trial], None]) -> Callable[..., None]:
+        @functools.wraps(function)
+        def test(self: Any, trial: Trial) -> None:
+            order = list(Survives)
+            if order.index(trial.subject.survives) < order.index(needs):
+                not_bound(f"as declared, the state is {survival_text(trial.subject.survives)}")
+            with trial.judging(clause), closing(trial):
+                trial.run_check(trial, clause, functools.partial(function, self, trial))
+
+        test.clause = clause  # type: ignore[attr-defined]  # read by the fixture `trial`
+        return test
+
+    return decorate
