@@ -26,7 +26,7 @@ class DeterminismChecks:
         The node runs in other processes, and the reference replica gets only its log entries.
         Seeded histories mix commands with:
 
-        - reads, scans and queries, and up to 50 days between two entries;
+        - reads, scans and queries, and up to a year between two entries;
         - flushes, snapshots, purges and defragmentation, also during commands, and a snapshot that
           fails on a full disk;
         - cancelled calls, and entries that are prepared but never committed;

@@ -15,6 +15,7 @@ from dengine_sm.conformance._commands.mutations import (
     truncations,
     with_odd_texts,
 )
+from dengine_sm.conformance._commands.times import DAY_MS
 from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.divergence import run_on_replicas
 from dengine_sm.conformance._subject.example_commands import at_once
@@ -22,7 +23,6 @@ from dengine_sm.conformance._subject.replicas import Replicas
 from dengine_sm.conformance._subject.subject import key_reads
 from dengine_sm.conformance._subject.trial import Trial
 
-_DAY_MS = 24 * 3600 * 1000
 _ODD_READS = key_reads(ODD_KEYS)
 _FOLLOWING = 14
 """The number of ordinary commands that follow a hostile command, to reveal what it has left in the
@@ -95,7 +95,7 @@ def _attack(original: bytes, mutants: deque[bytes], case: Case, replicas: Replic
         # The original command is the most likely to reveal what its rejected mutants have left.
         following.insert(0, original)
     replicas.renew()
-    for wait_ms, commands in ((1, following[:1]), (0, following[1:8]), (_DAY_MS, following[8:])):
+    for wait_ms, commands in ((1, following[:1]), (0, following[1:8]), (DAY_MS, following[8:])):
         if wait_ms:
             replicas.wait(wait_ms)
         replicas.propose(*commands)

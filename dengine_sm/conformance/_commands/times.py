@@ -1,10 +1,15 @@
-"""The wall-clock times that the kit gives to log entries, including awkward dates."""
+"""The times that the kit gives to log entries: awkward dates, and the waits between entries."""
 
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
 FIRST_TIME_MS = 1_700_000_000_000
+DAY_MS = 86_400_000
+GAPS_MS = (0, 0, 0, 0, 1, 9, 10, 1000, 61_000, 3_600_000, DAY_MS)
+"""The times that pass between two ordinary commands."""
+WAITS_MS = (1, 1000, 61_000, 3_600_000, DAY_MS, 1 << 32, 366 * DAY_MS)
+"""The times that pass where a history waits on purpose, so that something expires."""
 
 AWKWARD_TIMES_MS = [
     round(datetime.fromisoformat(f"{time}Z").timestamp() * 1000)

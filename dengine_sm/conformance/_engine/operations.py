@@ -17,8 +17,8 @@ from dengine_sm.conformance._engine.long_views import held_views
 from dengine_sm.conformance._harness.findings import Finding, require
 from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.observers import (
-    MEANWHILE,
     NEEDS_THREADS,
+    Meanwhile,
     has_other_threads,
     in_threads,
     read_beside,
@@ -80,7 +80,7 @@ def run_on_engine(trial: Trial, run: Callable[[Trial, ModelledEngine], None]) ->
         return
     random_state = trial.rng.getstate()
     for finding in _attempt(trial, partial(run, trial)):
-        if not any(line.startswith(MEANWHILE) for line in finding.history):
+        if not any(isinstance(line, Meanwhile) for line in finding.history):
             trial.keep([finding])
             return
         trial.rng.setstate(random_state)
@@ -162,7 +162,7 @@ def _beside(
     if not has_other_threads():
         yield ()
         return
-    engine.note(f"{MEANWHILE}{calls}, again and again during the next writes")
+    engine.note(Meanwhile(f"{calls}, again and again during the next writes"))
     readers = [partial(read_beside, "a read", loop) for loop in loops]
     with in_threads(*readers, switch_interval_s=switch_interval_s) as running:
         yield running
@@ -454,7 +454,7 @@ def concurrent_writes(trial: Trial, engine: ModelledEngine) -> None:
             if any(read.done() for read in reads):
                 break  # a reader has failed
             if number % 4 == 0 and has_other_threads():
-                engine.note(f"{MEANWHILE}Engine.flush()")
+                engine.note(Meanwhile("Engine.flush()"))
                 flushes.append(pool.submit(raw.flush))
             engine.write(generation(number, count))
     for flush in flushes:

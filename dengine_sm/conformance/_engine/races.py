@@ -10,7 +10,7 @@ from itertools import product
 
 from dengine_sm._base.source_lines import defined_at
 from dengine_sm.conformance._harness.overlap import overlap
-from dengine_sm.conformance._subject.observers import MEANWHILE, has_other_threads, read_beside
+from dengine_sm.conformance._subject.observers import Meanwhile, has_other_threads, read_beside
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.storage._model import Changes, MismatchError, ModelledEngine
 from dengine_sm.storage.engine import Engine
@@ -103,10 +103,10 @@ def _race(
         reading()
         engine.write(rows)
     elif step is None:
-        engine.note(f"{MEANWHILE}{keys[0]!r} is read with {names[read]} during the next write")
+        engine.note(Meanwhile(f"{keys[0]!r} is read with {names[read]} during the next write"))
         steps = overlap(thread, partial(engine.write, rows), step, reading)[1]
     else:
-        engine.note(f"{MEANWHILE}the next write overtakes a read of {keys[0]!r} with {names[read]}")
+        engine.note(Meanwhile(f"the next write overtakes a read of {keys[0]!r} with {names[read]}"))
         steps = overlap(thread, reading, step, partial(engine.write, rows))[1]
     engine.get(keys)
     return steps

@@ -1,4 +1,4 @@
-"""Damage to the files of a machine: flipped bits, files that are cut short, failing I/O (READ-4)."""
+"""Damage to the files of a machine: flipped bits, shortened files, failing I/O (READ-4)."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from dengine_sm._base.platform import open_paths
-from dengine_sm.conformance._harness.findings import describe_error
+from dengine_sm.conformance._harness.findings import HangError, describe_error
 from dengine_sm.conformance._harness.watchdog import SAMPLES, Watchdog
 
 _TIMEOUT_S = 60.0
@@ -30,6 +30,18 @@ _TIMEOUT_S = 60.0
 
 class ProcessFailedError(Exception):
     """A function in another process raised, or the process died; the text says which."""
+
+    def __init__(self, text: str, error: str = "") -> None:
+        super().__init__(text)
+        self.error = error
+        """The name of the class of the exception in that process."""
+
+
+def described(error: BaseException) -> tuple[str, str]:
+    """Return the description and the class name of an exception of this or another process."""
+    if isinstance(error, ProcessFailedError):
+        return str(error), error.error
+    return describe_error(error), type(error).__name__
 
 
 class ProcessDiedError(ProcessFailedError):
@@ -67,7 +79,7 @@ class Process:
                 pass
         self.connection.close()
         if kind == "raised":
-            raise ProcessFailedError(value)
+            raise ProcessFailedError(*value)
         raise StopIteration
 
     def _receive(self) -> tuple[str, Any]:
@@ -83,7 +95,8 @@ class Process:
                 return kind, value
             if value:
                 self.kill()
-                raise ProcessFailedError(f"{value} is still busy after {self._timeout_s:g} s")
+                text = f"{value} is still busy after {self._timeout_s:g} s"
+                raise ProcessFailedError(text, HangError.__name__)
 
     def available(self) -> list[Any]:
         """Return the values that the function has yielded and that are unread, without waiting."""
@@ -220,4 +233,4 @@ def _work(subject: object, connection: Connection) -> None:
     except ConnectionError:
         pass  # the kit has closed the connection, and wants no more values
     except BaseException as exc:
-        send("raised", describe_error(exc))
+        send("raised", described(exc))

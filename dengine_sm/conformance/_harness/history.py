@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
 
 import attrs
 
-from dengine_sm.conformance._harness.findings import Finding, describe_error, shown, shown_apart
-from dengine_sm.conformance._harness.fork_server import ProcessFailedError
+from dengine_sm.conformance._harness.findings import Finding, shown, shown_apart
+from dengine_sm.conformance._harness.fork_server import described
 from dengine_sm.conformance._harness.shrinking import STEPS_OF_AN_ATTEMPT, shortened
 from dengine_sm.storage._model import MismatchError
-
-_HANGS = re.compile(r"is still busy after|it hangs")
 
 
 @attrs.frozen
@@ -64,7 +61,7 @@ def shortest_failure(live: Live, history: Sequence[Step], attempts: float) -> li
             shortest = found
         return shortest is found
 
-    if not _HANGS.search(finding.observed):  # each attempt would wait for the call that hangs
+    if not finding.has_hung:
         shortened(history, fails, attempts * STEPS_OF_AN_ATTEMPT, size_of=lambda _: 0)
     return [shortest]
 
@@ -73,11 +70,10 @@ def _attempt(live: Live, history: Sequence[Step]) -> Finding | None:
     lines: list[str] = []
     try:
         live(history, lines.append)
-    except MismatchError as error:
-        what, expected, observed = shown(error.args[0]), *shown_apart(*error.args[1:])
     except Exception as error:
         what, expected = "the last step of the history fails", "no exception"
-        observed = str(error) if isinstance(error, ProcessFailedError) else describe_error(error)
-    else:
-        return None
-    return Finding(what, expected, observed, tuple(lines))
+        observed, name = described(error)
+        if isinstance(error, MismatchError):
+            what, expected, observed = shown(error.args[0]), *shown_apart(*error.args[1:])
+        return Finding(what, expected, observed, tuple(lines), error=name)
+    return None

@@ -19,7 +19,7 @@ from typing import Any
 
 from dengine_sm._base.codec import decode_any, encode
 from dengine_sm._base.forks import uninherited
-from dengine_sm.conformance._harness.findings import describe_error
+from dengine_sm.conformance._harness.findings import HangError, describe_error
 from dengine_sm.conformance._harness.fork_server import ProcessFailedError
 from dengine_sm.conformance._harness.watchdog import Watchdog
 from dengine_sm.conformance._hosts.agent import Agent
@@ -96,7 +96,7 @@ class Host:
                 kind, value = await self._exchange([method, *arguments])
         except TimeoutError:
             expected = f"an end within {self._timeout_s:g} s"
-            raise MismatchError("the last step of the history", expected, "it hangs") from None
+            raise HangError("the last step of the history", expected, "it hangs") from None
         Watchdog.steps += 1
         if kind == "returned":
             return value

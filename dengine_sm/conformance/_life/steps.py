@@ -11,6 +11,7 @@ import attrs
 
 from dengine_sm.conformance._commands.messages import fields_of
 from dengine_sm.conformance._commands.mutations import ODD_KEYS, mutants_of, with_odd_texts
+from dengine_sm.conformance._commands.times import WAITS_MS
 from dengine_sm.conformance._harness.history import Step, draw_history
 from dengine_sm.conformance._life.node import ODD_NAME, Action, Host
 from dengine_sm.conformance._subject.case import Case
@@ -23,7 +24,6 @@ from dengine_sm.kv import Delete, Put, encode_command
 _WORK = {"commands": 20, "odd_commands": 3, "read": 8, "wait": 3, "flush": 3, "cancel": 3}
 _EVENTS = {"snapshot": 3, "restart": 1, "kill": 3, "kill_idle": 1, "restore": 1}
 _EVENTS |= {"defragment": 1, "rename": 1, "copy": 1, "lose_state": 1}
-_WAITS_MS = (10, 1000, 61_000, 3_600_000, 1 << 32)
 _MOST_KEYS = 200
 _MOST_KEY_BYTES = 100_000
 _IN_A_LINE = 8
@@ -170,7 +170,7 @@ class Script:
         yield self._look()
 
     def wait(self, step: Step) -> Iterator[Action]:
-        wait_ms = step.rng().choice(_WAITS_MS)
+        wait_ms = step.rng().choice(WAITS_MS)
         yield Action(f"{wait_ms:,} ms pass", Host.wait, (wait_ms,))
         yield self._propose([b""], 1, "an entry without data")
 

@@ -32,7 +32,7 @@ def live_beside_a_twin(trial: Trial) -> None:
     attempts = trial.shrinking_steps // _STEPS_OF_A_LIFE
     for history in histories(trial):
         for one in shortest_failure(partial(_live, trial), history, attempts):
-            is_of_snapshot = one.observed.startswith(SnapshotError.__name__)
+            is_of_snapshot = one.error == SnapshotError.__name__
             trial.keep([attrs.evolve(one, clause="SNAP-2") if is_of_snapshot else one])
         if trial.findings:
             return

@@ -18,16 +18,15 @@ from dengine_sm.conformance._commands.messages import (
     values_of,
 )
 from dengine_sm.conformance._commands.mutations import ODD_VALUES
+from dengine_sm.conformance._commands.times import DAY_MS, WAITS_MS
 from dengine_sm.conformance._commands.variations import similar_to
 from dengine_sm.conformance._search.runs import Run, Step
 
 T = TypeVar("T")
 Constants = Sequence[int | float | str]
 
-_DAY_MS = 86_400_000
-_WAITS_MS = (1, 1000, 61_000, 3_600_000, _DAY_MS, 31 * _DAY_MS, 366 * _DAY_MS)
-_UNITS_MS = (1, 1000, 1000, 60_000, 3_600_000, _DAY_MS)
-_MOST_WAIT_MS = 800 * _DAY_MS
+_UNITS_MS = (1, 1000, 1000, 60_000, 3_600_000, DAY_MS)
+_MOST_WAIT_MS = 800 * DAY_MS
 _VERB_NAMES = {"op", "type", "kind", "cmd", "command", "action", "verb"}
 _MOST_LENGTH, _MOST_ITEMS = 70_000, 1100
 _MOST_WORD = 40
@@ -150,7 +149,7 @@ class Editor:
         number = rng.choice([self._used_number(run), rng.choice(self._numbers)])
         wait_ms = number * rng.choice(_UNITS_MS) + rng.choice((-1, 0, 0, 1, 1000))
         if rng.random() < 0.3 or not 0 < wait_ms < _MOST_WAIT_MS:
-            wait_ms = rng.choice(_WAITS_MS)
+            wait_ms = rng.choice(WAITS_MS)
         return attrs.evolve(step, wait_ms=int(wait_ms))
 
     def renamed(self, steps: Sequence[Step], run: Run) -> list[Step]:

@@ -10,14 +10,13 @@ import attrs
 
 from dengine_sm.conformance._commands.messages import fields_of
 from dengine_sm.conformance._commands.mutations import FIXED, mutants_of, truncations
-from dengine_sm.conformance._commands.times import AWKWARD_TIMES_MS, FIRST_TIME_MS
+from dengine_sm.conformance._commands.times import AWKWARD_TIMES_MS, FIRST_TIME_MS, GAPS_MS
 from dengine_sm.conformance._commands.variations import renamed, similar_to, values_in
 from dengine_sm.conformance._harness.findings import Steps
 from dengine_sm.conformance._subject.tally import Tally
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.contract import Entry
 
-_WAITS_MS = (0, 0, 0, 1, 1000, 61_000, 3_600_000, 86_400_000)
 _MOST_EXAMPLES, _MOST_VALUES, _MOST_MALFORMED = 24, 8, 1000
 
 
@@ -126,7 +125,7 @@ class Histories:
         settings = [command for chunk in self._trial.with_settings([]) for command, _ in chunk]
         steps, waited_ms = self._entries([*settings, *still], time_ms), 0
         for command in later:
-            waited_ms += self._rng.choice(_WAITS_MS)
+            waited_ms += self._rng.choice(GAPS_MS)
             steps.append(Entry(0, 1, time_ms + waited_ms, 1 + waited_ms, command))
         if still or later:
             steps.insert(self._rng.randint(1, len(steps)), None)

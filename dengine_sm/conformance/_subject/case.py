@@ -15,8 +15,8 @@ import attrs
 
 from dengine_sm._simple.adapter import Adapter
 from dengine_sm.conformance._commands.times import FIRST_TIME_MS
-from dengine_sm.conformance._harness.findings import Finding, describe_error, differ, shown_apart
-from dengine_sm.conformance._harness.fork_server import ProcessFailedError
+from dengine_sm.conformance._harness.findings import Finding, differ, shown_apart
+from dengine_sm.conformance._harness.fork_server import described
 from dengine_sm.conformance._subject.calls import ChunkCall, spelled_out
 from dengine_sm.conformance._subject.driver import Driver
 from dengine_sm.conformance._subject.effect_log import EffectLog
@@ -53,6 +53,8 @@ class Case:
         self.trial = trial
         self.findings: list[Finding] = []
         self.history: list[str] = []
+        self.clause = ""
+        """The clause that a finding would break at present; empty for that of the check."""
         self.answers: list[tuple[Entry, ApplyResult | None]] = []
         """Each command with its result, or with None if it could not be parsed. The list is filled
         only if the log holds the effects of commands instead of the commands, as for a `Machine`.
@@ -130,12 +132,12 @@ class Case:
         self, _: type[BaseException] | None, error: BaseException | None, __: TracebackType | None
     ) -> bool:
         if isinstance(error, MismatchError):
-            self.add(*error.args, clause=error.clause if isinstance(error, ShapeError) else "")
+            self.clause = error.clause if isinstance(error, ShapeError) else self.clause
+            self.add(*error.args)
         elif isinstance(error, Exception):
             call = next((line for line in reversed(self.history) if line[0] != " "), "the machine")
-            is_elsewhere = isinstance(error, ProcessFailedError)
-            observed = str(error) if is_elsewhere else describe_error(error)
-            self.add(f"{call.partition('(')[0]} fails", "no exception", observed)
+            observed, name = described(error)
+            self.add(f"{call.partition('(')[0]} fails", "no exception", observed, error=name)
         for driver in self._drivers:
             # A broken machine may fail to stop, which another check reports.
             with suppress(Exception):
@@ -232,15 +234,7 @@ class Case:
     def _reference(self) -> Callable[[], Model] | None:
         return None if self.trial.logs_effects else self.trial.workload.model
 
-    def add(
-        self,
-        what: str,
-        expected: str,
-        observed: str,
-        *,
-        has_reference: bool = True,
-        clause: str = "",
-    ) -> None:
+    def add(self, what: str, expected: str, observed: str, **fields: Any) -> None:
         """Note a finding, with the calls that led to it; the arguments are those of `Finding`."""
         if len(self.findings) < _MOST_FINDINGS and all(one.what != what for one in self.findings):
             calls = [line for line in self.history if isinstance(line, ChunkCall)]
@@ -251,11 +245,8 @@ class Case:
                 lines = [ChunkCall.of(chunk, False, "the log: ") for chunk in self.chunks] + lines
             steps = [entries[index] for index in sorted(entries)] if 1 in entries else self.log
             history = tuple(spelled_out(lines, self.describe))
-            self.findings.append(
-                Finding(
-                    what, expected, observed, history, has_reference, clause=clause, steps=steps
-                )
-            )
+            fields = {"clause": self.clause, "steps": steps, **fields}
+            self.findings.append(Finding(what, expected, observed, history, **fields))
 
     def expect(self, what: str, expected: Any, observed: Any) -> None:
         """Note a finding if two values differ; the check goes on."""
@@ -278,7 +269,8 @@ class Case:
         """Note a finding for the first read whose answer differs between two states."""
         for name in due:
             if differ(due[name], state[name]):
-                self.add(what, *self._shown_read(name, due, state), has_reference=has_reference)
+                shown = self._shown_read(name, due, state)
+                self.add(what, *shown, has_reference=has_reference, read=name)
                 return
 
     def _shown_read(self, name: str, *states: Mapping[str, Any]) -> tuple[str, str]:
@@ -347,7 +339,7 @@ class Case:
             expected, observed = self._shown_read(wrong[0], due, state)
             is_modelled = bool(self._reference) and not wrong[0].startswith("handle_query(")
             what = f"{what}, compared at its last_applied()"
-            self.add(what, expected, observed, has_reference=is_modelled)
+            self.add(what, expected, observed, has_reference=is_modelled, read=wrong[0])
 
     def id_at(self, index: int) -> LogId | None:
         """Return the id of an entry; None if the log has no such index."""

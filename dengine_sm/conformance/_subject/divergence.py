@@ -9,15 +9,13 @@ import attrs
 from dengine_sm.conformance._harness.findings import Finding, Steps
 from dengine_sm.conformance._harness.shrinking import shortened
 from dengine_sm.conformance._subject.case import Case, Chunks
-from dengine_sm.conformance._subject.driver import Reads
-from dengine_sm.conformance._subject.replicas import RESTARTED, Replicas
+from dengine_sm.conformance._subject.driver import Reads, reads_for
+from dengine_sm.conformance._subject.replicas import Replicas
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.contract import Entry
 from dengine_sm.entries import EntryBlock
 
 _MOST_BLAMED = 20
-_MOST_READS = 50
-"""Of more reads than this, as for the items of a large state, only the failed one is replayed."""
 _LONG = 4000
 """The steps for shrinking are granted once more for this many entries, to halve a long history."""
 _RENEWAL: Sequence[Entry | None] = [None]
@@ -48,12 +46,10 @@ def _explained(case: Case, steps: list[Entry | None], reads: Reads | None) -> Fi
     # A log of effects cannot be shrunk, because each effect needs all effects before it.
     if trial.logs_effects:
         return None
-    if reads and len(reads) > _MOST_READS:
-        failed = f"{case.findings[0].what} {case.findings[0].expected}"
-        reads = {name: read for name, read in reads.items() if name in failed}
     finding, rejected = replay(trial, steps, reads)
     if not finding:
         return None
+    reads = reads_for(finding, reads or {})
 
     def fails(fewer: Steps) -> bool:
         return replay(trial, fewer, reads)[0] is not None
@@ -114,6 +110,5 @@ def replay(
         else:
             replicas.compare()
     for finding in case.findings:
-        clause = "CRASH-2" if RESTARTED in finding.what else ""
-        return attrs.evolve(finding, clause=clause, steps=steps[: at + 1]), rejected
+        return attrs.evolve(finding, steps=steps[: at + 1]), rejected
     return None, rejected

@@ -14,6 +14,7 @@ from dengine_sm._base.threads import awaited
 from dengine_sm._loader.source import as_machine_sees
 from dengine_sm._loader.structure import check_can_install
 from dengine_sm._simple.adapter import Adapter
+from dengine_sm.conformance._harness.findings import Finding
 from dengine_sm.conformance._subject.calls import ChunkCall
 from dengine_sm.conformance._subject.shapes import (
     coroutine_of,
@@ -37,6 +38,12 @@ from dengine_sm.kv import Range
 Result = TypeVar("Result")
 Reads = Mapping[str, Callable[[Any], Any]]
 """Functions that read from a machine, by the name under which a finding shows them."""
+
+
+def reads_for(finding: Finding, reads: Reads) -> Reads:
+    """Return the few reads with which a finding is shrunk; a large state has thousands."""
+    names = [finding.read] if finding.read in reads else [*reads][:: 1 + len(reads) // 50]
+    return {name: reads[name] for name in names}
 
 
 class Driver:

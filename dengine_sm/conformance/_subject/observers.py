@@ -33,11 +33,16 @@ _SWITCH_INTERVAL_S = 1e-5
 """Python's thread switch interval during `observe`. It is so short that a reader can run between
 any two lines of the machine's code.
 """
-MEANWHILE = "  in another thread: "
-"""The beginning of a line of a history that says what another thread does during later calls."""
 NEEDS_THREADS = "  this needs two threads: the same calls pass without the other thread"
 """The last line of the history of a finding that has vanished without the other threads."""
 _HAS_THREADS = ContextVar("has_threads", default=True)
+
+
+class Meanwhile(str):
+    """A line of a history that says what another thread does during later calls."""
+
+    def __new__(cls, calls: str) -> Meanwhile:
+        return super().__new__(cls, f"  in another thread: {calls}")
 
 
 @attrs.frozen

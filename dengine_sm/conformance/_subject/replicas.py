@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from dengine_sm.conformance._subject.case import Case
@@ -10,8 +10,9 @@ from dengine_sm.conformance._subject.driver import Driver, Reads
 from dengine_sm.contract import ApplyResult, Entry, LogId
 from dengine_sm.entries import EntryBlock
 
-RESTARTED = "a replica that restarted"
+_RESTARTED = "a replica that restarted"
 _INSTALLED = "a replica that installed a snapshot"
+_CLAUSES = {_RESTARTED: "CRASH-2", _INSTALLED: "SNAP-2"}
 
 
 class Replicas:
@@ -38,13 +39,21 @@ class Replicas:
         """
         self._directory = case.trial.directory()
         if case.trial.subject.is_durable:
-            self.others[RESTARTED] = case.open(self._directory, name=RESTARTED)
+            self.others[_RESTARTED] = case.open(self._directory, name=_RESTARTED)
+
+    def _each(self) -> Iterator[tuple[str, Driver]]:
+        """Yield the other replicas. A finding or an exception meanwhile gets their clause."""
+        for name, other in self.others.items():
+            # Until the first reload, a replica is only a second instance.
+            self._case.clause = _CLAUSES[name] if _INSTALLED in self.others else ""
+            yield name, other
+        self._case.clause = ""
 
     def apply(self, chunk: Sequence[Entry]) -> list[ApplyResult]:
         """Apply a chunk to all replicas, compare their results, and return those of `steady`."""
         self.steps.append(chunk)
         results = self.steady.apply(chunk)
-        for name, other in self.others.items():
+        for name, other in self._each():
             try:
                 observed = other.apply_unnoted(chunk)
             except Exception:
@@ -85,7 +94,7 @@ class Replicas:
     def compare(self) -> None:
         """Note a finding if a replica's state or `last_applied()` differs from that of `steady`."""
         due = self.state()
-        for name, other in self.others.items():
+        for name, other in self._each():
             last = self._last.log_id if self._last.index else LogId.ZERO
             self._case.expect(f"last_applied() of {name}", last, other.last_applied())
             self._case.expect_same(f"the state of {name}", due, self.state(other))
@@ -98,9 +107,11 @@ class Replicas:
         """
         case = self._case
         self.steps.append(None)
-        if RESTARTED in self.others:
-            case.close(self.others[RESTARTED])
-            self.others[RESTARTED] = case.open(self._directory, name=RESTARTED)
+        if _RESTARTED in self.others:
+            case.clause = _CLAUSES[_RESTARTED]
+            case.close(self.others[_RESTARTED])
+            self.others[_RESTARTED] = case.open(self._directory, name=_RESTARTED)
+        case.clause = _CLAUSES[_INSTALLED]
         if _INSTALLED in self.others:
             case.close(self.others[_INSTALLED])
         snapshot = case.snapshot(self.steady)

@@ -20,6 +20,7 @@ from hypothesis.strategies import SearchStrategy
 
 from dengine_sm._base.signatures import offered
 from dengine_sm._loader.load import survival_text
+from dengine_sm.conformance._commands.times import GAPS_MS
 from dengine_sm.conformance._commands.variations import varied
 from dengine_sm.conformance._harness.base_trial import BaseTrial
 from dengine_sm.conformance._harness.findings import Finding, shown, shown_command
@@ -51,7 +52,6 @@ T = TypeVar("T")
 
 LOAD_REMEDY = "put the class at module level, and let the fixture ask for no other fixtures"
 
-_WAITS_MS = (0, 0, 0, 1, 9, 10, 1000, 3_600_000)
 MOST_FINDINGS = 10
 _SMALL_BYTES = 4096
 _SLOW_READ_S = 0.002
@@ -294,7 +294,7 @@ class Trial(BaseTrial):
         for size in sizes:
             weights = [rng.expovariate(1) ** 2 for _ in self.kinds]
             first, *rest = map(rng.choice, rng.choices(self.kinds, weights, k=size))
-            chunks.append([(first, rng.choice(_WAITS_MS)), *((one, 0) for one in rest)])
+            chunks.append([(first, rng.choice(GAPS_MS)), *((one, 0) for one in rest)])
         return chunks
 
     @functools.cached_property
@@ -407,7 +407,7 @@ def _strategy(workload: Workload) -> SearchStrategy[bytes]:
 
 @functools.lru_cache(maxsize=16)
 def _histories(commands: SearchStrategy[bytes]) -> SearchStrategy[Chunks]:
-    entries = st.tuples(commands, st.sampled_from(_WAITS_MS))
+    entries = st.tuples(commands, st.sampled_from(GAPS_MS))
     return st.lists(st.lists(entries, min_size=1, max_size=12), min_size=1, max_size=12)
 
 
