@@ -737,7 +737,7 @@ class DerivesItsCounterFromASnapshot(Bank):
 
 
 class SavesItsIdAfterItsAccounts(DurableBank):
-    clause, finding = "CRASH-1", "killed after . changes to its files"
+    clause, finding = "CRASH-1", "killed after change . of its files"
     saved = (0, 0)
 
     def flush(self):

@@ -15,9 +15,14 @@ from typing import Any
 from unittest import mock
 
 from dengine_sm._base.threads import awaited
-from dengine_sm.conformance._subject.example_commands import at_once
+from dengine_sm.conformance._subject.case import Case
+from dengine_sm.conformance._subject.divergence import blame_the_snapshot
+from dengine_sm.conformance._subject.example_commands import in_chunks_of
 from dengine_sm.conformance._subject.large_states import keys_in, noise
 from dengine_sm.conformance._subject.shapes import coroutine_of, results_of, returned
+from dengine_sm.conformance._subject.shared_histories import (
+    changes,
+)
 from dengine_sm.conformance._subject.subject import key_reads
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.contract import ApplyResult, Entry, SnapshotMetadata
@@ -132,19 +137,22 @@ def snapshot_under_load(trial: Trial) -> None:
     """
     count, growth = trial.if_fast(trial.effort(1100, 2600, 20_000)), trial.growth
     before = [*trial.large_sample(count), *trial.sample(50)]
-    meanwhile = [*at_once(*zip(trial.rng.choices(trial.commands, k=count)))]
+    meanwhile = [*in_chunks_of(1, changes(trial, trial.rng, count, count))]
     for size in (40, 4000) if growth else ():
         commands = [growth.command(n, noise(size)) for n in range(count + 200)] if growth else []
-        meanwhile += at_once(*(commands[at : at + 100] for at in range(0, len(commands), 100)))
+        meanwhile += in_chunks_of(100, commands)
     reads = key_reads(keys_in(growth.commands(count + 200)[::7]) if growth else ())
-    with trial.case([*before, *meanwhile]) as case:
-        driver, directory, split = case.open(), trial.directory(), -len(meanwhile)
-        driver.apply_all(case.chunks[:split])
-        state = driver.state(reads)
-        case.history = [f"generate_snapshot_data(at {driver.last_applied()}) begins"]
-        case.history += [f"  its threads wait for {len(meanwhile)} more chunks and a flush"]
-        chunks, delay = case.chunks[split:], Delay(_STALLED_S)
-        metadata, _ = driver.run(delay.snapshot(driver.machine, directory, chunks, flushes=True))
-        other = case.open(name="another machine")
-        other.install(metadata, directory)
-        case.expect_same("a snapshot under heavy writing", state, other.state(reads))
+    trial.attempt(_overtake_heavily, before, meanwhile, reads)
+
+
+def _overtake_heavily(case: Case) -> None:
+    driver, directory, chunks = case.open(), case.trial.directory(), case.chunks[case.half :]
+    driver.apply_all(case.chunks[: case.half])
+    state, delay = driver.state(), Delay(_STALLED_S)
+    case.history = [f"generate_snapshot_data(at {driver.last_applied()}) begins"]
+    case.history += [f"  its threads wait for {len(chunks)} more chunks and a flush"]
+    metadata, _ = driver.run(delay.snapshot(driver.machine, directory, chunks, flushes=True))
+    other = case.open(name="another machine")
+    other.install(metadata, directory)
+    case.expect_same("a snapshot under heavy writing", state, other.state())
+    blame_the_snapshot(case, metadata.last_included.index, case.reads)

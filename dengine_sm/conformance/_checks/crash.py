@@ -4,25 +4,30 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
-from itertools import chain
+from itertools import chain, cycle
 from pathlib import Path
 from typing import Any
 
 from dengine_sm.conformance._checks import size_checks
 from dengine_sm.conformance._engine import faults as engine_faults
+from dengine_sm.conformance._faults.aimed_kills import Call, aimed_kills
 from dengine_sm.conformance._faults.full_disk import SIZES, FullDiskOutcome, fill_disk
 from dengine_sm.conformance._faults.kills import (
     ReturnedCall,
-    die_at_a_change,
     flush_each,
     kill_somewhere,
     work,
 )
 from dengine_sm.conformance._faults.power_loss import fail_power
-from dengine_sm.conformance._harness.fork_server import ProcessFailedError
-from dengine_sm.conformance._subject.case import Case
-from dengine_sm.conformance._subject.example_commands import at_once
+from dengine_sm.conformance._subject.case import Case, Chunks
+from dengine_sm.conformance._subject.driver import Driver, Reads
+from dengine_sm.conformance._subject.example_commands import at_once, in_chunks_of
+from dengine_sm.conformance._subject.shared_histories import (
+    changes,
+    item_reads,
+    long_texts,
+)
+from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.conformance._subject.trial import Trial, check
 from dengine_sm.contract import LogId, Survives
 from dengine_sm.errors import StorageError
@@ -32,6 +37,12 @@ _RESTART_THEN_FLUSH = 4
 seed, the machine is restarted and then flushed within the first three chunks, so even a short test
 covers that sequence.
 """
+_LAST_CALLS = {
+    "apply": "apply_chunk(the last chunk of that log)",
+    "flush": "flush()",
+    "snapshot": "generate_snapshot_data()",
+    "restart": "stop() and start()",
+}
 
 
 class CrashChecks:
@@ -41,26 +52,22 @@ class CrashChecks:
     def test_crash_1_a_killed_machine_has_the_state_of_its_id(self, trial: Trial) -> None:
         """Kill processes at many instants; compare each state with its `last_applied()`.
 
-        A custom machine is also killed after each of the first 12 changes to the files of its
-        directory (`standard`: 59). An engine is killed during writes of 3,000 rows, each of which
-        must be atomic.
+        A long history, with flushes, large values and restarts, shows how each call changes the
+        files. Kills are then aimed at each step of the calls that rename, shorten or delete a file,
+        as a compaction does, and then at the other calls: 12 kills (`standard`: 80), or fewer if
+        the plugin is slow. After each kill, the plugin must take more writes, and restart with
+        them. An engine is also killed during writes of 3,000 rows, each of which must be atomic.
 
         A machine may refuse to open after a kill before its first `start` has returned, because the
         node then rebuilds it. It must never open with a wrong state.
         """
         engine_faults.kill_during_writes(trial)
+        engine_faults.kill_in_a_long_history(trial)
         if trial.findings:
             return
-        with trial.case(at_once(*(trial.rng.choices(trial.commands, k=25) for _ in "ab"))) as case:
-            for changes in range(1, trial.effort(13, 60, 200)):
-                case.history = [f"the process is killed after {changes} changes to its files"]
-                directory = trial.directory()
-                process = trial.spawn(die_at_a_change, directory, case.chunks, changes)
-                with suppress(ProcessFailedError):
-                    next(process)
-                    break
-                process.wait()
-                _expect_recovered(case, directory, LogId.ZERO)
+        _kill_in(trial, in_chunks_of(25, trial.rng.choices(trial.commands, k=50)), {})
+        if not (trial.findings or trial.has_engine):
+            _kill_in(trial, *_long_history(trial))
         with trial.case(trial.sample(400)) as case:
             for directory, _ in _kills(trial, case):
                 _expect_recovered(case, directory, LogId.ZERO)
@@ -113,6 +120,54 @@ class CrashChecks:
         """
         with engine_faults.failing_writes(trial):
             _fill_disks(trial)
+
+
+def _long_history(trial: Trial) -> tuple[Chunks, Reads]:
+    """Return a history that fills a journal with chunks, items and bytes, with reads of items."""
+    singles, items = (trial.if_fast(trial.effort(1100, one, 20_000)) for one in (2600, 6000))
+    chunks = [*trial.large_sample(50), *in_chunks_of(1, changes(trial, trial.rng, 50, singles))]
+    chunks += trial.large_sample(items)
+    for earlier, commands in long_texts(trial):
+        chunks += at_once(earlier, *zip(commands))
+    chunks += in_chunks_of(100, changes(trial, trial.rng, items, trial.effort(1, 4, 10) * items))
+    return chunks, {**item_reads(trial, 50), **item_reads(trial, items, items // 50)}
+
+
+def _calls(case: Case) -> Iterator[Call]:
+    """Yield the calls for a case's log. Their gaps grow, since each may reset a machine's count."""
+    flushes = cycle(["flush", *case.open(start=False).own_flushes()])
+    for number, chunk in enumerate(case.chunks, 1):
+        yield "apply", chunk
+        if number.bit_count() == 1 or (len(chunk) > 1 and number % 200 < 100 and number % 4 == 0):
+            yield "flush", next(flushes)
+    yield from [("flush",), ("snapshot",), ("restart",)]
+
+
+def _kill_in(trial: Trial, history: Chunks, reads: Reads) -> None:
+    """Aim kills at the calls of a history. After each, check the state, and go on from there."""
+    with Case(trial, trial.with_settings(history), reads) as case:
+        calls, chunks = [*_calls(case)], case.chunks
+        for directory, at, kill in aimed_kills(trial, Subject.open, calls):
+            names = [name for name, *_ in calls[: at + 1]]
+            flushed = max((n for n, name in enumerate(names[:-1]) if name == "flush"), default=0)
+            case.chunks = chunks[: names.count("apply")]  # a finding shows these as the log
+            durable = chunks[names[:flushed].count("apply") - 1].last_id if flushed else LogId.ZERO
+            case.history = [_LAST_CALLS[names[-1]], kill]
+            driver = _expect_recovered(case, directory, durable, "CRASH-2")
+            if case.findings:
+                break
+            driver.start()
+            rest = chunks[case.ends.index(driver.last_applied().index) : len(case.chunks) + 1]
+            driver.apply_all(rest)
+            driver.flush()
+            driver.restart()
+            case.expect_state(
+                "the state after a crash and more entries",
+                driver,
+                rest[-1].last_id if rest else None,
+            )
+            case.close(driver)
+    trial.keep(case.findings)
 
 
 def _fill_disks(trial: Trial) -> None:
@@ -174,21 +229,23 @@ def _durable(steps: Sequence[ReturnedCall]) -> LogId:
     return max((step.last_applied for step in steps if step.is_durable), default=LogId.ZERO)
 
 
-def _expect_recovered(case: Case, directory: Path, durable: LogId) -> None:
+def _expect_recovered(case: Case, directory: Path, durable: LogId, clause: str = "") -> Driver:
     """Start a machine on the directory that a crash has left, and check its state.
 
-    It must be the state at the end of a chunk, and include all entries up to `durable`.
+    It must be the state at the end of a chunk, and include all entries up to `durable`, or
+    else `clause` is broken. The machine is returned after it has stopped.
     """
     driver = case.open(directory)
     last = driver.last_applied()
     if last not in case.end_ids:
         case.expect("last_applied() after the crash", "the end of a chunk", str(last))
     case.expect_state("the state after the crash", driver)
-    _expect_kept(case, durable, last)
+    _expect_kept(case, durable, last, clause)
     driver.stop()
+    return driver
 
 
-def _expect_kept(case: Case, durable: LogId, observed: LogId) -> None:
+def _expect_kept(case: Case, durable: LogId, observed: LogId, clause: str = "") -> None:
     if observed < durable:
         expected = f"at least {durable}, which flush() or stop() had made durable"
-        case.expect("last_applied() after the crash", expected, str(observed))
+        case.add("last_applied() after the crash", expected, str(observed), clause=clause)

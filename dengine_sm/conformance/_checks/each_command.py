@@ -17,9 +17,15 @@ from dengine_sm.conformance._checks.busy_snapshots import Delay
 from dengine_sm.conformance._harness.findings import Finding, differ
 from dengine_sm.conformance._harness.shrinking import shortened
 from dengine_sm.conformance._subject.case import Case
+from dengine_sm.conformance._subject.divergence import blame_the_snapshot
 from dengine_sm.conformance._subject.driver import Driver, Reads
+from dengine_sm.conformance._subject.example_commands import in_chunks_of
 from dengine_sm.conformance._subject.key_value_workload import WRITES
 from dengine_sm.conformance._subject.large_states import keys_in
+from dengine_sm.conformance._subject.shared_histories import (
+    changes,
+    long_texts,
+)
 from dengine_sm.conformance._subject.subject import key_reads
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.entries import EntryBlock
@@ -79,7 +85,7 @@ class _Search:
         return None
 
     def histories(self) -> Iterator[list[_Step]]:
-        """Yield histories of the examples, and then of random commands."""
+        """Yield histories of the examples, of random commands, of long texts and of many items."""
         trial = self._trial
         examples = [(one, 0) for one in self._examples or [kind[0] for kind in trial.kinds]]
         repeated = [one for one in examples for _ in range(3)]
@@ -92,6 +98,14 @@ class _Search:
             yield self._one_by_one(commands)
             if number % 8 == 0:
                 yield _in_groups(commands)
+        shared = [*long_texts(trial)]
+        if growth := trial.growth:
+            items, own = trial.if_fast(trial.effort(1100, 2600, 12_000)), [*dict(examples)]
+            later = [*own, *own[::-1], *changes(trial, trial.rng, items, trial.effort(5, 60, 500))]
+            shared.append(([*growth.earlier, *growth.commands(items)], later))
+        for earlier, later in shared:
+            first = [_Step(chunk, False) for chunk in in_chunks_of(500, earlier)]
+            yield first + [_Step(chunk, True) for chunk in in_chunks_of(1, later)]
 
     def _one_by_one(self, commands: _Timed) -> list[_Step]:
         """Apply commands on trial, and give a snapshot to those whose effect is still rare.
@@ -179,6 +193,7 @@ def _overtake(case: Case, driver: Driver, chunk: EntryBlock) -> bool:
     other.install(metadata, directory)
     what = "a snapshot that a later chunk has overtaken"
     case.expect_same(what, before, other.state(reads), has_reference=True)
+    blame_the_snapshot(case, metadata.last_included.index, reads)
     if not case.findings:
         # The results may show a part of the state that no read shows.
         what = "a result of a chunk, applied again to the snapshot that it has overtaken"

@@ -11,13 +11,14 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from dengine_sm.conformance._harness.findings import Finding
-from dengine_sm.conformance._harness.shrinking import shortened
-from dengine_sm.conformance._subject.case import Case, Chunks
+from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.driver import Reads
-from dengine_sm.conformance._subject.example_commands import at_once
+from dengine_sm.conformance._subject.example_commands import at_once, in_chunks_of
+from dengine_sm.conformance._subject.shared_histories import (
+    NamePool,
+)
 from dengine_sm.conformance._subject.subject import Subject
-from dengine_sm.conformance._subject.trial import Trial, entries_in
+from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.contract import ApplyResult, LogId
 from dengine_sm.entries import EntryBlock
 
@@ -27,25 +28,21 @@ def vary_the_hash_seed(trial: Trial) -> None:
 
     The first difference is added to the trial's findings, with a shrunk history.
     """
+    pool = None if trial.is_key_value else NamePool(trial)
     for hash_seed in range(1, 2 * trial.effort(2, 4, 12), 2):
         for _ in range(trial.if_fast(trial.effort(3, 20, 100))):
             # Each mixed chunk is followed by a chunk with all commands of one kind, which probe the
             # state that the mixed chunk has left.
             sweeps = at_once(*(kind[:100] for kind in trial.rng.choices(trial.kinds, k=16)))
-            chunks = [*chain(*zip(trial.mixed(*[12] * 16), sweeps, strict=True))]
-            if found := _compare(trial, hash_seed, chunks):
-                fails, steps = partial(_compare, trial, hash_seed), trial.shrinking_steps
-                fewer = shortened(chunks, fails, steps, entries_in)
-                singles = [[entry] for chunk in fewer for entry in chunk]
-                trial.keep(fails(shortened(singles, fails, steps)) or found)
-                return
+            mixed = [*chain(*zip(trial.mixed(*[12] * 16), sweeps, strict=True))]
+            for chunks in mixed, in_chunks_of(10, pool.commands(60) if pool else ()):
+                if chunks and not trial.findings:
+                    trial.attempt(partial(_compare, hash_seed), chunks)
 
 
-def _compare(trial: Trial, hash_seed: int, chunks: Chunks) -> list[Finding]:
-    with Case(trial, trial.with_settings(chunks)) as case:
-        expect_same_elsewhere(case, case.chunks, hash_seed)
-    trial.discard()
-    return case.findings[:1]
+def _compare(hash_seed: int, case: Case) -> None:
+    expect_same_elsewhere(case, case.chunks, hash_seed)
+    del case.findings[1:]
 
 
 def expect_same_elsewhere(

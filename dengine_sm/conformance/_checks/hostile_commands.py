@@ -113,7 +113,8 @@ def attack_within_chunks(trial: Trial) -> None:
     mutants = [mutant for one in examples for mutant in mutants_of(one.field)] or FIXED
     count = trial.if_fast(trial.effort(150, 1500, 30_000))
     drawn = [trial.rng.choices(one, k=count) for one in (trial.commands, mutants) * 2]
-    with trial.case(at_once(*zip(*drawn, strict=True))) as case:
+
+    def run(case: Case) -> None:
         whole, single = case.open(), case.open(name="a machine that gets single entries")
         for chunk in case.chunks:
             due = [result for entry in chunk for result in single.apply([entry])]
@@ -123,6 +124,8 @@ def attack_within_chunks(trial: Trial) -> None:
             case.expect_same("the state after that chunk", single.state(), whole.state())
             if case.findings:
                 break
+
+    trial.attempt(run, at_once(*zip(*drawn, strict=True)))
 
 
 def attack_at_once(trial: Trial) -> None:

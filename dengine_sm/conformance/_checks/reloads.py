@@ -19,7 +19,12 @@ from dengine_sm._simple.attributes import attributes_of
 from dengine_sm._simple.boundary import authors_object
 from dengine_sm.conformance._subject.case import Case, Chunks
 from dengine_sm.conformance._subject.divergence import run_on_replicas
+from dengine_sm.conformance._subject.example_commands import in_chunks_of
 from dengine_sm.conformance._subject.replicas import Replicas
+from dengine_sm.conformance._subject.shared_histories import (
+    NamePool,
+)
+from dengine_sm.conformance._subject.subject import query_reads
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.entries import EntryBlock
 
@@ -47,10 +52,20 @@ def reload_and_probe(trial: Trial) -> None:
     """
     states: _States = defaultdict(list)
     changing: set[int] = set()
+    pool = None if trial.is_key_value else NamePool(trial)
     for _ in range(trial.if_fast(trial.effort(10, 80, 1500))):
         if not trial.findings:
             chunks = trial.mixed(*trial.rng.choices((2, 8, 16, 32), k=12))
             run_on_replicas(trial, chunks, partial(_reload_each, chunks, states))
+        for size in 8, 16, 24:
+            if pool and not trial.findings:
+                chunks, reads = (
+                    in_chunks_of(size, pool.commands(4 * size)),
+                    query_reads(pool.queries),
+                )
+                run_on_replicas(
+                    trial, chunks, partial(_reload_each, chunks, defaultdict(list)), reads
+                )
     # States without a difference get some probes too, since native objects cannot be compared.
     count = trial.effort(12, 100, 2000) * (8 if any(states) else 1)
     for alike in islice(cycle(states.values()), trial.if_fast(count)):

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any
 
 from dengine_sm.conformance._commands.mutations import with_odd_texts
 from dengine_sm.conformance._subject.case import Case, Chunks
@@ -17,9 +16,13 @@ from dengine_sm.conformance._subject.example_commands import at_once
 from dengine_sm.conformance._subject.large_states import REMEDY, Growth, other_growths
 from dengine_sm.conformance._subject.observers import in_threads, stumbling
 from dengine_sm.conformance._subject.replicas import Replicas
-from dengine_sm.conformance._subject.subject import Subject, key_reads
+from dengine_sm.conformance._subject.shared_histories import (
+    changes,
+    item_reads,
+)
+from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.conformance._subject.trial import Trial
-from dengine_sm.contract import ApplyResult, Entry
+from dengine_sm.contract import Entry
 from dengine_sm.entries import EntryBlock
 
 _USUAL = 100
@@ -59,63 +62,52 @@ def _many_chunks(case: Case) -> list[EntryBlock]:
     return _cut(case, 500, case.trial.if_fast(singles) if case.trial.has_engine else singles)
 
 
-def _item_reads(trial: Trial) -> Reads:
-    """Return reads that each `get` one of the items that the kit adds to build a large state.
-
-    The workload's own reads do not cover these items.
-    """
-    # The scans of a key-value machine show all items anyway.
-    if trial.growth is None or trial.growth.key is None or trial.is_key_value:
-        return {}
-    step = 1 if trial.if_fast(5) == 5 else 37
-    return key_reads(map(trial.growth.key, range(0, _count(trial), step)))
-
-
-def _state(trial: Trial, driver: Driver) -> dict[str, Any]:
-    return driver.state(_item_reads(trial))
-
-
 def cut_a_long_log(trial: Trial) -> None:
     """Apply a long log in chunks of 100, as one chunk, and in very many chunks; compare them.
 
     The apply rate is measured too, for the report.
     """
-    with trial.case(_history(trial)) as case:
-        usual = case.open()
-        results, lengths = _apply_timed(case, usual)
-        if trial.is_only_an_engine:  # the engine's own checks have made more and larger writes
-            return
-        state = _state(trial, usual)
-        if trial.workload.model and not trial.logs_effects:
-            case.expect_state("a large state", usual, case.last_id)
-            case.expect_results(case.log, results)
+    history, reads = _history(trial), item_reads(trial, _count(trial))
+    if not trial.is_only_an_engine:  # the engine's own checks have made more and larger writes
+        trial.attempt(_compare_cuts, history, reads=reads)
+    with trial.case(history) as case:
+        lengths = _apply_timed(case, driver := case.open())
         if trial.growth and not trial.is_key_value and not trial.logs_effects:
-            _expect_all_items(case, trial.growth, lengths, state)
-        _expect_whole_scan(case, usual)
-        for name, chunks in (("one long chunk", case.chunks), ("many chunks", _many_chunks(case))):
-            case.history = []
-            driver = case.open()
-            observed = driver.apply_all(chunks)
-            case.expect(f"number of results of {name}", len(results), len(observed))
-            pairs = (pair for pair in zip(results, observed, strict=False) if pair[0] != pair[1])
-            case.expect_agreement(f"result of an entry in {name}", *next(pairs, (None, None)))
-            case.expect(f"last_applied() after {name}", usual.last_applied(), driver.last_applied())
-            case.expect_same(f"the state after {name}", state, _state(trial, driver))
+            missing = [name for name, read in reads.items() if read(driver.machine) is None]
+            _expect_all_items(case, trial.growth, lengths, missing)
 
 
-def _apply_timed(case: Case, driver: Driver) -> tuple[list[ApplyResult], list[int]]:
+def _compare_cuts(case: Case) -> None:
+    usual = case.open()
+    results, state = usual.apply_all(_cut(case, _USUAL)), usual.state()
+    if case.trial.workload.model and not case.trial.logs_effects:
+        case.expect_state("a large state", usual, case.last_id)
+        case.expect_results(case.log, results)
+    _expect_whole_scan(case, usual)
+    for name, chunks in (("one long chunk", case.chunks), ("many chunks", _many_chunks(case))):
+        case.history = []
+        driver = case.open()
+        observed = driver.apply_all(chunks)
+        case.expect(f"number of results of {name}", len(results), len(observed))
+        pairs = (pair for pair in zip(results, observed, strict=False) if pair[0] != pair[1])
+        case.expect_agreement(f"result of an entry in {name}", *next(pairs, (None, None)))
+        case.expect(f"last_applied() after {name}", usual.last_applied(), driver.last_applied())
+        case.expect_same(f"the state after {name}", state, driver.state())
+
+
+def _apply_timed(case: Case, driver: Driver) -> list[int]:
     """Apply the case's log, and report how many entries the machine applies per second.
 
     The log's long last chunk is split into chunks of `_USUAL` entries, which are timed. Return the
-    results of all entries, and the machine's `len()` after each timed chunk.
+    machine's `len()` after each timed chunk.
     """
     chunks, first = _cut(case, _USUAL), len(case.chunks) - 1
-    results = driver.apply_all(chunks[:first])
+    driver.apply_all(chunks[:first])
     lengths, rates = [], []
     for chunk in chunks[first:]:
         driver.note_chunk(chunk)
         began = time.perf_counter()
-        results += driver.run(driver.machine.apply_chunk(chunk))
+        driver.run(driver.machine.apply_chunk(chunk))
         rates.append(len(chunk) / (time.perf_counter() - began))
         lengths.append(driver.machine.len())
     measured = [  # the median of three chunks
@@ -123,20 +115,17 @@ def _apply_timed(case: Case, driver: Driver) -> tuple[list[ApplyResult], list[in
         for at in (1, len(rates) - 2)
     ]
     case.trial.properties.append(("apply_rates", measured))
-    return results, lengths
+    return lengths
 
 
-def _expect_all_items(
-    case: Case, growth: Growth, lengths: Sequence[int], state: Mapping[str, Any]
-) -> None:
+def _expect_all_items(case: Case, growth: Growth, lengths: list[int], missing: list[str]) -> None:
     """Check that a machine has dropped no item while a large state was built.
 
     `lengths` has its `len()` after each of many equally long chunks, and must rise evenly. `get`
-    must also find every added item.
+    must also find every added item, so no read may be `missing`.
     """
     trial, step = case.trial, lengths[1] - lengths[0]
     expected = lengths[0] + step * (len(lengths) - 1)
-    missing = [name for name in _item_reads(trial) if state[name] is None]
     counts_items = step > 0 and step % _USUAL == 0
     if counts_items and (trial.workload.grow or lengths[-1] == expected or not missing):
         case.expect("items of a large state that get() does not find", [], missing)
@@ -165,7 +154,7 @@ def renew_a_large_state(trial: Trial) -> None:
     """
     if trial.logs_effects and not trial.growth:
         return
-    _renew(trial, _history(trial), _item_reads(trial))
+    _renew(trial, _history(trial), item_reads(trial, _count(trial)))
     others = other_growths(trial, trial.growth) if trial.growth else ()
     for growth in islice(others, trial.effort(4, 8, 32)):
         if not trial.findings:
@@ -185,8 +174,9 @@ def _renew(trial: Trial, history: Chunks, reads: Reads) -> None:
             again = [entry.data for entry in case.log[:: -len(case.log) // 200]]
             replicas.propose(*again)
             replicas.compare()
-            replicas.propose(*trial.rng.choices(trial.commands, k=60))
+            replicas.propose(*changes(trial, trial.rng, len(case.log), 200))
             replicas.compare()
+            replicas.renew()
 
     run_on_replicas(trial, history, run, reads)
 
@@ -207,7 +197,7 @@ def kill_after_odd_texts(trial: Trial) -> None:
 
 
 def _kill_after(trial: Trial, history: Chunks, what: str) -> None:
-    with trial.case(history) as case:
+    def run(case: Case) -> None:
         directory = trial.directory()
         process = trial.spawn(_apply_and_flush, directory, _many_chunks(case))
         steady = case.open()
@@ -219,7 +209,9 @@ def _kill_after(trial: Trial, history: Chunks, what: str) -> None:
         case.history.append("the process is killed")
         driver = case.open(directory)
         case.expect(f"last_applied() of {what}", steady.last_applied(), driver.last_applied())
-        case.expect_same(what, _state(trial, steady), _state(trial, driver))
+        case.expect_same(what, steady.state(), driver.state())
+
+    trial.attempt(run, history, reads=item_reads(trial, _count(trial)))
 
 
 def _apply_and_flush(

@@ -31,6 +31,7 @@ from dengine_sm.conformance._harness.findings import describe_error, require
 from dengine_sm.conformance._harness.fork_server import Process, open_files
 from dengine_sm.conformance._harness.skips import not_bound
 from dengine_sm.conformance._subject.case import Case
+from dengine_sm.conformance._subject.divergence import blame_the_snapshot
 from dengine_sm.conformance._subject.driver import Driver
 from dengine_sm.conformance._subject.example_commands import at_once
 from dengine_sm.conformance._subject.large_states import PROBES, REMEDY, Growth, measure, noise
@@ -80,6 +81,7 @@ class SnapshotChecks:
             other = case.open(name="another machine")
             other.install(metadata, directory)
             case.expect_state("the installed state", other, metadata.last_included)
+            blame_the_snapshot(case, metadata.last_included.index)
 
         trial.explore(run)
         # The library writes the snapshots of the other machines, between two chunks or from a view.
@@ -90,8 +92,8 @@ class SnapshotChecks:
         large = trial.large_sample(
             trial.effort(200 if trial.is_only_an_engine else 1000, 3000, 50_000)
         )
-        with trial.case([*large, *trial.sample(100), *large]) as case:
-            run(case)
+        if not trial.findings:
+            trial.attempt(run, [*large, *trial.sample(50)], [*trial.sample(100), *large])
         if not (trial.findings or is_ours):
             busy_snapshots.snapshot_under_load(trial)
 

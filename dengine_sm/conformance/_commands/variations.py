@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from random import Random
 from typing import Any
 
@@ -58,7 +58,19 @@ def similar_to(text: str) -> list[str]:
     return [one for one in dict.fromkeys(others) if one != text]
 
 
-def _holding(field: Field, text: str) -> bytes:
+def shape_of(text: str) -> str:
+    """Return a pattern that names of one kind share, such as `a-99` for `job-12`."""
+    return re.sub("[0-9]", "9", re.sub("[A-Z]+", "A", re.sub("[a-z]+", "a", text)))
+
+
+def alike(text: str) -> list[str]:
+    """Return other values of the same shape, those of the same length first; none for zero."""
+    others = (one for one in similar_to(text) if shape_of(one) == shape_of(text) and text != "0")
+    return sorted(others, key=lambda one: (len(one) != len(text), one == "0"))
+
+
+def holding_text(field: Field, text: str) -> bytes:
+    """Return a command with a text in its field, converted to the field's type."""
     kind: Any = {"raw": int, "words": str}.get(field.form, type(field.value))
     try:
         return field.holding(text.encode() if kind is bytes else kind(text))
@@ -66,10 +78,18 @@ def _holding(field: Field, text: str) -> bytes:
         return field.spliced(b"")
 
 
+def with_texts(command: bytes, new_for: Callable[[str], str | None]) -> bytes:
+    """Return a command in which each field holds what `new_for` returns for its text, if any."""
+    for at, old in enumerate(map(text_of, ordinary_fields(command))):
+        for field in ordinary_fields(command)[at : at + 1] if (new := new_for(old)) else ():
+            command = holding_text(field, str(new))
+    return command
+
+
 def renamed(command: bytes, old: str, new: str) -> bytes:
     """Return a command with `new` in the first field that holds `old`, if there is such a field."""
     fields = (one for one in ordinary_fields(command) if text_of(one) == old)
-    return next((_holding(field, new) for field in fields), command)
+    return next((holding_text(field, new) for field in fields), command)
 
 
 def values_in(commands: Iterable[bytes]) -> list[str]:
@@ -91,6 +111,6 @@ def varied(examples: Sequence[bytes]) -> list[bytes]:
                 # A value from another example makes commands use the same item, as in a transfer to
                 # oneself.
                 met = [one for one in known if one[:1].isdigit() == text[:1].isdigit()]
-                command = _holding(field, rng.choice([*similar_to(text)[:8], *met[:8]]))
+                command = holding_text(field, rng.choice([*similar_to(text)[:8], *met[:8]]))
         variants.append(command)
     return [*examples] * (1 + _MOST_VARIANTS // len(examples)) + variants

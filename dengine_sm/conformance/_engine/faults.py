@@ -8,7 +8,7 @@ import resource
 import time
 import tracemalloc
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from itertools import count
 from pathlib import Path
@@ -18,12 +18,18 @@ from typing import Any
 from dengine_sm._base.platform import open_paths
 from dengine_sm._base.processes import held_resources
 from dengine_sm.conformance._engine.operations import generation, latest_generation, numbered
+from dengine_sm.conformance._engine.writes import (
+    FEW_KEYS,
+    small_writes,
+    writes_of_every_size,
+)
+from dengine_sm.conformance._faults.aimed_kills import Call, aimed_kills
 from dengine_sm.conformance._faults.damage import break_descriptors
 from dengine_sm.conformance._harness.fork_server import Process, ProcessFailedError
 from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.conformance._subject.trial import Trial
-from dengine_sm.storage._model import MismatchError
+from dengine_sm.storage._model import MismatchError, ModelledEngine
 from dengine_sm.storage.engine import Engine
 
 _ROWS = 3000
@@ -32,6 +38,8 @@ _WATCHED = [b"row %05d" % number for number in (0, 1, 2, _ROWS - 1)]
 """The keys that are read around a write that is made to fail, to see whether it took effect. The
 write deletes, adds or changes each of these rows.
 """
+_NUMBER = b"number of the call"
+"""The key of a row that each write of a long history sets, as a machine stores `last_applied()`."""
 _SCANNED_ROWS, _SCANNED_ROW_BYTES = 30_000, 600
 
 
@@ -59,6 +67,44 @@ def kill_during_writes(trial: Trial) -> None:
             durable, write_s = next(process)
             time.sleep(write_s * 2 * (number + trial.rng.random()) / kills)
             _kill_and_expect(case, process, directory, durable)
+
+
+def kill_in_a_long_history(trial: Trial) -> None:
+    """Aim kills at the calls of a long history. After each, check the rows, and go on."""
+    if not trial.has_engine or trial.findings:
+        return
+    calls: list[Call] = []
+    for number, rows in enumerate([*small_writes(trial), *writes_of_every_size(trial)], 1):
+        calls.append(("write", {**rows, _NUMBER: b"%d" % len(calls)}))
+        # The gaps grow, since a flush may empty a buffer before it is full.
+        calls += [("flush",)] * (number.bit_count() == 1)
+    calls += [("flush",), ("reopen",)]
+    with trial.case() as case:
+        for directory, at, kill in aimed_kills(trial, Subject.open_engine, calls):
+            name = calls[at][0].replace("reopen", "close() and open")
+            case.history = [f"after {at} writes and flushes: Engine.{name}()", kill]
+            _expect_recovered(case, engine := case.open_engine(directory), calls[: at + 1])
+            engine.close()
+
+
+def _expect_recovered(case: Case, engine: ModelledEngine, calls: Sequence[Call]) -> None:
+    """Expect the rows of the calls up to some write after the last flush; then make the others."""
+    done = int(engine.method(engine.engine, "get", repr(_NUMBER))(_NUMBER) or -1) + 1
+    if ("flush",) in calls[done + 1 : -1]:
+        case.clause = "CRASH-2"
+        raise MismatchError(
+            "the writes after a kill",
+            "all before the last flush()",
+            f"only those of the first {done} calls",
+        )
+    rows = {key: one[key] for _, *written in calls[:done] for one in written for key in one}
+    engine.rows = {key: value for key, value in rows.items() if value is not None}
+    engine.compare(FEW_KEYS)
+    for rows in [one for _, *written in calls[done:][-3:] for one in written] or [{b"new": b"1"}]:
+        engine.write(rows)
+    engine.flush()
+    engine.reopen()
+    engine.compare(FEW_KEYS)
 
 
 def _write_for_ever(subject: Subject, directory: Path) -> Iterator[tuple[int, float]]:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from functools import partial
+from itertools import chain
 from random import Random
 
 import attrs
@@ -14,6 +15,13 @@ import attrs
 from dengine_sm._base.source_lines import defined_at, raised_at
 from dengine_sm.conformance._engine.excerpts import calls_about
 from dengine_sm.conformance._engine.long_views import held_views
+from dengine_sm.conformance._engine.writes import (
+    FEW_KEYS,
+    longest_value,
+    random_changes,
+    small_writes,
+    writes_of_every_size,
+)
 from dengine_sm.conformance._harness.findings import Finding, require
 from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.observers import (
@@ -173,12 +181,6 @@ def numbered(rng: Random, count: int, value_bytes: int = 8) -> dict[bytes, bytes
     return {b"row %d" % number: rng.randbytes(value_bytes) for number in range(count)}
 
 
-def _random_changes(rng: Random, keys: Sequence[bytes], count: int) -> Changes:
-    sizes = (None, None, 0, 1, 8, 8, 8, 100, 3000)
-    chosen = zip(rng.sample(keys, count), rng.choices(sizes, k=count), strict=True)
-    return {key: None if size is None else rng.randbytes(size) for key, size in chosen}
-
-
 def _compare_twice(trial: Trial, engine: ModelledEngine, keys: Sequence[bytes]) -> None:
     """Compare an engine's rows with the expected rows; if it is durable, reopen and repeat."""
     engine.compare(keys)
@@ -188,24 +190,22 @@ def _compare_twice(trial: Trial, engine: ModelledEngine, keys: Sequence[bytes]) 
 
 
 def many_writes(trial: Trial, engine: ModelledEngine) -> None:
-    """Put, overwrite and delete a few keys again and again, between flushes and restarts."""
-    rng, keys = trial.rng, [b"key %d" % number for number in range(40)]
-    count = trial.if_fast(trial.effort(1200, 6000, 100_000))
-    for number in range(1, count + 1):
-        changes = _random_changes(rng, keys, rng.choice([1, 1, 2, 5]))
+    """Put, overwrite and delete rows of every size again and again, between flushes and restarts."""
+    rng, keys = trial.rng, FEW_KEYS
+    for number, changes in enumerate(chain(small_writes(trial), writes_of_every_size(trial)), 1):
         key = next(iter(changes))
         engine.get([key])  # a cache must forget this answer
         engine.write(changes)
         engine.get([key])
-        if number % 100 == 0:
+        if number % 100 == 0 or len(changes) > len(keys):
             engine.compare(keys)
         if number % 500 == 0:
             engine.flush()
     for _ in range(trial.effort(3, 12, 100)):
         _compare_twice(trial, engine, keys)
-        engine.write(_random_changes(rng, keys, 10))
+        engine.write(random_changes(rng, keys, 10))
     engine.write({})  # installing a snapshot may make an empty write
-    engine.write(dict.fromkeys(keys))
+    engine.write(dict.fromkeys([*keys, *engine.rows]))
     _compare_twice(trial, engine, keys[:5])
 
 
@@ -236,7 +236,7 @@ def large_values(trial: Trial, engine: ModelledEngine) -> None:
     """Write megabytes at once beside an open view; then shrink and delete the values."""
     engine.write({b"small": b"1"})
     old = engine.view()
-    most = min(trial.limits.max_value_bytes if trial.is_key_value else 1 << 20, 1 << 20)
+    most = longest_value(trial)
     noise = trial.rng.randbytes(most)
     keys = [b"large %03d" % number for number in range(trial.effort(12, 80, 600))]
     _write_watched(engine, {key: key + noise[at:] for at, key in enumerate(keys)})
@@ -330,31 +330,34 @@ def old_views(trial: Trial, engine: ModelledEngine) -> None:
     empty = engine.view()
     engine.write(numbered(rng, 2500))
     keys = [*engine.rows, *(b"new %d" % number for number in range(500))]
+    engine.write({FEW_KEYS[0]: rng.randbytes(longest_value(trial))})
     scanned = engine.view()
     compare_next = scanned.begin_scan()
     compare_next(10)
     for _ in range(3):
-        engine.write(_random_changes(rng, keys, 1500))
+        engine.write(random_changes(rng, keys, 1500))
         twin = engine.view()
         views.append(engine.view())  # this view is not read before the next write
         twin.close()
         for _ in range(trial.if_fast(trial.effort(50, 100, 5000))):
-            engine.write(_random_changes(rng, keys[:20], 2))
+            engine.write(random_changes(rng, keys[:20], 2))
+    for rows in writes_of_every_size(trial):
+        engine.write(rows)
     engine.flush()
     engine.compare(keys[:20])
     engine.note("View.scan(continued after later writes)")
     compare_next(None)
     for view in [views[1], empty, scanned, views[2], views[0]]:
-        view.get([*keys[:5], *rng.sample(keys, 20)])
+        view.get([*keys[:5], *FEW_KEYS[:2], *rng.sample(keys, 20)])
         view.scan()
         view.close()
-        engine.write(_random_changes(rng, keys, 50))
+        engine.write(random_changes(rng, keys, 50))
     # A node's limited scan ends early, and its thread may hold the closed view during a write.
     with engine.view() as view:
         compare_next = view.begin_scan()
         compare_next(1)
         engine.note("View.scan(left unfinished; its iterator outlives the view)")
-    engine.write(_random_changes(rng, keys[:20], 20))
+    engine.write(random_changes(rng, keys[:20], 20))
     engine.compare(keys[:20])
     del compare_next  # a native iterator must not outlive its database
     _compare_twice(trial, engine, keys[:20])

@@ -11,6 +11,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import cycle, islice, product
 
+from dengine_sm.conformance._engine.writes import (
+    FEW_KEYS,
+    writes_of_every_size,
+)
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.storage._model import MOST_KEYS, Changes, MismatchError, ModelledEngine, brief
 
@@ -170,7 +174,8 @@ def each_write_beside_a_view(trial: Trial, engine: ModelledEngine) -> None:
     """Open a view, as a snapshot does, make one or two writes of a row, and then read the view.
 
     Every kind of write meets every kind of row: absent, stored, overwritten or deleted, either just
-    now or before a restart. The view is unread until then, or in the middle of a scan.
+    now or before a restart. The view is unread until then, or in the middle of a scan. Then
+    every size of write meets every size of row.
     """
     pasts = [(), (b"1",), (b"0", b"1"), (b"1", None)]
     changes = [change for length in (1, 2) for change in product((b"2", None), repeat=length)]
@@ -198,3 +203,13 @@ def each_write_beside_a_view(trial: Trial, engine: ModelledEngine) -> None:
             view.get([key])
             view.scan(key, key + b"\0")
         engine.get([key])
+    for number, rows in enumerate(writes_of_every_size(trial), 1):
+        with engine.view() as view:
+            engine.write(rows)
+            if number % 4 == 0:
+                engine.flush()
+            view.get([*rows][:10])
+            view.scan(b"", b"row 2")
+        if number % 14 == 0:
+            _settle(trial, engine)
+        engine.get([*FEW_KEYS[:2], *rows][:10])

@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import random
-import sys
-import threading
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
@@ -83,34 +79,6 @@ def flush_each(
         driver.flush(name)
         yield ReturnedCall(name, driver.last_applied())
     _RUNNING.append(driver)
-
-
-def die_at_a_change(
-    subject: Subject, directory: Path, chunks: Sequence[EntryBlock], changes: int
-) -> Iterator[None]:
-    """Apply and flush chunks, and simulate a crash once the files have changed `changes` times.
-
-    The process exits without any cleanup. If the machine finishes with fewer changes to the files
-    in `directory`, the generator yields once, to tell the caller that there was no crash.
-    """
-    driver, seen = subject.open(directory), list[object]()
-
-    def watch(_frame: object, event: str, _argument: object) -> None:
-        with suppress(OSError):  # another thread has removed a file
-            if event == "c_return":
-                stats = [(one.path, one.stat()) for one in os.scandir(directory)]
-                files = {(path, one.st_size, one.st_mtime_ns) for path, one in stats}
-                seen.extend([] if files in seen[-1:] else [files])
-            if len(seen) > changes:
-                os._exit(0)
-
-    threading.setprofile(watch)
-    sys.setprofile(watch)
-    for chunk in chunks:
-        driver.apply(chunk)
-        driver.flush()
-    driver.stop()
-    yield
 
 
 def kill_somewhere(process: Process, rng: random.Random) -> list[ReturnedCall]:

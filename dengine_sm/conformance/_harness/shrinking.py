@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 T = TypeVar("T")
 
 SHRINKING_STEPS = 20_000
-"""The number of steps that all attempts to shrink one history may replay together."""
+"""The number of steps that attempts to shrink a history may replay without much progress."""
 STEPS_OF_AN_ATTEMPT = 50
 """The steps that an attempt counts in addition to its own, for starting its machines."""
+_LONG = 4000
+"""The budget is granted once more for this many steps, which suffices to halve a long history."""
 
 
 def shortened(
@@ -21,18 +24,21 @@ def shortened(
 ) -> list[T]:
     """Shrink a list of steps by removing ever smaller runs, as long as `fails` stays true.
 
-    It ends when no single step can be removed, or when the attempts have spent `budget`. `size_of`
-    returns the number of steps that an attempt counts.
+    It ends when no single step can be removed, or when the attempts have spent `budget` without
+    removing a third of the steps. `size_of` returns the number of steps that an attempt counts.
     """
     best, size = [*steps], max(len(steps) // 2, 1)
+    goal, left = math.inf, 0.0
     while True:
         before = len(best)
         # Start at the end, because the steps after the failure are the easiest to remove.
         for end in range(before, 0, -size):
-            if budget <= 0:
+            if (length := size_of(best)) < goal:
+                goal, left = length * 2 / 3, budget * (1 + length / _LONG)
+            if left <= 0:
                 return best
             fewer = best[: max(end - size, 0)] + best[end:]
-            budget -= STEPS_OF_AN_ATTEMPT + size_of(fewer)
+            left -= STEPS_OF_AN_ATTEMPT + size_of(fewer)
             best = fewer if fails(fewer) else best
         if size == 1 and len(best) == before:
             return best

@@ -14,12 +14,11 @@ from dengine_sm.conformance._commands.mutations import ODD_KEYS, mutants_of, wit
 from dengine_sm.conformance._commands.times import WAITS_MS
 from dengine_sm.conformance._harness.history import Step, draw_history
 from dengine_sm.conformance._life.node import ODD_NAME, Action, Host
-from dengine_sm.conformance._subject.case import Case
-from dengine_sm.conformance._subject.example_commands import Example, at_once
 from dengine_sm.conformance._subject.large_states import Growth, keys_in, noise
+from dengine_sm.conformance._subject.shared_histories import TEXT_SIZES, changes, long_fields
 from dengine_sm.conformance._subject.subject import key_reads, query_reads
 from dengine_sm.conformance._subject.trial import Trial
-from dengine_sm.kv import Delete, Put, encode_command
+from dengine_sm.kv import Put, encode_command
 
 _WORK = {"commands": 20, "odd_commands": 3, "read": 8, "wait": 3, "flush": 3, "cancel": 3}
 _EVENTS = {"snapshot": 3, "restart": 1, "kill": 3, "kill_idle": 1, "restore": 1}
@@ -27,7 +26,6 @@ _EVENTS |= {"defragment": 1, "rename": 1, "copy": 1, "lose_state": 1}
 _MOST_KEYS = 200
 _MOST_KEY_BYTES = 100_000
 _IN_A_LINE = 8
-_SIZES = (300, 5000, 70_000, 140_000, 1_100_000)
 
 START = Action("a node starts in a new process", Host.start)
 _START_MOVED = attrs.evolve(START, words=f"{START.words}, on a path that ends with {ODD_NAME}")
@@ -62,8 +60,7 @@ def histories(trial: Trial) -> Iterator[list[Step]]:
             "change_items read many_commands wait commands"
         )
         yield steps("large_values flush kill_idle restore")
-    fields = (at for at, one in enumerate(_examples(trial)) if _longest_text(trial, one))
-    for at in islice(fields, trial.effort(2, 6, 32)):
+    for at, _ in enumerate(long_fields(trial)):
         yield [Step("long_text", at), *steps("flush kill_idle")]
 
 
@@ -72,7 +69,7 @@ class Script:
 
     def __init__(self, trial: Trial) -> None:
         self._trial = trial
-        self._examples = _examples(trial)
+        self._examples = () if trial.is_key_value else trial.examples[:32]
         self._keys = dict.fromkeys(ODD_KEYS[:4])
         """The keys that are read with `get` to compare states, as an ordered set. The texts and
         numbers in proposed commands are added, because the machine may store items under them.
@@ -103,7 +100,7 @@ class Script:
         return Action(words, Host.look, (reads, takes_snapshot))
 
     def _ask_for(self, growth: Growth, number: int) -> None:
-        for name in _names(growth, number):
+        for name in growth.names(number):
             self._queries += [field.holding(name) for field in self._query_fields[:12]]
 
     def _propose(self, commands: Sequence[bytes], size: int, words: str = "") -> Action:
@@ -232,34 +229,24 @@ class Script:
             yield self._propose(commands, 500, f"{self._items:,} new items")
 
     def change_items(self, step: Step) -> Iterator[Action]:
-        rng = step.rng()
-        if not (growth := self._trial.growth):
-            return
-        numbers = rng.sample(range(self._items), 150)
-        commands = [growth.command(number, rng.choice(("", "new"))) for number in numbers[:50]]
-        texts = [one.field for one in self._examples if _is_text(one)]
-        for number in numbers[50:]:
-            if self._trial.is_key_value and growth.key:
-                commands.append(encode_command(Delete(growth.key(number))))
-            elif texts:
-                commands += map(rng.choice(texts).holding, _names(growth, number))
+        commands = changes(self._trial, step.rng(), self._items, 200)
         yield self._propose(commands, 500, "commands that repeat, change or delete items")
 
     def large_values(self, step: Step) -> Iterator[Action]:
         rng = step.rng()
         trial, commands, shorter = self._trial, [], []
-        sizes = (*_SIZES, trial.effort(4, 17, 65) << 20)  # a server takes commands of 4 MiB
+        sizes = (*TEXT_SIZES, trial.effort(4, 17, 65) << 20)  # a server takes commands of 4 MiB
         if trial.is_key_value:
             for size in sizes:
                 key = rng.randbytes(min(size, trial.limits.max_key_bytes))
                 value = rng.randbytes(min(size, trial.limits.max_value_bytes))
                 commands.append(encode_command(Put(key, value)))
-                if size in _SIZES[::2]:
+                if size in TEXT_SIZES[::2]:
                     shorter.append(encode_command(Put(key, value[::3])))
         elif growth := trial.growth:
             commands += growth.earlier
             for number, text in enumerate(
-                ["a" * _SIZES[-1], *(noise(one, rng.randbytes) for one in sizes)]
+                ["a" * TEXT_SIZES[-1], *(noise(one, rng.randbytes) for one in sizes)]
             ):
                 with suppress(Exception):  # the command's format may not hold such a text
                     commands.append(growth.command(number, text))
@@ -271,45 +258,9 @@ class Script:
     def long_text(self, step: Step) -> Iterator[Action]:
         """Commit an example command with the longest text that its field accepts.
 
-        The step's seed is the position of the example in `self._examples`.
+        The step's seed is the position of the field among the `long_fields`.
         """
-        example = self._examples[step.seed]
-        size = _longest_text(self._trial, example)
+        example, size = next(islice(long_fields(self._trial), step.seed, None))
         words = f"{self._trial.describe(example.command)} with {size:,} characters"
         commands = [*example.earlier, example.field.holding(noise(size, step.rng().randbytes))]
         yield self._propose(commands, 500, f"{words} in place of {example.field.value!r}")
-
-
-def _examples(trial: Trial) -> Sequence[Example]:
-    return () if trial.is_key_value else trial.examples[:32]
-
-
-def _names(growth: Growth, number: int) -> list[str]:
-    """Return the texts that identify item `number`, such as its key.
-
-    They are the texts in the command that adds this item, except those that are also in the command
-    for the next item.
-    """
-    own, other = (keys_in([growth.command(one, "")]) for one in (number, number + 1))
-    return [key.decode(errors="ignore") for key in own if key not in other]
-
-
-def _longest_text(trial: Trial, example: Example) -> int:
-    """Return the length of the longest text that the machine accepts in one field of a command.
-
-    Only the lengths in `_SIZES` are tried. Return 0 if the shortest is rejected, or if the field
-    holds no text.
-    """
-    longest = 0
-    for size in _SIZES if _is_text(example) else ():
-        chunks = at_once([*example.earlier, example.field.holding("a" * size)])
-        # An exception is ignored here, because the node will get it too, and report it.
-        with Case(trial, trial.with_settings(chunks)) as case:
-            if not case.open().apply_all(case.chunks)[-1].succeeded:
-                break
-        longest = size
-    return longest
-
-
-def _is_text(example: Example) -> bool:
-    return example.is_accepted and example.field.takes_text

@@ -17,33 +17,41 @@ from dengine_sm.conformance._harness.fork_server import ProcessDiedError
 from dengine_sm.conformance._harness.history import Note, Step, shortest_failure
 from dengine_sm.conformance._life.node import Action, Host, Report, perform, source_of
 from dengine_sm.conformance._life.steps import Script, histories
+from dengine_sm.conformance._subject.divergence import explained
 from dengine_sm.conformance._subject.driver import Driver, Reads
 from dengine_sm.conformance._subject.trial import Trial
-from dengine_sm.contract import ApplyResult, LogId, SupportsAnswerLimit
+from dengine_sm.contract import ApplyResult, Entry, LogId, SupportsAnswerLimit
 from dengine_sm.errors import SnapshotError
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine
 
 _STEPS_OF_A_LIFE = 300
 """A history on a real node counts as this many steps of the budget for shrinking."""
+_RELOADS = Host.start, Host.restart, Host.defragment, Host.together
 
 
 def live_beside_a_twin(trial: Trial) -> None:
     """Run histories on a real node beside reference replicas, until one fails; shrink that one."""
     attempts = trial.shrinking_steps // _STEPS_OF_A_LIFE
     for history in histories(trial):
-        for one in shortest_failure(partial(_live, trial), history, attempts):
-            is_of_snapshot = one.error == SnapshotError.__name__
-            trial.keep([attrs.evolve(one, clause="SNAP-2") if is_of_snapshot else one])
+        failed: list[_Twins] = []
+        for one in shortest_failure(partial(_live, trial, failed), history, attempts):
+            clause = "SNAP-2" if one.error == SnapshotError.__name__ else ""
+            # If replicas without a node differ too, they tell the clause and the needed commands.
+            is_shrunk = attempts and failed and not one.has_hung
+            simpler = is_shrunk and explained(trial, [*failed[-1].steps, None], failed[-1].reads)
+            trial.keep([simpler or attrs.evolve(one, clause=clause)])
         if trial.findings:
             return
 
 
-def _live(trial: Trial, history: Sequence[Step], note: Note) -> None:
+def _live(trial: Trial, failed: list[_Twins], history: Sequence[Step], note: Note) -> None:
+    """Run a history, and leave its reference replicas in `failed` unless it passes."""
     actions = [*Script(trial).actions(history)]
     with ExitStack() as stack:
         stack.callback(trial.discard)
         stack.callback(source_of(trial.subject).discard_tree, root := trial.directory())
         twins = _Twins(trial, [stack.enter_context(closing(one)) for one in _open_twins(trial)])
+        failed.append(twins)
         for part in _by_process(actions):
             process = trial.spawn(perform, str(root), twins.last.index, twins.times, part)
             try:
@@ -51,6 +59,7 @@ def _live(trial: Trial, history: Sequence[Step], note: Note) -> None:
                     for line in action.words.splitlines():
                         note(line)
                     twins.follow(report := next(process))
+                    twins.steps += [None] * (action.method in _RELOADS)
                     if action.method is Host.look:
                         twins.compare(report, action.args[0])
             except ProcessDiedError:
@@ -59,6 +68,7 @@ def _live(trial: Trial, history: Sequence[Step], note: Note) -> None:
             finally:
                 process.kill()
                 process.wait()
+    failed.pop()
 
 
 def _by_process(actions: Sequence[Action]) -> Iterator[Sequence[Action]]:
@@ -87,12 +97,16 @@ class _Twins:
     drivers: Sequence[Driver]
     last: LogId = LogId.ZERO
     times: tuple[int, int] = (FIRST_TIME_MS, 0)
+    steps: list[Entry | None] = attrs.field(factory=list)
+    """The entries so far, with None where the node may have loaded its state."""
+    reads: Reads | None = None
 
     def follow(self, report: Report) -> None:
         require("a warning of the node", not report.faults, "none", "\n".join(report.faults))
         observed = {result.index: result for result in report.results}
         for chunk in report.chunks:
             self.last, self.times = chunk.last_id, chunk.times[-1]
+            self.steps += chunk
             for twin in self.drivers:
                 results = twin.run(twin.machine.apply_chunk(chunk))
                 for command, due in zip(chunk.payloads, results, strict=True):
@@ -106,7 +120,7 @@ class _Twins:
 
     def compare(self, report: Report, reads: Reads) -> None:
         expect("last_applied() of the node", self.last, report.last_applied)
-        twin = self.drivers[-1 if report.snapshot else 0]
+        twin, self.reads = self.drivers[-1 if report.snapshot else 0], reads
         _expect_same("the state of the node", due := twin.state(reads), report.state)
         if report.snapshot is None:
             return

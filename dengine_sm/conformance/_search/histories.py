@@ -13,6 +13,9 @@ from dengine_sm.conformance._commands.mutations import FIXED, mutants_of, trunca
 from dengine_sm.conformance._commands.times import AWKWARD_TIMES_MS, FIRST_TIME_MS, GAPS_MS
 from dengine_sm.conformance._commands.variations import renamed, similar_to, values_in
 from dengine_sm.conformance._harness.findings import Steps
+from dengine_sm.conformance._subject.shared_histories import (
+    NamePool,
+)
 from dengine_sm.conformance._subject.tally import Tally
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.contract import Entry
@@ -71,8 +74,8 @@ class Histories:
         values. The other fields stay, so different keys get equal values. All variants of an
         example run before the next example, which may delete the items.
 
-        The last history instead repeats unchanged examples many times, to exceed any fixed
-        capacity.
+        Further histories take all names from a small pool. The last history repeats unchanged
+        examples many times, to exceed any fixed capacity.
         """
         accepted = [one for one, reason in self._tally.commands.items() if reason is None]
         examples = ([one for one in self._examples if one in accepted] or accepted)[:12]
@@ -87,6 +90,9 @@ class Histories:
             asked = {renamed(one, old, new): None for one in queries[:4] for new in names[:5]}
             steps += self._entries(examples, FIRST_TIME_MS)
             yield History(steps, [*asked], uses_processes=True)
+        pool = NamePool(self._trial)
+        for _ in range(self._trial.if_fast(self._trial.effort(2, 40, 1000))):
+            yield History(self._steps(pool.commands(60), pool.commands(10)), pool.queries)
         steps = self._steps(examples)
         for one in examples[:2]:
             steps += [*self._entries([one] * self._trial.if_fast(110), FIRST_TIME_MS), None]

@@ -11,6 +11,7 @@ divergence.py          explains why those replicas differ
 observers.py           threads that read while entries are applied
 example_commands.py    the fields and kinds of the workload's commands
 large_states.py        the commands that add items to the state
+shared_histories.py    changes of many items, long texts and related names, for all checks
 key_value_workload.py  the commands and reads for key-value machines
 key_value_model.py     the expected results of those commands
 calls.py               the lines that show a history in a finding

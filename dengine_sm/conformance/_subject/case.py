@@ -18,7 +18,7 @@ from dengine_sm.conformance._commands.times import FIRST_TIME_MS
 from dengine_sm.conformance._harness.findings import Finding, differ, shown_apart
 from dengine_sm.conformance._harness.fork_server import described
 from dengine_sm.conformance._subject.calls import ChunkCall, spelled_out
-from dengine_sm.conformance._subject.driver import Driver
+from dengine_sm.conformance._subject.driver import NO_READS, Driver, Reads
 from dengine_sm.conformance._subject.effect_log import EffectLog
 from dengine_sm.conformance._subject.shapes import ShapeError
 from dengine_sm.conformance.workload import Model
@@ -47,10 +47,11 @@ class Case:
     Args:
         trial: the run of the check, which has the state machine under test.
         chunks: the commands; or another case, to use its log again.
+        reads: more reads that show the state, besides those of the workload.
     """
 
-    def __init__(self, trial: Trial, chunks: Chunks | Case = ()) -> None:
-        self.trial = trial
+    def __init__(self, trial: Trial, chunks: Chunks | Case = (), reads: Reads = NO_READS) -> None:
+        self.trial, self.reads = trial, reads
         self.findings: list[Finding] = []
         self.history: list[str] = []
         self.clause = ""
@@ -219,12 +220,13 @@ class Case:
 
     def _construct(self, directory: Path | None = None) -> Driver:
         driver = self.trial.subject.open(self.trial.state_directory(directory), start=False)
+        driver.reads.update(self.reads)
         self._drivers.append(driver)
         return driver
 
     def _new_model(self) -> Model:
         new_model = self._reference
-        if new_model and not self.trial.workload.queries:
+        if new_model and not (self.trial.workload.queries or self.reads):
             return new_model()
         driver = self._construct()
         driver.start()

@@ -16,8 +16,6 @@ from dengine_sm.contract import Entry
 from dengine_sm.entries import EntryBlock
 
 _MOST_BLAMED = 20
-_LONG = 4000
-"""The steps for shrinking are granted once more for this many entries, to halve a long history."""
 _RENEWAL: Sequence[Entry | None] = [None]
 
 
@@ -32,17 +30,16 @@ def run_on_replicas(
         run(case, replicas)
     if case.findings:  # later findings follow from the first, and have the same history
         singles = [entry for step in steps for entry in step or _RENEWAL]
-        trial.keep([_explained(case, singles, reads) or case.findings[0]])
+        trial.keep([explained(trial, singles, reads) or case.findings[0]])
     trial.discard()
 
 
-def _explained(case: Case, steps: list[Entry | None], reads: Reads | None) -> Finding | None:
+def explained(trial: Trial, steps: Steps, reads: Reads | None) -> Finding | None:
     """Shrink a history in which replicas disagreed or raised, and return the shorter finding.
 
     Return None if the history cannot be shrunk. That is so if the failure does not recur with one
     entry in each chunk, or if the log holds the effects of commands, as that of a `Machine` does.
     """
-    trial = case.trial
     # A log of effects cannot be shrunk, because each effect needs all effects before it.
     if trial.logs_effects:
         return None
@@ -57,8 +54,14 @@ def _explained(case: Case, steps: list[Entry | None], reads: Reads | None) -> Fi
     steps = [*finding.steps]  # they end at the failure
     if rejected and fails(accepted := [one for at, one in enumerate(steps) if at not in rejected]):
         steps = accepted
-    budget = trial.shrinking_steps * (1 + len(steps) / _LONG)
-    return blame(trial, shortened(steps, fails, budget), reads)
+    return blame(trial, shortened(steps, fails, trial.shrinking_steps), reads)
+
+
+def blame_the_snapshot(case: Case, index: int, reads: Reads | None = None) -> None:
+    """Replace a case's findings by one of SNAP-2, if a quiet snapshot at `index` is wrong too."""
+    found = replay(case.trial, [*case.log[:index], None], reads)[0] if case.findings else None
+    if found and found.clause == "SNAP-2":
+        case.findings = [found]
 
 
 def blame(trial: Trial, steps: Steps, reads: Reads | None) -> Finding | None:

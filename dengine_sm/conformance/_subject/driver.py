@@ -38,6 +38,7 @@ from dengine_sm.kv import Range
 Result = TypeVar("Result")
 Reads = Mapping[str, Callable[[Any], Any]]
 """Functions that read from a machine, by the name under which a finding shows them."""
+NO_READS: Reads = {}
 
 
 def reads_for(finding: Finding, reads: Reads) -> Reads:

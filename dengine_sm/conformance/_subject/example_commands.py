@@ -36,6 +36,11 @@ def at_once(*chunks: Sequence[bytes]) -> Chunks:
     return [[(command, 0) for command in chunk] for chunk in chunks if chunk]
 
 
+def in_chunks_of(size: int, commands: Sequence[bytes]) -> Chunks:
+    """Return a history with `size` commands in each chunk, in which no time passes."""
+    return at_once(*(commands[at : at + size] for at in range(0, len(commands), size)))
+
+
 def find_examples(trial: Trial) -> list[Example]:
     """Run random commands of the workload, and return the fields in them that the kit can vary.
 

@@ -12,7 +12,7 @@ import attrs
 
 from dengine_sm.conformance._commands.messages import Field, bytes_of, readings
 from dengine_sm.conformance._subject.case import Case
-from dengine_sm.conformance._subject.example_commands import at_once
+from dengine_sm.conformance._subject.example_commands import Example, at_once
 from dengine_sm.kv import Put, encode_command
 
 if TYPE_CHECKING:
@@ -44,6 +44,11 @@ class Growth:
     def commands(self, count: int, text: str = "") -> list[bytes]:
         """Return the commands that add `count` different items, each of which holds `text`."""
         return [self.command(number, text) for number in range(count)]
+
+    def names(self, number: int) -> list[str]:
+        """Return the texts in the command for an item that the next item's command lacks."""
+        own, other = (keys_in([self.command(one, "")]) for one in (number, number + 1))
+        return [key.decode(errors="ignore") for key in own if key not in other]
 
 
 def find_growth(trial: Trial) -> Growth | None:
@@ -83,11 +88,16 @@ def other_growths(trial: Trial, first: Growth) -> Iterator[Growth]:
             known += commands
 
 
-def _candidates(trial: Trial) -> list[Growth]:
+def name_fields(trial: Trial) -> list[Example]:
+    """Return the fields of accepted commands that may hold the name of an item."""
     if trial.is_key_value or trial.workload.is_bounded or trial.logs_effects:
         return []
     examples = [one for one in trial.examples if one.is_accepted and _takes_names(one.field)]
-    return [Growth(partial(_renamed, one.field), one.earlier) for one in examples[:_MOST_FIELDS]]
+    return examples[:_MOST_FIELDS]
+
+
+def _candidates(trial: Trial) -> list[Growth]:
+    return [Growth(partial(_renamed, one.field), one.earlier) for one in name_fields(trial)]
 
 
 def measure(trial: Trial, growth: Growth, text: str = "") -> tuple[int, int]:

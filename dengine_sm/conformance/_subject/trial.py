@@ -33,11 +33,13 @@ from dengine_sm.conformance._harness.shrinking import (
 from dengine_sm.conformance._harness.skips import not_bound, not_tested
 from dengine_sm.conformance._subject.authors_code import classes_of
 from dengine_sm.conformance._subject.case import Case, Chunks
+from dengine_sm.conformance._subject.driver import NO_READS, Reads, reads_for
 from dengine_sm.conformance._subject.example_commands import (
     Example,
     at_once,
     by_kind,
     find_examples,
+    in_chunks_of,
 )
 from dengine_sm.conformance._subject.key_value_workload import key_value_workload
 from dengine_sm.conformance._subject.large_states import Growth, find_growth
@@ -49,6 +51,7 @@ from dengine_sm.contract import SupportsEvaluation, SupportsSettings, Survives, 
 from dengine_sm.kv import Configure, KeyValueStateMachine, Limits, MemoryEngine, decode_command
 
 T = TypeVar("T")
+_Run = Callable[[Case], None]
 
 LOAD_REMEDY = "put the class at module level, and let the fixture ask for no other fixtures"
 
@@ -251,9 +254,7 @@ class Trial(BaseTrial):
         """
         if self.growth is None:
             return self.sample(entries)
-        commands = self.growth.commands(entries)
-        chunks = (commands[at : at + 100] for at in range(0, entries, 100))
-        return at_once(self.growth.earlier, *chunks)
+        return [*at_once(self.growth.earlier), *in_chunks_of(100, self.growth.commands(entries))]
 
     @functools.cached_property
     def commands(self) -> list[bytes]:
@@ -310,9 +311,7 @@ class Trial(BaseTrial):
         """A way to build a large state; None if the kit knows none."""
         return find_growth(self)
 
-    def explore(
-        self, run: Callable[[Case], None], commands: SearchStrategy[bytes] | None = None
-    ) -> None:
+    def explore(self, run: _Run, commands: SearchStrategy[bytes] | None = None) -> None:
         """Call `run` with random histories; keep each finding with its shortest history."""
         commands = self.strategy if commands is None else commands
         # A `Machine` may have a finding for each of its converters.
@@ -320,19 +319,14 @@ class Trial(BaseTrial):
         while len(self.findings) < most and (finding := self._search(run, commands)):
             self.findings[finding.what] = finding
 
-    def _search(
-        self, run: Callable[[Case], None], commands: SearchStrategy[bytes]
-    ) -> Finding | None:
+    def _search(self, run: _Run, commands: SearchStrategy[bytes]) -> Finding | None:
         """Return a finding that is new to this trial, with its shortest history, or None."""
         shortest: tuple[Chunks, Finding] | None = None
         budget = 0
 
         def fails(chunks: Chunks) -> bool:
             nonlocal shortest
-            with Case(self, self.with_settings(chunks)) as case:
-                run(case)
-            self.discard()
-            for finding in case.findings:
+            for finding in self._findings_of(run, chunks):
                 if finding.what not in self.findings and (
                     shortest is None or finding.what == shortest[1].what
                 ):
@@ -360,9 +354,52 @@ class Trial(BaseTrial):
             with suppress(_FoundError, _ShortEnoughError, Flaky):
                 _for_each(_histories(commands), count, self.seed, attempt)
         assert shortest is not None
-        numbered = [(at, entry) for at, chunk in enumerate(shortest[0]) for entry in chunk]
-        shortened(numbered, lambda few: few and fails(_in_chunks(few)), self.shrinking_steps)
-        return shortest[1]
+        return self._shrunk(shortest[1], run, shortest[0])
+
+    def attempt(
+        self, run: _Run, chunks: Chunks, later: Chunks = (), reads: Reads = NO_READS
+    ) -> None:
+        """Call `run` with one history, and keep its findings, the first with a shrunk history.
+
+        Args:
+            run: must cope with any part of the history.
+            chunks: the history.
+            later: more chunks, which begin at `Case.half` however far both parts are shrunk.
+            reads: see `Case`.
+        """
+        if found := self._findings_of(run, chunks, later, reads):
+            self.keep([self._shrunk(found[0], run, chunks, later, reads), *found[1:]])
+
+    def _findings_of(
+        self, run: _Run, chunks: Chunks, later: Chunks = (), reads: Reads = NO_READS
+    ) -> list[Finding]:
+        with Case(self, self.with_settings([*chunks, *later]), reads) as case:
+            case.half = len(case.chunks) - len(later) if later else case.half
+            run(case)
+        self.discard()
+        return case.findings
+
+    def _shrunk(
+        self,
+        finding: Finding,
+        run: _Run,
+        chunks: Chunks,
+        later: Chunks = (),
+        reads: Reads = NO_READS,
+    ) -> Finding:
+        def fails(few: list[tuple[int, tuple[bytes, int]]]) -> bool:
+            nonlocal finding
+            split = sum(at < len(chunks) for at, _ in few)
+            parts = _in_chunks(few[:split]), _in_chunks(few[split:])
+            for one in self._findings_of(run, *parts, reads_for(finding, reads)) if few else ():
+                if (one.what, one.error) == (finding.what, finding.error):
+                    finding = one
+                    return True
+            return False
+
+        numbered = [(at, entry) for at, chunk in enumerate([*chunks, *later]) for entry in chunk]
+        shortened(numbered, fails, 0 if finding.has_hung else self.shrinking_steps)
+        return finding
 
     def with_settings(self, chunks: Chunks) -> Chunks:
         """Return `chunks`, preceded by the command that stores the machine's settings, if any.
