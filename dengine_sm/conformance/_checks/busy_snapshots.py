@@ -1,4 +1,4 @@
-"""Tests a snapshot whose worker threads are delayed during very many writes (SNAP-1)."""
+"""Tests a snapshot whose worker threads are delayed during one chunk or very many (SNAP-1)."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from unittest import mock
 from dengine_sm._base.threads import awaited
 from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.divergence import blame_the_snapshot
+from dengine_sm.conformance._subject.driver import Driver, Reads
 from dengine_sm.conformance._subject.example_commands import in_chunks_of
 from dengine_sm.conformance._subject.large_states import keys_in, noise
 from dengine_sm.conformance._subject.shapes import coroutine_of, results_of, returned
@@ -25,10 +26,11 @@ from dengine_sm.conformance._subject.shared_histories import (
 )
 from dengine_sm.conformance._subject.subject import key_reads
 from dengine_sm.conformance._subject.trial import Trial
-from dengine_sm.contract import ApplyResult, Entry, SnapshotMetadata
+from dengine_sm.contract import ApplyResult, SnapshotMetadata
+from dengine_sm.entries import EntryBlock
 
 _IS_SNAPSHOT = ContextVar("is_snapshot", default=False)
-_STALLED_S = 0.5
+_STALLED_S = 0.1
 
 
 @types.coroutine
@@ -101,12 +103,7 @@ class Delay:
                 self._released.set()
 
     async def snapshot(
-        self,
-        machine: Any,
-        directory: Path,
-        meanwhile: Sequence[Sequence[Entry]],
-        *,
-        flushes: bool = False,
+        self, machine: Any, directory: Path, meanwhile: Sequence[EntryBlock], flushes: bool
     ) -> tuple[SnapshotMetadata, list[ApplyResult]]:
         """Write a snapshot while chunks are applied; return its metadata, and their results."""
         last, context, results = machine.last_applied(), copy_context(), []
@@ -142,17 +139,41 @@ def snapshot_under_load(trial: Trial) -> None:
         commands = [growth.command(n, noise(size)) for n in range(count + 200)] if growth else []
         meanwhile += in_chunks_of(100, commands)
     reads = key_reads(keys_in(growth.commands(count + 200)[::7]) if growth else ())
-    trial.attempt(_overtake_heavily, before, meanwhile, reads)
+
+    def run(case: Case) -> None:
+        (driver := case.open()).apply_all(case.chunks[: case.half])
+        overtake(case, driver, case.chunks[case.half :], case.reads, is_heavy=True)
+
+    trial.attempt(run, before, meanwhile, reads)
 
 
-def _overtake_heavily(case: Case) -> None:
-    driver, directory, chunks = case.open(), case.trial.directory(), case.chunks[case.half :]
-    driver.apply_all(case.chunks[: case.half])
-    state, delay = driver.state(), Delay(_STALLED_S)
-    case.history = [f"generate_snapshot_data(at {driver.last_applied()}) begins"]
-    case.history += [f"  its threads wait for {len(chunks)} more chunks and a flush"]
-    metadata, _ = driver.run(delay.snapshot(driver.machine, directory, chunks, flushes=True))
-    other = case.open(name="another machine")
+def overtake(
+    case: Case, driver: Driver, chunks: Sequence[EntryBlock], reads: Reads, is_heavy: bool = False
+) -> bool:
+    """Apply chunks during a snapshot, which must not show them; tell whether they overlapped it.
+
+    With `is_heavy`, the snapshot is more patient, and also waits for a flush.
+    """
+    before, directory = driver.state(reads), case.trial.directory()
+    delay = Delay(_STALLED_S * (5 if is_heavy else 1))
+    driver.note(f"generate_snapshot_data(at {driver.last_applied()}) begins")
+    driver.note("  its remaining work waits for the next chunk" + "s and a flush" * is_heavy)
+    case.note_log(chunks)
+    try:
+        metadata, results = driver.run(delay.snapshot(driver.machine, directory, chunks, is_heavy))
+    except Exception:
+        if delay.chunks == len(chunks):  # a finding is named after the last call of its history
+            driver.note("generate_snapshot_data(continued)")
+        raise
+    other = case.open(is_noted=False)
+    driver.note("apply_snapshot_from_file(in another machine)")
     other.install(metadata, directory)
-    case.expect_same("a snapshot under heavy writing", state, other.state())
-    blame_the_snapshot(case, metadata.last_included.index, case.reads)
+    what = "under heavy writing" if is_heavy else "that a later chunk has overtaken"
+    case.expect_same(f"a snapshot {what}", before, other.state(reads), has_reference=True)
+    if not (case.findings or is_heavy):
+        # The results may show a part of the state that no read shows.
+        what = "a result of a chunk, applied again to the snapshot that it has overtaken"
+        case.expect_same_results(what, chunks[0], results, other.apply(chunks[0]))
+    blame_the_snapshot(case, metadata.last_included.index, reads)
+    case.close(other)
+    return delay.has_overlapped

@@ -3,28 +3,25 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, cycle
 from pathlib import Path
-from typing import Any
 
 from dengine_sm.conformance._checks import size_checks
 from dengine_sm.conformance._engine import faults as engine_faults
-from dengine_sm.conformance._faults.aimed_kills import Call, aimed_kills
+from dengine_sm.conformance._faults import kills
+from dengine_sm.conformance._faults.aimed_kills import aimed_kills
 from dengine_sm.conformance._faults.full_disk import SIZES, FullDiskOutcome, fill_disk
-from dengine_sm.conformance._faults.kills import (
-    ReturnedCall,
-    flush_each,
-    kill_somewhere,
-    work,
-)
+from dengine_sm.conformance._faults.kills import ReturnedCall, with_calls, work
 from dengine_sm.conformance._faults.power_loss import fail_power
 from dengine_sm.conformance._subject.case import Case, Chunks
 from dengine_sm.conformance._subject.driver import Driver, Reads
 from dengine_sm.conformance._subject.example_commands import at_once, in_chunks_of
+from dengine_sm.conformance._subject.large_states import noise
 from dengine_sm.conformance._subject.shared_histories import (
     changes,
     item_reads,
+    long_fields,
     long_texts,
 )
 from dengine_sm.conformance._subject.subject import Subject
@@ -32,17 +29,8 @@ from dengine_sm.conformance._subject.trial import Trial, check
 from dengine_sm.contract import LogId, Survives
 from dengine_sm.errors import StorageError
 
-_RESTART_THEN_FLUSH = 4
-"""The random seed for `kills.work`, which applies chunks with random calls between them. With this
-seed, the machine is restarted and then flushed within the first three chunks, so even a short test
-covers that sequence.
-"""
-_LAST_CALLS = {
-    "apply": "apply_chunk(the last chunk of that log)",
-    "flush": "flush()",
-    "snapshot": "generate_snapshot_data()",
-    "restart": "stop() and start()",
-}
+_BETWEEN = "stop start", "", "flush", "snapshot", "", "flush", "", ""
+"""The calls between the chunks of a short history. It begins with a restart and then a flush."""
 
 
 class CrashChecks:
@@ -87,7 +75,7 @@ class CrashChecks:
                 driver.stop()
             for name in ["flush", *case.open(start=False).own_flushes()]:
                 directory = trial.directory()
-                process = trial.spawn(flush_each, directory, case.chunks, ["flush", name])
+                process = trial.spawn(work, directory, with_calls(case.chunks, ["flush", name]))
                 *_, step = process
                 process.wait()
                 case.history = [str(step), "the process is killed"]
@@ -104,11 +92,11 @@ class CrashChecks:
         `stop` has returned. The check needs `strace`.
         """
         with trial.case(trial.sample(trial.effort(30, 200, 2000))) as case:
-            _expect_power_failures(case, work, case.chunks, _RESTART_THEN_FLUSH)
+            _expect_power_failures(case, cycle(_BETWEEN))
         # Long chunks make a journal large enough to be compacted.
         with trial.case(trial.large_sample(800)) as case:
             names = [*case.open(start=False).own_flushes(), *["flush"] * 3]
-            _expect_power_failures(case, flush_each, case.chunks, names)
+            _expect_power_failures(case, names)
 
     @check("CRASH-4", needs=Survives.KILL)
     def test_crash_4_a_full_disk_is_reported(self, trial: Trial) -> None:
@@ -129,43 +117,41 @@ def _long_history(trial: Trial) -> tuple[Chunks, Reads]:
     chunks += trial.large_sample(items)
     for earlier, commands in long_texts(trial):
         chunks += at_once(earlier, *zip(commands))
-    chunks += in_chunks_of(100, changes(trial, trial.rng, items, trial.effort(1, 4, 10) * items))
+    # Texts of a medium length fill a journal sooner.
+    texts = [
+        one.field.holding(noise(size, trial.rng.randbytes))
+        for one, size in long_fields(trial, (60, 200, 1000))
+    ]
+    for _ in range(trial.if_fast(trial.effort(20, 400, 2000))):
+        chunks += at_once([*(texts * 50)[:50], *changes(trial, trial.rng, items, 100)])
     return chunks, {**item_reads(trial, 50), **item_reads(trial, items, items // 50)}
-
-
-def _calls(case: Case) -> Iterator[Call]:
-    """Yield the calls for a case's log. Their gaps grow, since each may reset a machine's count."""
-    flushes = cycle(["flush", *case.open(start=False).own_flushes()])
-    for number, chunk in enumerate(case.chunks, 1):
-        yield "apply", chunk
-        if number.bit_count() == 1 or (len(chunk) > 1 and number % 200 < 100 and number % 4 == 0):
-            yield "flush", next(flushes)
-    yield from [("flush",), ("snapshot",), ("restart",)]
 
 
 def _kill_in(trial: Trial, history: Chunks, reads: Reads) -> None:
     """Aim kills at the calls of a history. After each, check the state, and go on from there."""
     with Case(trial, trial.with_settings(history), reads) as case:
-        calls, chunks = [*_calls(case)], case.chunks
-        for directory, at, kill in aimed_kills(trial, Subject.open, calls):
-            names = [name for name, *_ in calls[: at + 1]]
-            flushed = max((n for n, name in enumerate(names[:-1]) if name == "flush"), default=0)
-            case.chunks = chunks[: names.count("apply")]  # a finding shows these as the log
-            durable = chunks[names[:flushed].count("apply") - 1].last_id if flushed else LogId.ZERO
-            case.history = [_LAST_CALLS[names[-1]], kill]
+        chunks, flushes = case.chunks, cycle(["flush", *case.open(start=False).own_flushes()])
+        # The gaps grow, since a flush may empty a journal before it is full. The last chunks get
+        # many flushes, for a machine that merges their files.
+        places = {*(2**power - 1 for power in range(20)), *range(len(chunks) - 12, len(chunks))}
+        after = [next(flushes) if at in places else "" for at in range(len(chunks) - 1)]
+        calls = with_calls(chunks, [*after, "flush snapshot stop start"])
+        for directory, done, lines in aimed_kills(trial, Subject.open, calls):
+            count, durable = 0, LogId.ZERO
+            for name, *_ in done[:-1]:
+                count += name == "apply"
+                durable = chunks[count - 1].last_id if name in Driver.FLUSHES else durable
+            # A finding shows these chunks as its log.
+            case.chunks, case.history = chunks[: count + (done[-1][0] == "apply")], lines
             driver = _expect_recovered(case, directory, durable, "CRASH-2")
             if case.findings:
                 break
             driver.start()
-            rest = chunks[case.ends.index(driver.last_applied().index) : len(case.chunks) + 1]
-            driver.apply_all(rest)
+            driver.apply_all(chunks[case.ends.index(driver.last_applied().index) : count + 2])
             driver.flush()
             driver.restart()
-            case.expect_state(
-                "the state after a crash and more entries",
-                driver,
-                rest[-1].last_id if rest else None,
-            )
+            last = chunks[: count + 2][-1].last_id
+            case.expect_state("the state after a crash and more entries", driver, last)
             case.close(driver)
     trial.keep(case.findings)
 
@@ -191,8 +177,8 @@ def _fill_disks(trial: Trial) -> None:
             case.expect("last_applied() after the rest", case.last_id, last)
 
 
-def _expect_power_failures(case: Case, *work: Any) -> None:
-    for event, directory, steps in fail_power(case.trial, *work):
+def _expect_power_failures(case: Case, after: Iterable[str]) -> None:
+    for event, directory, steps in fail_power(case.trial, with_calls(case.chunks, after)):
         case.history = [*map(str, steps), event]
         try:
             _expect_recovered(case, directory, _durable(steps))
@@ -210,8 +196,8 @@ def _kills(trial: Trial, case: Case) -> Iterator[tuple[Path, LogId]]:
     """
     directory, durable, has_started = trial.directory(), LogId.ZERO, False
     for _ in range(trial.effort(8, 60, 2000)):
-        process = trial.spawn(work, directory, case.chunks, trial.rng.randrange(1 << 30))
-        steps = kill_somewhere(process, trial.rng)
+        calls = with_calls(case.chunks, trial.rng.choices(_BETWEEN, k=len(case.chunks)))
+        steps = kills.kill_somewhere(trial.spawn(work, directory, calls), trial.rng)
         has_started = has_started or bool(steps)
         if not has_started:  # a store that was being created may not open (NODE-5)
             directory = trial.directory()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 from dengine_sm.conformance._checks import hash_seeds
 from dengine_sm.conformance._faults.nondeterminism import apply_watched
@@ -52,15 +53,8 @@ class DeterminismChecks:
             return
         # A machine that logs effects gets only a replay of its log. The library stores its state,
         # and a real node would run the commands with their timers.
-        with trial.case(trial.sample(trial.effort(400, 2000, 20_000))) as case:
-            process = trial.spawn(hash_seeds.replay, trial.directory(), case.chunks)
-            for chunk, (results, last, state) in zip(case.chunks, process, strict=True):
-                case.history = [
-                    f"entries 1 to {last.index} are applied in another process; the last:"
-                ]
-                case.history += [f"  {case.describe(entry.data)}" for entry in chunk]
-                case.expect_results(chunk, results)
-                case.expect_state_at("the state there", last, state)
+        chunks = trial.sample(trial.effort(400, 2000, 20_000))
+        trial.attempt(partial(hash_seeds.compare, 1), chunks)
 
     @check("DET-2")
     def test_det_2_applying_looks_at_the_log_alone(self, trial: Trial) -> None:

@@ -13,12 +13,10 @@ from itertools import chain
 
 import attrs
 
-from dengine_sm.conformance._checks.busy_snapshots import Delay
+from dengine_sm.conformance._checks.busy_snapshots import overtake
 from dengine_sm.conformance._harness.findings import Finding, differ
-from dengine_sm.conformance._harness.shrinking import shortened
+from dengine_sm.conformance._harness.shrinking import shrunk
 from dengine_sm.conformance._subject.case import Case
-from dengine_sm.conformance._subject.divergence import blame_the_snapshot
-from dengine_sm.conformance._subject.driver import Driver, Reads
 from dengine_sm.conformance._subject.example_commands import in_chunks_of
 from dengine_sm.conformance._subject.key_value_workload import WRITES
 from dengine_sm.conformance._subject.large_states import keys_in
@@ -35,7 +33,6 @@ _Timed = Sequence[tuple[bytes, int]]
 
 _EXPIRIES = [(b"", wait_ms) for wait_ms in (10, 1000, 3_600_000, 366 * 86_400_000)]
 _TOGETHER = 4
-_STALLED_S = 0.1
 _MOST_STALLS = 3
 """After this many snapshots in a row that no command could overtake, the search ends. The machine
 then evidently finishes a snapshot before it applies more entries.
@@ -78,7 +75,7 @@ class _Search:
     def first_finding(self, histories: Iterable[list[_Step]]) -> Finding | None:
         """Run histories until one has a finding, and return that with its shortest history."""
         for steps in histories:
-            if finding := self.run(steps):
+            for finding in self.run(steps):
                 return self.shortest(steps, finding)
             if self.stalls >= _MOST_STALLS:
                 break
@@ -133,11 +130,11 @@ class _Search:
             steps.pop()
         return steps
 
-    def run(self, steps: list[_Step]) -> Finding | None:
+    def run(self, steps: list[_Step]) -> list[Finding]:
         """Run a history up to its first finding, and remove the steps after that."""
         trial, commands = self._trial, [one for step in steps for one in step.commands]
         if not commands:
-            return None
+            return []
         with Case(trial, trial.with_settings([commands])) as case:
             driver, entries = case.open(), iter(case.chunks[-1])
             driver.apply_all(case.chunks[:-1])
@@ -146,57 +143,29 @@ class _Search:
                 if not step.has_snapshot:
                     driver.apply(chunk)
                 elif self.stalls < _MOST_STALLS:
-                    self.stalls = 0 if _overtake(case, driver, chunk) else self.stalls + 1
+                    reads = key_reads(() if trial.is_key_value else keys_in(chunk.payloads))
+                    self.stalls = 0 if overtake(case, driver, [chunk], reads) else self.stalls + 1
                 if case.findings:
                     del steps[done:]
                     break
         trial.discard()
-        return next(iter(case.findings), None)
+        return case.findings[:1]
 
     def shortest(self, steps: list[_Step], finding: Finding) -> Finding:
         """Return the same finding with as few commands and earlier snapshots as it needs."""
         *earlier, last = steps
 
-        def fails(fewer: list[_Step]) -> bool:
-            nonlocal finding
+        def run(fewer: list[_Step]) -> list[Finding]:
             self.stalls = 0
-            if not (found := self.run([*fewer, last])) or found.what != finding.what:
-                return False
-            finding = found
-            return True
+            return self.run([*fewer, last])
 
         plain = [_Step([one], False) for step in earlier for one in step.commands]
-        shortened(plain if fails(plain) else earlier, fails, self._trial.shrinking_steps)
-        return finding
+        same = [one for one in run(plain) if one.what == finding.what]
+        return shrunk(
+            [*same, finding][0], plain if same else earlier, run, self._trial.shrinking_steps
+        )
 
 
 def _in_groups(commands: _Timed) -> list[_Step]:
     starts = range(0, len(commands), _TOGETHER)
     return [_Step(commands[at : at + _TOGETHER], True) for at in starts]
-
-
-def _overtake(case: Case, driver: Driver, chunk: EntryBlock) -> bool:
-    """Apply a chunk during a snapshot, which must not show it; tell whether the two overlapped."""
-    reads: Reads = {} if case.trial.is_key_value else key_reads(keys_in(chunk.payloads))
-    before, directory, delay = driver.state(reads), case.trial.directory(), Delay(_STALLED_S)
-    driver.note(f"generate_snapshot_data(at {driver.last_applied()}) begins")
-    driver.note("  its remaining work waits until the next chunk is applied")
-    driver.note_chunk(chunk)
-    try:
-        metadata, results = driver.run(delay.snapshot(driver.machine, directory, [chunk]))
-    except Exception:
-        if delay.chunks:  # a finding is named after the last call of its history
-            driver.note("generate_snapshot_data(continued)")
-        raise
-    other = case.open(is_noted=False)
-    driver.note("apply_snapshot_from_file(in another machine)")
-    other.install(metadata, directory)
-    what = "a snapshot that a later chunk has overtaken"
-    case.expect_same(what, before, other.state(reads), has_reference=True)
-    blame_the_snapshot(case, metadata.last_included.index, reads)
-    if not case.findings:
-        # The results may show a part of the state that no read shows.
-        what = "a result of a chunk, applied again to the snapshot that it has overtaken"
-        case.expect_same_results(what, chunk, results, other.apply(chunk))
-    case.close(other)
-    return delay.has_overlapped

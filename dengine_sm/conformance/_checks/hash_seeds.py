@@ -37,10 +37,11 @@ def vary_the_hash_seed(trial: Trial) -> None:
             mixed = [*chain(*zip(trial.mixed(*[12] * 16), sweeps, strict=True))]
             for chunks in mixed, in_chunks_of(10, pool.commands(60) if pool else ()):
                 if chunks and not trial.findings:
-                    trial.attempt(partial(_compare, hash_seed), chunks)
+                    trial.attempt(partial(compare, hash_seed), chunks)
 
 
-def _compare(hash_seed: int, case: Case) -> None:
+def compare(hash_seed: int, case: Case) -> None:
+    """Note the first difference between this process and another on the log of a case."""
     expect_same_elsewhere(case, case.chunks, hash_seed)
     del case.findings[1:]
 
@@ -53,9 +54,10 @@ def expect_same_elsewhere(
     process = case.trial.spawn(replay, case.trial.directory(), chunks, reads, hash_seed=hash_seed)
     where = "in a process with another hash seed"
     case.history.insert(0, "(the other process orders sets differently, and has another time zone)")
-    for chunk, (results, _, state) in zip(chunks, process, strict=True):
+    for chunk, (results, last, state) in zip(chunks, process, strict=True):
         case.expect_same_results(f"result of an entry {where}", chunk, driver.apply(chunk), results)
         case.expect_same(f"the state {where}", driver.state(reads), state)
+        case.expect_agreement(f"last_applied() {where}", driver.last_applied(), last)
 
 
 def replay(

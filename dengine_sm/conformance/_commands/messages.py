@@ -17,7 +17,9 @@ from dengine_sm._base import codec
 Path = tuple[Any, ...]
 """The keys and positions that lead from the root of a message's tree to one of its values."""
 
-_WORDS = [re.compile(one) for one in (r"([^\s:,;=|\0]+)", r"([^\s\0]+)", r"([^\W_]+)", r"([\w-]+)")]
+_WORDS = [
+    re.compile(one) for one in (r"([^\s:,;=|&?\0]+)", r"([^\s\0]+)", r"([^\W_]+)", r"([\w-]+)")
+]
 """Ways to split a text. The first is the usual one; the others find ids such as `a:1` and `#1`."""
 _NUMBER = re.compile(r"0|-?[1-9][0-9]{0,30}")
 _MOST_ANSWER_BYTES = 4096
@@ -246,7 +248,7 @@ def fields_of(data: bytes) -> list[Field]:
     # The keys of a nested object are often the caller's data.
     nested = [one for one in fields if one.path[1:] and one.value and isinstance(one.value, dict)]
     keys = [Field(first, (*one.path, _FIRST_KEY), next(iter(one.value))) for one in nested]
-    # Another reading finds the numbers in words such as `add(5)` and `x=5&y=7`.
+    # Another reading finds the numbers in words such as `add(5)` and `/add/5`.
     numbers = [one for other in others for one in other.fields if type(one.value) is int]
     distinct: dict[object, Field] = {}
     for one in (sorted(fields + keys, key=lambda one: len(one.path)) + numbers)[:MOST_FIELDS]:

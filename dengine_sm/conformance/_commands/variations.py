@@ -87,9 +87,8 @@ def with_texts(command: bytes, new_for: Callable[[str], str | None]) -> bytes:
 
 
 def renamed(command: bytes, old: str, new: str) -> bytes:
-    """Return a command with `new` in the first field that holds `old`, if there is such a field."""
-    fields = (one for one in ordinary_fields(command) if text_of(one) == old)
-    return next((holding_text(field, new) for field in fields), command)
+    """Return a command with `new` in each field that holds `old`."""
+    return with_texts(command, {old: new}.get)
 
 
 def values_in(commands: Iterable[bytes]) -> list[str]:

@@ -23,8 +23,9 @@ from dengine_sm.conformance._engine.writes import (
     small_writes,
     writes_of_every_size,
 )
-from dengine_sm.conformance._faults.aimed_kills import Call, aimed_kills
+from dengine_sm.conformance._faults.aimed_kills import aimed_kills
 from dengine_sm.conformance._faults.damage import break_descriptors
+from dengine_sm.conformance._faults.kills import Call
 from dengine_sm.conformance._harness.fork_server import Process, ProcessFailedError
 from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.subject import Subject
@@ -80,10 +81,8 @@ def kill_in_a_long_history(trial: Trial) -> None:
         calls += [("flush",)] * (number.bit_count() == 1)
     calls += [("flush",), ("reopen",)]
     with trial.case() as case:
-        for directory, at, kill in aimed_kills(trial, Subject.open_engine, calls):
-            name = calls[at][0].replace("reopen", "close() and open")
-            case.history = [f"after {at} writes and flushes: Engine.{name}()", kill]
-            _expect_recovered(case, engine := case.open_engine(directory), calls[: at + 1])
+        for directory, done, case.history in aimed_kills(trial, Subject.open_engine, calls):
+            _expect_recovered(case, engine := case.open_engine(directory), done)
             engine.close()
 
 
@@ -92,11 +91,7 @@ def _expect_recovered(case: Case, engine: ModelledEngine, calls: Sequence[Call])
     done = int(engine.method(engine.engine, "get", repr(_NUMBER))(_NUMBER) or -1) + 1
     if ("flush",) in calls[done + 1 : -1]:
         case.clause = "CRASH-2"
-        raise MismatchError(
-            "the writes after a kill",
-            "all before the last flush()",
-            f"only those of the first {done} calls",
-        )
+        raise MismatchError("the calls that survive", "all before the last flush()", f"only {done}")
     rows = {key: one[key] for _, *written in calls[:done] for one in written for key in one}
     engine.rows = {key: value for key, value in rows.items() if value is not None}
     engine.compare(FEW_KEYS)

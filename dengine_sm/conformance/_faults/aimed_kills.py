@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 import re
 import sys
-import tempfile
 import threading
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
@@ -19,12 +18,11 @@ from pathlib import Path
 from time import process_time
 from typing import Any
 
+from dengine_sm.conformance._faults.kills import METHODS, Call, make
 from dengine_sm.conformance._harness.fork_server import ProcessDiedError
 from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.conformance._subject.trial import Trial
 
-Call = tuple[Any, ...]
-"""The name of a method of a `Driver` or of a `ModelledEngine`, followed by its arguments."""
 _Opener = Callable[[Subject, Path], Any]
 _Files = dict[str, tuple[int, int, int]]
 """The inode, the size and the time of each file."""
@@ -33,18 +31,18 @@ _Effect = frozenset[tuple[str, str]]
 
 _NUMBER = re.compile(r"[0-9a-f-]*[0-9][0-9a-f-]*")
 _LOSSES = {"deleted", "replaced", "shortened"}
-_PURE = {"builtins", "_struct", "_json", "_bisect", "_heapq", "zlib", "binascii", "re", "_thread"}
+_PURE = re.compile("builtins|zlib|binascii|re|time|select|_(struct|json|heapq|thread|asyncio)")
 """The modules of native functions that change no file, and that are called too often to look."""
-_MOST_FILES, _MOST_REPEATS = 300, 3
+_MOST_FILES, _MOST_REPEATS, _LONG = 300, 3, 100
 
 
 def aimed_kills(
     trial: Trial, opener: _Opener, calls: Sequence[Call]
-) -> Iterator[tuple[Path, int, str]]:
+) -> Iterator[tuple[Path, Sequence[Call], list[str]]]:
     """Kill processes that make the calls on what `opener` returns.
 
     Yields:
-        The directory that a kill has left, the position of the interrupted call, and a description.
+        The directory that a kill has left, the calls that had begun, and lines for a history.
     """
     # A slow plugin gets a shorter history and fewer kills, by the processor time of its calls.
     kills, budget_s = trial.effort(12, 80, 1000), float(trial.effort(5, 40, 1000))
@@ -58,17 +56,14 @@ def aimed_kills(
             with suppress(ProcessDiedError):
                 (has_returned,) = process
             process.wait()
-            when = "as it returns" if has_returned else f"after change {changes} of its files"
-            yield directory, at, f"  in that call, the process is killed {when}"
+            when = (
+                "as that call returns" if has_returned else f"after change {changes} of its files"
+            )
+            call = f"{METHODS.get(calls[at][0], calls[at][0])}(), as call number {at + 1}"
+            yield directory, calls[: at + 1], [call, f"  the process is killed {when}"]
             trial.retire_copy(directory)
             if has_returned:
                 break
-
-
-def _make(owner: Any, directory: Path, name: str, *arguments: Any) -> None:
-    if name == "snapshot":
-        arguments = (Path(tempfile.mkdtemp(dir=directory.parent), name),)
-    getattr(owner, name)(*arguments)
 
 
 def _files(directory: Path | str) -> _Files:
@@ -103,7 +98,7 @@ def _survey(
     by_effect: dict[_Effect, list[tuple[int, float]]] = defaultdict(list)
     for at, call in enumerate(calls):
         began_s = process_time()
-        _make(owner, directory, *call)
+        make(owner, directory, *call)
         spent_s += process_time() - began_s
         if effect := _effect(files, files := _files(directory)):
             by_effect[effect].append((at, spent_s))
@@ -122,25 +117,31 @@ def _die(
 ) -> Iterator[bool]:
     """Make the calls, and exit without any cleanup at a change of the files in the last call."""
     files: _Files | None = None
-    effects: Counter[_Effect] = Counter()
+    effects, lock = Counter[_Effect](), threading.Lock()
 
     def watch(_frame: object, event: str, function: Any) -> None:
         nonlocal files
-        if files is None or event != "c_call":
-            return
-        is_pure = (function.__module__ or type(function.__self__).__module__) in _PURE
-        if not is_pure and (effect := _effect(files, files := _files(directory))):
-            # The many writes that fill one file count as a few changes.
-            effects[effect] = min(effects[effect] + 1, _MOST_REPEATS)
-            if effects.total() >= changes:
-                os._exit(0)
+        module = event == "c_call" and (function.__module__ or type(function.__self__).__module__)
+        if files is not None and module and not _PURE.fullmatch(module):
+            with lock:  # no other thread may begin its next change before the exit
+                # The many writes that fill one file count as a few changes.
+                if effect := _effect(files, files := _files(directory)):
+                    effects[effect] = min(effects[effect] + 1, _MOST_REPEATS)
+                if effects.total() >= changes:
+                    os._exit(0)
 
-    threading.setprofile(watch)
+    def watch_its_thread(event: str, _arguments: object) -> None:
+        if event.startswith(("open", "os.")) and not sys.getprofile():
+            sys.setprofile(watch)
+
+    # A watched thread is several times slower. So after a long history, a running thread of the
+    # plugin is watched only from its first use of a path.
+    threading.setprofile(watch if len(calls) < _LONG else None)
     owner = opener(subject, directory)
     for call in calls[:-1]:
-        _make(owner, directory, *call)
-    files = _files(directory)
-    sys.setprofile(watch)
-    _make(owner, directory, *calls[-1])
-    files = None
+        make(owner, directory, *call)
+    sys.addaudithook(watch_its_thread)
+    files = _files(directory)  # from here on, this thread is watched
+    make(owner, directory, *calls[-1])
+    sys.setprofile(None)
     yield True

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import random
+import tempfile
 import time
-from collections.abc import Iterator, Sequence
-from itertools import islice
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import dropwhile, islice
 from pathlib import Path
+from typing import Any
 
 import attrs
 
@@ -16,6 +18,10 @@ from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 
+Call = tuple[Any, ...]
+"""The name of a method of a `Driver` or of a `ModelledEngine`, followed by its arguments."""
+METHODS = {"apply": "apply_chunk", "snapshot": "generate_snapshot_data", "reopen": "close and open"}
+"""The plugin's methods for those calls that have another name."""
 _RUNNING: list[Driver] = []
 """The machines that are kept alive until the process ends, so that no finalizer writes out their
 buffers.
@@ -38,47 +44,30 @@ class ReturnedCall:
         return self.call in (*Driver.FLUSHES, "stop")
 
 
-def work(
-    subject: Subject, directory: Path, chunks: Sequence[EntryBlock], seed: int
-) -> Iterator[ReturnedCall]:
-    """Apply the chunks that the machine in `directory` lacks, and yield the calls that return.
-
-    Between chunks, the machine randomly flushes, takes a snapshot, or stops and starts.
-    """
-    rng = random.Random(seed)  # noqa: S311 - no secret
-    driver = subject.open(directory)
-    yield ReturnedCall("start", driver.last_applied())
-    for chunk in chunks:
-        if chunk.first_index <= driver.last_applied().index:
-            continue
-        driver.apply(chunk)
-        yield ReturnedCall("apply_chunk", driver.last_applied())
-        match rng.randrange(8):
-            case 0 | 1:
-                driver.machine.flush()
-                yield ReturnedCall("flush", driver.last_applied())
-            case 2:
-                driver.snapshot(directory.with_name(f"snapshot-{seed}-{chunk.first_index}"))
-            case 3:
-                last = driver.last_applied()
-                driver.stop()
-                yield ReturnedCall("stop", last)
-                driver.start()
+def with_calls(chunks: Iterable[EntryBlock], after: Iterable[str]) -> list[Call]:
+    """Return calls that apply chunks, each followed by the calls that an item of `after` names."""
+    calls: list[Call] = []
+    for chunk, names in zip(chunks, after, strict=False):
+        calls += [("apply", chunk), *((name,) for name in names.split())]
+    return calls
 
 
-def flush_each(
-    subject: Subject, directory: Path, chunks: Sequence[EntryBlock], names: Sequence[str]
-) -> Iterator[ReturnedCall]:
-    """For each of `names`, apply a chunk and call the flushing method of that name.
+def make(owner: Any, directory: Path, name: str, *arguments: Any) -> None:
+    """Make a call of the `Driver` or the `ModelledEngine` of a directory."""
+    if name == "snapshot":
+        arguments = (Path(tempfile.mkdtemp(dir=directory.parent), name),)
+    owner.flush(name) if name in Driver.FLUSHES[1:] else getattr(owner, name)(*arguments)
 
-    The machine is never stopped, so only these calls can have made the chunks durable.
-    """
-    driver = subject.open(directory)
-    for chunk, name in zip(chunks, names, strict=False):
-        driver.apply(chunk)
-        driver.flush(name)
-        yield ReturnedCall(name, driver.last_applied())
-    _RUNNING.append(driver)
+
+def work(subject: Subject, directory: Path, calls: Sequence[Call]) -> Iterator[ReturnedCall]:
+    """Make the calls from the first chunk that the machine lacks, and yield each that returns."""
+    _RUNNING.append(driver := subject.open(directory))
+    first = last = driver.last_applied()
+    yield ReturnedCall("start", first)
+    for call in dropwhile(lambda one: one[0] != "apply" or one[1].last_id <= first, calls):
+        make(driver, directory, *call)
+        last = last if call == ("stop",) else driver.last_applied()
+        yield ReturnedCall(METHODS.get(call[0]) or call[0], last)
 
 
 def kill_somewhere(process: Process, rng: random.Random) -> list[ReturnedCall]:

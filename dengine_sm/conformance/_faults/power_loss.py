@@ -14,14 +14,14 @@ import signal
 import stat
 import subprocess
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import IO, Any
+from typing import IO
 
 from dengine_sm._base.platform import IS_LINUX, allow_tracing
 from dengine_sm._base.processes import thread_ids
-from dengine_sm.conformance._faults.kills import ReturnedCall
+from dengine_sm.conformance._faults.kills import Call, ReturnedCall, work
 from dengine_sm.conformance._harness.skips import not_tested
 from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.conformance._subject.trial import Trial
@@ -100,10 +100,8 @@ def _mix(durable: bytes, present: bytes, rng: random.Random) -> bytes:
     return bytes(mixed)
 
 
-def fail_power(
-    trial: Trial, work: Callable[..., Iterator[ReturnedCall]], *args: Any
-) -> Iterator[tuple[str, Path, list[ReturnedCall]]]:
-    """Run `work(subject, directory, *args)`, and let the power fail at each sync.
+def fail_power(trial: Trial, calls: list[Call]) -> Iterator[tuple[str, Path, list[ReturnedCall]]]:
+    """Make the calls in another process, and let the power fail at each sync.
 
     Yields:
         A description of the failure, a directory with the files that it leaves, and the calls that
@@ -113,7 +111,7 @@ def fail_power(
         not_tested("syncs are followed with strace", "run the kit on Linux")
     directory = Path(os.path.realpath(trial.directory())) / "state"
     directory.mkdir()
-    process = trial.spawn(_work_traced, directory, work, *args)
+    process = trial.spawn(_work_traced, directory, calls)
     next(process)
     with closing(_Disk(directory)) as disk, _trace(process.pid) as log:
         steps: list[ReturnedCall] = []
@@ -132,7 +130,7 @@ def fail_power(
 
 
 def _work_traced(
-    subject: Subject, directory: Path, work: Callable[..., Iterator[ReturnedCall]], *args: Any
+    subject: Subject, directory: Path, calls: list[Call]
 ) -> Iterator[ReturnedCall | None]:
     """Run `work` in a forked process, once the kit signals with SIGUSR1 that strace is attached."""
     allow_tracing()
@@ -142,7 +140,7 @@ def _work_traced(
     yield None
     while not signals:
         time.sleep(0.001)
-    yield from work(subject, directory, *args)
+    yield from work(subject, directory, calls)
 
 
 @contextmanager

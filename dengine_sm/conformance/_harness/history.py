@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from random import Random
 
 import attrs
 
 from dengine_sm.conformance._harness.findings import Finding, shown, shown_apart
 from dengine_sm.conformance._harness.fork_server import described
-from dengine_sm.conformance._harness.shrinking import STEPS_OF_AN_ATTEMPT, shortened
+from dengine_sm.conformance._harness.shrinking import STEPS_OF_AN_ATTEMPT, shrunk
 from dengine_sm.storage._model import MismatchError
 
 
@@ -50,23 +51,11 @@ def shortest_failure(live: Live, history: Sequence[Step], attempts: float) -> li
 
     `attempts` is the most shorter histories that are tried.
     """
-    finding = _attempt(live, history)
-    if finding is None:
-        return []
-    shortest = finding
-
-    def fails(fewer: list[Step]) -> bool:
-        nonlocal shortest
-        if (found := _attempt(live, fewer)) and found.what == shortest.what:
-            shortest = found
-        return shortest is found
-
-    if not finding.has_hung:
-        shortened(history, fails, attempts * STEPS_OF_AN_ATTEMPT, size_of=lambda _: 0)
-    return [shortest]
+    run, budget = partial(_attempt, live), attempts * STEPS_OF_AN_ATTEMPT
+    return [shrunk(one, history, run, budget, lambda _: 0) for one in run(history)]
 
 
-def _attempt(live: Live, history: Sequence[Step]) -> Finding | None:
+def _attempt(live: Live, history: Sequence[Step]) -> list[Finding]:
     lines: list[str] = []
     try:
         live(history, lines.append)
@@ -75,5 +64,5 @@ def _attempt(live: Live, history: Sequence[Step]) -> Finding | None:
         observed, name = described(error)
         if isinstance(error, MismatchError):
             what, expected, observed = shown(error.args[0]), *shown_apart(*error.args[1:])
-        return Finding(what, expected, observed, tuple(lines), error=name)
-    return None
+        return [Finding(what, expected, observed, tuple(lines), error=name)]
+    return []

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
-from typing import TypeVar
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, TypeVar
+
+from dengine_sm.conformance._harness.findings import Finding
 
 T = TypeVar("T")
 
@@ -43,3 +45,19 @@ def shortened(
         if size == 1 and len(best) == before:
             return best
         size = max(min(size, len(best)) // 2, 1)
+
+
+def shrunk(
+    finding: Finding, steps: Sequence[T], run: Callable[[list[T]], Iterable[Finding]], *limits: Any
+) -> Finding:
+    """Return the same finding from as few steps as possible; `limits` are those of `shortened`."""
+
+    def fails(fewer: list[T]) -> bool:
+        same = [one for one in run(fewer) if (one.what, one.error) == (finding.what, finding.error)]
+        found[:] = same or found
+        return bool(same)
+
+    found = [finding]
+    if not finding.has_hung:
+        shortened(steps, fails, *limits)
+    return found[0]

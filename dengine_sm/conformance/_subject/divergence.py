@@ -59,7 +59,8 @@ def explained(trial: Trial, steps: Steps, reads: Reads | None) -> Finding | None
 
 def blame_the_snapshot(case: Case, index: int, reads: Reads | None = None) -> None:
     """Replace a case's findings by one of SNAP-2, if a quiet snapshot at `index` is wrong too."""
-    found = replay(case.trial, [*case.log[:index], None], reads)[0] if case.findings else None
+    steps = [*case.log[:index], None, *case.log[index : index + 4]] if case.findings else []
+    found = steps and replay(case.trial, steps, reads)[0]
     if found and found.clause == "SNAP-2":
         case.findings = [found]
 

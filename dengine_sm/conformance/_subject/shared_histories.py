@@ -14,6 +14,7 @@ from random import Random
 from dengine_sm.conformance._commands.variations import (
     alike,
     holding_text,
+    renamed,
     shape_of,
     values_in,
     with_texts,
@@ -64,12 +65,12 @@ def changes(trial: Trial, rng: Random, items: int, count: int) -> list[bytes]:
     return commands
 
 
-def long_fields(trial: Trial, most_size: int = TEXT_SIZES[-1]) -> Iterator[tuple[Example, int]]:
-    """Yield a few fields that accept long texts, each with the longest of `TEXT_SIZES` for it."""
+def long_fields(trial: Trial, sizes: Sequence[int] = TEXT_SIZES) -> Iterator[tuple[Example, int]]:
+    """Yield a few fields that accept long texts, each with the longest of `sizes` for it."""
 
     def longest(example: Example) -> int:
         length = 0
-        for size in (one for one in TEXT_SIZES if one <= most_size):
+        for size in sizes:
             if not _accepted(trial, [*example.earlier, example.field.holding("a" * size)])[-1]:
                 break
             length = size
@@ -82,7 +83,7 @@ def long_fields(trial: Trial, most_size: int = TEXT_SIZES[-1]) -> Iterator[tuple
 
 def long_texts(trial: Trial) -> Iterator[tuple[Sequence[bytes], list[bytes]]]:
     """Yield commands that store, replace, shorten and delete long texts, after their set-up."""
-    for example, size in long_fields(trial, TEXT_SIZES[-2]):
+    for example, size in long_fields(trial, TEXT_SIZES[:-1]):
         one, other = (example.field.holding(noise(size, trial.rng.randbytes)) for _ in "12")
         kinds = trial.given_examples or [kind[0] for kind in trial.kinds]
         later = [command for kind in kinds[:12] for command in (one, kind)]
@@ -103,8 +104,8 @@ class NamePool:
         self._examples = [*compress(examples, accepted)] * 2 + examples
         for value in values_in(compress(examples, accepted))[: 2 * _MOST_EXAMPLES]:
             for other in alike(value)[:1]:
-                renamed = [with_texts(one, {value: other}.get) for one in examples]
-                if any(map(str.isdigit, value)) or _accepted(trial, renamed) == accepted:
+                others = [renamed(one, value, other) for one in examples]
+                if any(map(str.isdigit, value)) or _accepted(trial, others) == accepted:
                     by_shape[shape_of(value)].append(value)
         self._pools = {
             value: [*dict.fromkeys(same + alike(same[0]))][:_MOST_NAMES]

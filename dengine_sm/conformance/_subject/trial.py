@@ -25,11 +25,7 @@ from dengine_sm.conformance._commands.variations import varied
 from dengine_sm.conformance._harness.base_trial import BaseTrial
 from dengine_sm.conformance._harness.findings import Finding, shown, shown_command
 from dengine_sm.conformance._harness.fork_server import ForkServer, Process
-from dengine_sm.conformance._harness.shrinking import (
-    SHRINKING_STEPS,
-    STEPS_OF_AN_ATTEMPT,
-    shortened,
-)
+from dengine_sm.conformance._harness.shrinking import SHRINKING_STEPS, STEPS_OF_AN_ATTEMPT, shrunk
 from dengine_sm.conformance._harness.skips import not_bound, not_tested
 from dengine_sm.conformance._subject.authors_code import classes_of
 from dengine_sm.conformance._subject.case import Case, Chunks
@@ -321,27 +317,20 @@ class Trial(BaseTrial):
 
     def _search(self, run: _Run, commands: SearchStrategy[bytes]) -> Finding | None:
         """Return a finding that is new to this trial, with its shortest history, or None."""
-        shortest: tuple[Chunks, Finding] | None = None
-        budget = 0
+        failures: list[tuple[Finding, Chunks]] = []
+        budget = self.shrinking_steps
 
         def fails(chunks: Chunks) -> bool:
-            nonlocal shortest
-            for finding in self._findings_of(run, chunks):
-                if finding.what not in self.findings and (
-                    shortest is None or finding.what == shortest[1].what
-                ):
-                    if shortest is None or entries_in(chunks) <= entries_in(shortest[0]):
-                        shortest = chunks, finding
-                    return True
-            return False
+            new = [one for one in self._findings_of(run, chunks) if one.what not in self.findings]
+            same = [one for one in new if not failures or one.what == failures[0][0].what]
+            failures.extend((one, chunks) for one in same[:1])
+            return bool(same)
 
         def attempt(chunks: Chunks) -> None:
             nonlocal budget
             if budget <= 0:
                 raise _ShortEnoughError
-            is_shrinking = budget < self.shrinking_steps
-            has_failed = fails(chunks)
-            if is_shrinking or has_failed:
+            if (has_failed := fails(chunks)) or budget < self.shrinking_steps:
                 budget -= _STEPS_OF_A_DRAW + STEPS_OF_AN_ATTEMPT + entries_in(chunks)
             if has_failed:
                 raise _FoundError
@@ -350,11 +339,10 @@ class Trial(BaseTrial):
         if not any(map(fails, _drawn(_histories(commands), count, self.seed))):
             return None
         # Hypothesis draws the same histories again, and simplifies the values in the failing one.
-        if budget := self.shrinking_steps:
+        if budget:
             with suppress(_FoundError, _ShortEnoughError, Flaky):
                 _for_each(_histories(commands), count, self.seed, attempt)
-        assert shortest is not None
-        return self._shrunk(shortest[1], run, shortest[0])
+        return self._shrunk(run, *min(reversed(failures), key=lambda one: entries_in(one[1])))
 
     def attempt(
         self, run: _Run, chunks: Chunks, later: Chunks = (), reads: Reads = NO_READS
@@ -368,7 +356,7 @@ class Trial(BaseTrial):
             reads: see `Case`.
         """
         if found := self._findings_of(run, chunks, later, reads):
-            self.keep([self._shrunk(found[0], run, chunks, later, reads), *found[1:]])
+            self.keep([self._shrunk(run, found[0], chunks, later, reads), *found[1:]])
 
     def _findings_of(
         self, run: _Run, chunks: Chunks, later: Chunks = (), reads: Reads = NO_READS
@@ -380,26 +368,15 @@ class Trial(BaseTrial):
         return case.findings
 
     def _shrunk(
-        self,
-        finding: Finding,
-        run: _Run,
-        chunks: Chunks,
-        later: Chunks = (),
-        reads: Reads = NO_READS,
+        self, run: _Run, found: Finding, chunks: Chunks, later: Chunks = (), reads: Reads = NO_READS
     ) -> Finding:
-        def fails(few: list[tuple[int, tuple[bytes, int]]]) -> bool:
-            nonlocal finding
+        def run_with(few: list[tuple[int, tuple[bytes, int]]]) -> list[Finding]:
             split = sum(at < len(chunks) for at, _ in few)
             parts = _in_chunks(few[:split]), _in_chunks(few[split:])
-            for one in self._findings_of(run, *parts, reads_for(finding, reads)) if few else ():
-                if (one.what, one.error) == (finding.what, finding.error):
-                    finding = one
-                    return True
-            return False
+            return self._findings_of(run, *parts, reads_for(found, reads)) if few else []
 
         numbered = [(at, entry) for at, chunk in enumerate([*chunks, *later]) for entry in chunk]
-        shortened(numbered, fails, 0 if finding.has_hung else self.shrinking_steps)
-        return finding
+        return shrunk(found, numbered, run_with, self.shrinking_steps)
 
     def with_settings(self, chunks: Chunks) -> Chunks:
         """Return `chunks`, preceded by the command that stores the machine's settings, if any.
