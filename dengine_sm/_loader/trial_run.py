@@ -27,6 +27,7 @@ from dengine_sm._capabilities import length_of
 from dengine_sm._identity import create_identity
 from dengine_sm._loader.source import format_of, install_into
 from dengine_sm._loader.structure import check_and_warn, missing_in, refuse
+from dengine_sm._simple.adapter import Adapter
 from dengine_sm._simple.boundary import authors_object
 from dengine_sm._simple.plain import PlainAdapter
 from dengine_sm.contract import (
@@ -37,7 +38,7 @@ from dengine_sm.contract import (
     Survives,
     destroy_method,
 )
-from dengine_sm.errors import NotRunningError, StorageError
+from dengine_sm.errors import NotRunningError, SnapshotCorruptionError, StorageError
 from dengine_sm.snapshots import checksum_of
 from dengine_sm.storage._model import MOST_KEYS, MismatchError, ModelledEngine, ModelledView, brief
 from dengine_sm.storage._scenarios import scenarios, short_history
@@ -64,6 +65,10 @@ _ROOM_BYTES = 16 << 20
 
 _LAST = LogId(1, 2)
 """The id of the last entry that the trial run applies to a machine."""
+_NO_DATA = (
+    "; the entry had no data, like those that a node writes itself: if entry.data is empty, only "
+    "advance last_applied() and return a result (APPLY-5)"
+)
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -127,6 +132,27 @@ def check_machine(
     return run.shares_state, run.empty_len
 
 
+def check_checksum(name: str, machine: StateMachine, checksum: bytes, snapshot: Path) -> None:
+    """Check the checksum of a new snapshot, for a machine instance, which has had no trial run.
+
+    Raises:
+        SnapshotCorruptionError: the machine computes its checksum in another way.
+    """
+    if finding := _checksum_finding(machine, checksum, snapshot):
+        text = f"the state machine {name!r} breaks the contract: {finding}"
+        raise SnapshotCorruptionError(text, path=snapshot)
+
+
+def _checksum_finding(machine: StateMachine, checksum: Any, snapshot: Path) -> str:
+    """Return the finding if a machine has returned a wrong checksum for a snapshot; else empty."""
+    with suppress(TypeError, ValueError):
+        if not isinstance(checksum, int) and bytes(checksum) == checksum_of(snapshot):
+            return ""
+    expected = "dengine_sm.snapshots.checksum_of(new_snapshot_dir)"
+    place = defined_at(machine, "generate_snapshot_data")
+    return f"SNAP-1: checksum: expected {expected}, observed {brief(checksum)}{place}"
+
+
 def _engine_to_check(machine: Any) -> Any:
     """Return a machine's storage engine; None if it has none, or the engine needs no check.
 
@@ -156,6 +182,8 @@ class _Run:
         self._steps = 0
         self._when = ""
         """A phrase that findings append to a step's name, such as " after a later write"."""
+        self._advice = ""
+        """A phrase that ends the findings of the present step."""
         self._engines: list[ModelledEngine] = []
         self._create = create
         self._survives = survives
@@ -206,11 +234,12 @@ class _Run:
         if isinstance(error, MismatchError):
             problem = "expected {1}, observed {2}".format(*error.args)
         place = raised_at(error) or self._place()
-        self.findings.append(f"{self.step}: {problem.removesuffix(place)}{place}")
+        self.findings.append(f"{self.step}: {problem.removesuffix(place)}{place}{self._advice}")
 
     def _begin(self, step: str) -> None:
         self.step = step + self._when
         self._steps += 1
+        self._advice = ""
 
     def _new_machine(self, name: str) -> StateMachine:
         directory = self._root / name
@@ -454,7 +483,7 @@ class _MachineRun(_Run):
     def _expect(self, clause: str, what: str, expected: object, observed: object) -> None:
         if expected != observed:
             text = f"{clause}: {what}: expected {expected}, observed {observed}"
-            self.findings.append(text + self._place())
+            self.findings.append(text + self._place() + self._advice)
 
     async def _exercise(self) -> None:
         machine = self._new_machine("first")
@@ -470,6 +499,8 @@ class _MachineRun(_Run):
             return  # the machine ignores its directory, so its state may be real data
         self.empty_len = length_of(machine)
         self._begin("apply_chunk")
+        # Neither a class with four methods nor an engine gets to see an entry without data.
+        self._advice = "" if isinstance(machine, Adapter) or _engine_to_check(machine) else _NO_DATA
         format, indices = format_of(machine), []
         for index in (1, _LAST.index):
             entry = Entry(index, _LAST.term, 1000, 1000, b"", format=format)
@@ -482,9 +513,8 @@ class _MachineRun(_Run):
         checksum: Any = await machine.generate_snapshot_data(snapshot, machine.last_applied())
         if checksum is None or isinstance(checksum, str):
             raise MismatchError("", "checksum_of(new_snapshot_dir) as its result", brief(checksum))
-        if isinstance(checksum, int) or bytes(checksum) != checksum_of(snapshot):
-            expected = "dengine_sm.snapshots.checksum_of(new_snapshot_dir)"
-            self._expect("SNAP-1", "checksum", expected, brief(checksum))
+        if finding := _checksum_finding(machine, checksum, snapshot):
+            self.findings.append(finding)
             return  # an install may fail for the same reason
         self._begin("apply_snapshot_from_file")
         other = await self._start(self._new_machine("second"))

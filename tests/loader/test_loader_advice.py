@@ -147,6 +147,20 @@ def test_a_finding_names_the_file_and_line(builder, machine, expected):
     assert expected in refusal(builder, machine)
 
 
+def test_only_a_finding_about_an_entry_says_that_it_had_no_data(builder):
+    class Parses(Plain):
+        async def apply_chunk(self, chunk):
+            return [json.loads(entry.data) for entry in chunk]
+
+    class Skips(Plain):
+        async def apply_chunk(self, chunk):
+            return [entry for entry in chunk if entry.data]
+
+    for machine in Parses, Skips:
+        assert re.search("the entry had no data.*APPLY-5", refusal(builder, machine))
+    assert "no data" not in refusal(builder, ReturnsNoChecksum)
+
+
 async def test_an_instance_without_results_is_told_at_its_first_command(builder, tmp_path):
     async with builder.state_machine(ReturnsNothing(tmp_path / "own")).build() as node:
         with pytest.raises(DEngineError, match="APPLY-1: expected apply_chunk to return a list"):

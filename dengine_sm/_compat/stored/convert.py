@@ -16,6 +16,7 @@ from dengine_sm._base.threads import in_thread
 from dengine_sm._compat.stored import archive
 from dengine_sm._compat.stored.kv import NEW_FORMAT, OLD_FORMAT, KeyValueReplay
 from dengine_sm._loader.source import snapshot_into
+from dengine_sm._loader.trial_run import check_checksum
 from dengine_sm.contract import SnapshotMetadata, StateMachine
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, DataLossError, SnapshotError
@@ -49,6 +50,8 @@ async def convert(
     else:
         async with _started(source, store) as machine:
             metadata, time_ms = await _replay_machine(machine, base, old, _told(blocks), new)
+        if source.is_one_instance:
+            await in_thread(check_checksum, source.name, machine, metadata.checksum, new)
     await in_thread(remove_directory, old)
     snapshot = await in_thread(store.publish, new, metadata)
     logger.info("upgrading: checking that %r loads the result", source.name)

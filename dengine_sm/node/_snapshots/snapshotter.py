@@ -14,6 +14,7 @@ from dengine_sm._base.loop_guard import cancel_all, settle
 from dengine_sm._base.threads import in_thread
 from dengine_sm._capabilities import length_of
 from dengine_sm._loader.source import format_of
+from dengine_sm._loader.trial_run import check_checksum
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId, SnapshotMetadata, StateMachine
 from dengine_sm.errors import (
@@ -56,6 +57,7 @@ class Snapshotter:
         self.newest = NewestSnapshot(manager.snapshots)
         self.purger = Purger(manager, self.newest, role, config)
         self.turns, self._trials = Turns(manager, applier), Trials(manager, applier.on_damage)
+        self._is_checksum_tested = not manager.source.is_one_instance
         self._files = manager.abilities.local_files
         self._saved_work_s = self._work_at_mark_s = 0.0
         """The total time spent on applying commands (`Applier.work_s`), as it was at the newest
@@ -324,6 +326,7 @@ class Snapshotter:
                     checksum = await writing
                 metadata = SnapshotMetadata(last_included, checksum, format_of(machine))
                 self.require_in_place()
+                await self._test_checksum(machine, checksum, directory)
                 self.newest.note_previous()
                 taken = await self._publish(directory, metadata, sessions, length)
                 self._saved_work_s, self.cost_s = work_s, time.perf_counter() - began_s
@@ -341,6 +344,15 @@ class Snapshotter:
                 await self._shared.publish_snapshot(metadata, taken.directory)
             await self.purger.purge_for(metadata, is_interim=is_interim)
             return taken
+
+    async def _test_checksum(self, machine: StateMachine, checksum: bytes, directory: Path) -> None:
+        """Test how an instance computes its checksum, as the loader does for a class.
+
+        Once a machine has returned a right checksum, a mismatch means that the files are damaged.
+        """
+        if not self._is_checksum_tested:
+            await in_thread(check_checksum, self._manager.source.name, machine, checksum, directory)
+            self._is_checksum_tested = True
 
     async def _length_of(self, machine: StateMachine) -> int | None:
         """Return a custom machine's `len()`, which the trial install of its snapshot checks."""

@@ -1,6 +1,7 @@
 """A snapshot reads the state no more often than its checks need, and keeps all of them."""
 
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -9,13 +10,14 @@ from support.nodes import node_on
 from support.sums import Sum
 from support.wallets import Wallet, crash, node_of
 
-from dengine_sm import SnapshotError
+from dengine_sm import PluginError, SnapshotError
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.node._internal import core_of
 from dengine_sm.snapshots import SnapshotStore, checksum_of
 
 SIZE = 1 << 20
+DAMAGED = "damaged: it does not match its checksum"
 COUNTERS = Path("/proc/self/io")
 
 
@@ -70,9 +72,9 @@ def leaves_a_file_out(directory, checksum):
     return checksum
 
 
-async def assert_refused(node):
+async def assert_refused(node, message=DAMAGED):
     await node.propose(b"1")
-    with pytest.raises(SnapshotError, match="damaged: it does not match its checksum"):
+    with pytest.raises(SnapshotError, match=message):
         await core_of(node).snapshotter.take()
     assert not [*core_of(node).directory.snapshots.iterdir()]
     await crash(node)
@@ -94,7 +96,31 @@ async def test_refuses_what_the_checksum_does_not_cover(tmp_path, base, has_tria
 
     machine = Faulty if has_trial else Faulty(tmp_path / "own")
     async with node_of(machine, tmp_path / "data") as node:
-        await assert_refused(node)
+        await assert_refused(node, DAMAGED if has_trial else "SNAP-1: checksum: expected")
+
+
+async def test_an_instance_is_told_what_a_class_is_told_until_a_checksum_is_right(tmp_path):
+    class Own(Wallet):
+        mistake = staticmethod(has_wrong_checksum)
+
+        async def generate_snapshot_data(self, new_snapshot_dir, last_included):
+            checksum = await super().generate_snapshot_data(new_snapshot_dir, last_included)
+            return self.mistake(new_snapshot_dir, checksum)
+
+    with pytest.raises(PluginError) as refused:
+        node_of(Own, tmp_path / "data")
+    async with node_of(machine := Own(tmp_path / "own"), tmp_path / "data") as node:
+        await node.propose(b"1")
+        with pytest.raises(SnapshotError, match=re.escape(refused.value.findings[0])):
+            await node.take_snapshot()
+        machine.mistake = lambda _, checksum: checksum
+        await node.take_snapshot()
+
+        machine.mistake = writes_late
+        await node.propose(b"1")
+        with pytest.raises(SnapshotError, match=DAMAGED):
+            await node.take_snapshot()
+        await crash(node)
 
 
 @pytest.mark.parametrize("base", [Sum, Wallet])
