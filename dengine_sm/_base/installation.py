@@ -6,6 +6,7 @@ therefore names the clone, wheel or git URL that the installer recorded (PEP 610
 
 from __future__ import annotations
 
+import functools
 import json
 import os
 import re
@@ -171,3 +172,30 @@ def _arguments(origin: dict[str, Any], name: str, extras: str) -> list[str]:
         if wheel.suffix == ".whl" and wheel.is_file():
             return [f"{wheel}{extras}"]
     return [f"{Path('/path/to/clone', folder)}{extras}"]
+
+
+def target_packages() -> dict[str, str]:
+    """Map the path of each package or module from `pip install --target` to its distribution.
+
+    Only the file RECORD tells these from an author's own files, which may be in the same folder.
+    """
+    return _recorded_in(*sys.path)
+
+
+def target_distribution(file: str) -> str:
+    """Return the distribution of a file from `pip install --target`; empty for any other file."""
+    if not (packages := target_packages()):
+        return ""
+    path = Path(os.path.abspath(file))
+    return next(filter(None, (packages.get(str(one)) for one in (path, *path.parents))), "")
+
+
+@functools.cache
+def _recorded_in(*folders: str) -> dict[str, str]:
+    packages = {}
+    for folder in (Path(os.path.abspath(one)) for one in folders if "-packages" not in str(one)):
+        with suppress(OSError):
+            for record in folder.glob("*.dist-info/RECORD"):
+                names = {*re.findall(r"(?m)^\w[^/,\n]*", record.read_text("utf-8", "replace"))}
+                packages |= {str(folder / name): record.parent.stem for name in names}
+    return packages

@@ -30,6 +30,7 @@ from types import CodeType, FrameType, ModuleType
 from typing import TYPE_CHECKING, Any
 
 from dengine_sm._base.frames import module_of
+from dengine_sm._base.installation import target_distribution, target_packages
 from dengine_sm.conformance._harness.findings import is_stdlib
 from dengine_sm.entries import EntryBlock
 from dengine_sm.storage._store import StoredEngine
@@ -52,6 +53,7 @@ _TELEMETRY = {"loguru", "opentelemetry", "prometheus_client", "sentry_sdk", "str
 _MACHINERY = _TELEMETRY | {
     *("_py_warnings", "_strptime", "argparse", "asyncio", "concurrent", "importlib", "inspect"),
     *("queue", "sysconfig", "tempfile", "threading", "traceback", "warnings", "weakref"),
+    "numba",  # it compiles a function at the first call, and times that
 }
 """Packages that use clocks, files and sockets for their own purposes, which is not reported."""
 _MAY_TIME = _MACHINERY | {"httpcore", "httpx", "psycopg", "redis", "requests", "urllib3"}
@@ -120,7 +122,7 @@ class NondeterminismDetector:
         """The source lines that sent or received on a socket. They are kept apart from `found`,
         because the socket may lead to the machine's own storage.
         """
-        places = directory, directory.resolve(), os.devnull, *zoneinfo.TZPATH
+        places = directory, directory.resolve(), os.devnull, *zoneinfo.TZPATH, *target_packages()
         self._allowed = tuple(os.path.join(str(one), "") for one in places)
         self._unseeded: dict[int, random.Random] = {}
         self._is_armed = False
@@ -255,9 +257,14 @@ def _authors_frame(stack: list[FrameType]) -> FrameType | None:
     frames = [one for one in frames if _package(one) != "dengine_sm"] or frames
     frames = [one for one in frames if not one.f_code.co_filename.startswith("<")] or frames
     own = [one for one in frames if not _is_installed(one.f_code.co_filename)]
+    own = [one for one in own if not target_distribution(one.f_code.co_filename)]
     # An installed plugin is the first package that was called; later ones are its libraries.
-    own = own or [one for one in frames if _package(one) == _package(frames[-1])]
+    own = own or [one for one in frames if _origin(one) == _origin(frames[-1])]
     return next(iter(own), None)
+
+
+def _origin(frame: FrameType) -> str:
+    return target_distribution(frame.f_code.co_filename) or _package(frame)
 
 
 def _package(frame: FrameType) -> str:

@@ -20,6 +20,7 @@ from types import CodeType, FunctionType, ModuleType
 
 import attrs
 
+from dengine_sm._base.installation import target_distribution
 from dengine_sm._simple.adapter import Adapter
 from dengine_sm.conformance._harness.findings import is_stdlib
 from dengine_sm.conformance._subject.subject import engine_of
@@ -64,6 +65,7 @@ class AuthorsCode:
 
     def __init__(self, classes: Sequence[type]) -> None:
         self._packages = {cls.__module__.partition(".")[0] for cls in classes}
+        self._distributions = {"", *(target_distribution(_path(cls.__module__)) for cls in classes)}
         self._bases = [base for cls in classes for base in cls.__mro__]
         self._files: dict[str, SourceFile | None] = {}
         self._seen: set[object] = set()
@@ -105,8 +107,9 @@ class AuthorsCode:
             return None
         if name not in self._files:
             self._files[name], package = None, name.partition(".")[0]
-            path = str(getattr(sys.modules.get(name), "__file__", ""))
-            is_library = "-packages" in path and package not in self._packages
+            path = _path(name)
+            is_foreign = "-packages" in path or target_distribution(path) not in self._distributions
+            is_library = is_foreign and package not in self._packages
             if path.endswith(".py") and not (
                 package == "dengine_sm" or is_library or is_stdlib(path)
             ):
@@ -173,6 +176,10 @@ class AuthorsCode:
             parts.append(type(value))
         for part in parts:
             self._follow_value(part, depth + 1)
+
+
+def _path(module: str) -> str:
+    return str(getattr(sys.modules.get(module), "__file__", ""))
 
 
 def _names_bound_by(node: ast.AST) -> Iterator[str]:

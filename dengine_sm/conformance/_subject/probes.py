@@ -3,6 +3,10 @@
 The author's functions are compiled again with a *probe* before each statement, which increments a
 counter. File names and line numbers stay, so tracebacks, coverage.py and debuggers work as before.
 
+A function loses its probes at the moment when other code asks for its `__code__` in order to save,
+hash or compile it, as cloudpickle and numba do. Such code thus gets what it would get on a node.
+Repeating a failed check without probes would not do, because a real race may not recur.
+
 `sys.settrace` would not do. It slows the whole kit, each thread has only one trace function, which
 a debugger or coverage.py may own, and a `RecursionError` switches it off unnoticed.
 """
@@ -11,18 +15,18 @@ from __future__ import annotations
 
 import ast
 import ctypes
+import dis
 import gc
 import importlib
 import marshal
 import mmap
 import os
-import re
 import sys
 import tempfile
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import cache, partial
 from importlib.machinery import SourceFileLoader
 from itertools import compress
 from pathlib import Path
@@ -31,12 +35,15 @@ from typing import Any
 
 import attrs
 
+from dengine_sm._base.frames import module_of
 from dengine_sm.conformance._subject.authors_code import AuthorsCode, SourceFile
 
 _PLACEHOLDER = b"\0the counters of the probes"
 """A constant that stands for the counters in compiled code, so that no global name is needed."""
-_COMPILERS = re.compile(r"jit|vectorize|cfunc")
-"""Matches the decorators that translate a function's bytecode, and could not translate a probe."""
+_ORIGINAL = b"\0the code without probes"
+_MAY_SEE_PROBES = {"inspect", "dengine_sm", "hypothesis", "_pytest"}
+"""The packages that read the code of any function that the kit runs, as for its signature."""
+_SAME_WITH_PROBES = {"co_name", "co_argcount", "co_varnames", "co_flags", "co_filename"}
 _COUNTER = ctypes.c_uint64
 _Key = tuple[str, str, int]
 """The file, the qualified name and the first line of a function."""
@@ -76,7 +83,27 @@ class Probes:
             return len(self) - 1
 
         starts = {(one.lineno, one.col_offset) for one in file.reached}
-        return file.compiled(_Inserter(starts, probe).visit(file.parsed()))
+        probed = file.compiled(_Inserter(starts, probe).visit(file.parsed()))
+        return self._with_originals(probed, file.compiled(file.tree))
+
+    def _with_originals(self, probed: CodeType, plain: CodeType) -> CodeType:
+        """Give code, at any depth, two last constants from which `_remove_if_read` restores it."""
+        constants = [*probed.co_consts]
+        inner = [one for one in plain.co_consts if isinstance(one, CodeType)]
+        for at, code in enumerate(constants):
+            if isinstance(code, CodeType) and _key(code) in (keys := [*map(_key, inner)]):
+                constants[at] = self._with_originals(code, inner.pop(keys.index(_key(code))))
+        original = _ORIGINAL, plain, self._probes_in(plain)
+        return probed.replace(co_consts=(*constants, _PLACEHOLDER, original))
+
+    def _probes_in(self, code: CodeType) -> tuple[int, ...]:
+        """Return the probes of a function's statements, also of those in its inner functions."""
+        first, last = code.co_firstlineno, max(end or 0 for _, end, _, _ in code.co_positions())
+        return tuple(
+            at
+            for at, (file, one) in enumerate(self._places)
+            if one and file.path == code.co_filename and first <= one.lineno <= last
+        )
 
     def _replacements(self) -> Iterator[tuple[FunctionType, CodeType, CodeType]]:
         """Yield each existing function of the author's files, with its code and its new code."""
@@ -93,12 +120,7 @@ class Probes:
             if old == plain[_key(old)] or is_of_test:
                 yield function, old, new
             else:  # An import hook has changed the function, so its lines cannot be counted.
-                lines = {line for _, _, line in new.co_lines()}
-                self._ran.update(
-                    at
-                    for at, (file, statement) in enumerate(self._places)
-                    if statement and file.path == old.co_filename and statement.lineno in lines
-                )
+                self._ran.update(self._probes_in(new))
 
     @contextmanager
     def inserted(self) -> Iterator[None]:
@@ -175,7 +197,7 @@ class _Inserter(ast.NodeTransformer):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             if not self._is_reached:  # it may define a class that is
                 self.generic_visit(node)
-            elif not _COMPILERS.search(" ".join(map(ast.unparse, node.decorator_list))):
+            else:
                 self._is_in_function = True
                 node.body = self._block(node.body)
         elif isinstance(node, ast.ClassDef):  # a probe would be a member of an enum or a model
@@ -268,7 +290,36 @@ def _bound(code: CodeType, counters: object) -> CodeType:
             return _bound(value, counters)
         return counters if type(value) is bytes and value == _PLACEHOLDER else value
 
+    _add_audit_hook()
     return code.replace(co_consts=tuple(map(replaced, code.co_consts)))
+
+
+@cache  # a hook cannot be removed, so all probes share one
+def _add_audit_hook() -> None:
+    sys.addaudithook(_remove_if_read)
+
+
+def _remove_if_read(event: str, args: tuple[Any, ...]) -> None:
+    """Give a function its original code back; Python audits a read of `__code__` beforehand."""
+    if event != "object.__getattr__" or args[1] != "__code__":
+        return
+    reader = sys._getframe().f_back
+    # This test also ends the recursion, since the next statement reads `__code__` itself.
+    if reader and module_of(reader).partition(".")[0] in _MAY_SEE_PROBES:
+        return
+    match args[0].__code__.co_consts:
+        case [*_, counters, (bytes(mark), plain, probes)] if mark == _ORIGINAL:
+            if not (reader and _is_harmless(reader.f_code, reader.f_lasti)):
+                args[0].__code__ = plain
+                for at in probes:  # a line that cannot be counted is not reported as never run
+                    counters[at] = 1
+
+
+@cache
+def _is_harmless(reader: CodeType, offset: int) -> bool:
+    """Tell whether a read of `__code__` only leads to a field, as in `f.__code__.co_argcount`."""
+    following = (one.argrepr for one in dis.get_instructions(reader) if one.offset > offset)
+    return next(following, "") in _SAME_WITH_PROBES
 
 
 @attrs.frozen
