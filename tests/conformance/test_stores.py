@@ -287,6 +287,7 @@ def test_the_commands_of_the_how_to_pass(tmp_path):
     assert (result["log"], result["verdict"]) == ("sqlite-log", "passed")
     assert sorted(result["scratch_logs"]) == sorted(one.stem for one in tmp_path.glob("*.db"))
     assert "not tested  STORE-12: network faults" in finished.stdout
+    assert "STORE-12    a connection that falls silent is dropped ... not tested" in finished.stdout
     assert "the servers were not killed" in (tmp_path / "page.html").read_text()
 
 

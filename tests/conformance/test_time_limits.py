@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 from contextlib import closing
 from threading import Event
@@ -85,7 +86,7 @@ def test_a_check_may_take_longer_than_the_limit(tmp_path):
     (clause,) = result["clauses"]
     assert (finished.returncode, clause["outcome"]) == (0, "passed"), finished.stdout
     assert clause["seconds"] >= 6  # the sum of the pauses, which no host can shorten
-    assert "test_apply_1_each_entry_has_its_result is still running" in finished.stderr
+    assert re.search("(first pass|APPLY-1) is still running", finished.stderr)
 
 
 @pytest.mark.parametrize(
@@ -115,7 +116,8 @@ def test_a_call_that_hangs_is_named_and_the_run_has_a_summary(tmp_path, call):
     assert (finished.returncode, result["verdict"]) == (1, "failed")
     assert finding["what"].startswith(f"{call}() (")
     assert finding["what"] in finished.stdout
-    assert "1 failed" in finished.stdout.splitlines()[-1]
+    assert "1 failed" in finished.stdout.splitlines()[-2]
+    assert finished.stdout.endswith(f"verdict: failed ({result['clauses'][0]['clause']})\n")
 
 
 def pause():

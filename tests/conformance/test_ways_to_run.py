@@ -61,6 +61,8 @@ def test_a_failure_can_be_reproduced_by_its_last_line(tmp_path: Path) -> None:
 
     assert "APPLY-1 is broken: one result per entry" in first.stdout
     assert "APPLY-1 is broken: one result per entry" in second.stdout
+    assert "test session starts" in first.stdout
+    assert "verdict" not in first.stdout
 
 
 @pytest.mark.slow
@@ -74,6 +76,16 @@ def test_the_command_writes_a_document_and_a_page(tmp_path: Path) -> None:
     assert finished.returncode == 0, finished.stdout + finished.stderr
     assert outcomes == {"APPLY-4": "passed", "CRASH-1": "not bound"}
     assert (result["backend"], result["verdict"]) == ("file", "incomplete")
+    header, *lines, counts, verdict = finished.stdout.splitlines()
+    assert header.startswith("state machine: file ")
+    assert lines[:4] == [
+        "first pass  short histories, against all clauses ... done",
+        "APPLY-4     chunks do not matter ... passed",
+        "CRASH-1     a killed machine has the state of its id ... does not apply",
+        "",
+    ]
+    assert "= 1 passed, 1 skipped, 24 deselected in " in counts
+    assert verdict == "verdict: incomplete (24 of 26 clauses not tested)"
     assert [rate["items"] for rate in result["apply_rates"]] == [200, 1200]
     page = (tmp_path / "page.html").read_text()
     assert "where the log is cut into chunks" in page
@@ -82,6 +94,17 @@ def test_the_command_writes_a_document_and_a_page(tmp_path: Path) -> None:
         assert "entries/s at 1,200 items" in shown
         assert "rebuilt from the log at each start" in shown
         assert "survives nothing" not in shown
+
+
+@pytest.mark.slow
+def test_ctrl_c_ends_the_command_with_a_verdict(tmp_path: Path) -> None:
+    (tmp_path / "ctrl_c.py").write_text("def pytest_pyfunc_call(): raise KeyboardInterrupt")
+
+    finished = run("dengine-sm conformance memory -- -q -p ctrl_c", tmp_path)
+
+    assert (finished.returncode, finished.stderr) == (130, "interrupted\n")
+    assert "KeyboardInterrupt" not in finished.stdout
+    assert finished.stdout.endswith("verdict: incomplete (26 of 26 clauses not tested)\n")
 
 
 @pytest.mark.slow
@@ -124,7 +147,7 @@ def test_a_machine_that_blocks_is_named(tmp_path: Path) -> None:
             break
 
     assert finished.returncode == 1
-    assert finished.stdout.rstrip().endswith("::test_apply_1_each_entry_has_its_result")
+    assert finished.stdout.rstrip().endswith("short histories, against all clauses ...")
     assert blocked.search(finished.stderr)
 
 

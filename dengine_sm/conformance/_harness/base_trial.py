@@ -10,7 +10,7 @@ import shutil
 import sys
 import tempfile
 import threading
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -19,6 +19,9 @@ import pytest
 
 from dengine_sm.conformance._harness.findings import MOST_LINES, Finding, failure_text
 from dengine_sm.conformance._harness.watchdog import SAMPLES, TERMINAL, Watchdog
+
+ACTIVITY = pytest.StashKey[str]()
+"""The name under which `dengine-sm conformance` has shown what a test is doing."""
 
 
 class BaseTrial:
@@ -39,6 +42,8 @@ class BaseTrial:
         """The (name, value) pairs that pytest adds to the test's report, as `user_properties`."""
         self.clause = ""
         """The clause under which a failure is reported; empty for the check's own clause."""
+        self.announce: Callable[[str, str], None] = lambda name, text: None
+        """Shows that a search begins, in the progress of `dengine-sm conformance`."""
         self._plugin: Sequence[str] = ()
         self._tests: list[pytest.Item] = []
         """The pytest tests that the `reproduce` command selects to repeat this run."""
@@ -135,7 +140,8 @@ class BaseTrial:
                 faulthandler.dump_traceback_later(2 * limit_s, exit=True, file=terminal)
             if ended.wait(limit_s / SAMPLES):
                 return faulthandler.cancel_dump_traceback_later()
-            os.write(terminal, f"\n  {item.name} is still running ".encode())
+            name = item.stash.get(ACTIVITY, item.name)
+            os.write(terminal, f"\n  {name} is still running ... ".encode())
         self.keep([Finding(call, f"that it returns within {limit_s:g} s", "it hangs")])
         if self.clause not in map(clause_of, item.session.items):
             self.clause = clause

@@ -54,9 +54,11 @@ class FirstPass:
     def run(self) -> Finding | None:
         """Return the first finding, with the clause that it breaks; None if there is none."""
         with self._trial.probes.inserted():
+            self._trial.announce("first pass", "short histories, against all clauses")
             found = self.short_histories()
             if found or self._trial.is_key_value or not self.tally.accepted:
                 return found
+            self._trial.announce("search", "histories that reach new branches of your code")
             found = self.follow_the_code()
         if len(answers := self.tally.answers) == 1 and len(self.tally.states) > 1:
             self.warnings["DET-1"] = (

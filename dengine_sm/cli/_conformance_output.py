@@ -1,0 +1,143 @@
+"""What `conformance` prints in place of pytest's progress, and its last line.
+
+Only the command registers this pytest plugin, so an author's own test run keeps pytest's look.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Generator
+from contextlib import nullcontext
+from typing import Any
+
+import click
+import pytest
+
+from dengine_sm.conformance._harness.base_trial import ACTIVITY
+from dengine_sm.conformance._harness.findings import MACHINE_PROMISES
+from dengine_sm.conformance._harness.skips import IS_BROKEN, NOT_BOUND, TO_TEST
+from dengine_sm.conformance._report import OUTCOMES, Reporter
+
+_WIDTH = 10
+"""The width of the column with the names of the clauses."""
+
+
+class Output:
+    """Prints a line for each search and each check when it begins, and the verdict at the end.
+
+    With `-q` there is no progress, and with `-v` pytest lists the names of its tests instead.
+    """
+
+    def __init__(self) -> None:
+        self._open = ""
+        """The line of progress that still lacks its outcome."""
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_sessionstart(self, session: pytest.Session) -> None:
+        """Name the plugin under test, and silence pytest until its summary."""
+        self._config = config = session.config
+        plugins, option = config.pluginmanager, config.option
+        self._terminal: Any = plugins.getplugin("terminalreporter")
+        self._reporter = next(one for one in plugins.get_plugins() if isinstance(one, Reporter))
+        self._verbosity: int = option.verbose
+        self._terminal.write_line(self._reporter.pytest_report_header())
+        if self._verbosity <= 0 and not option.collectonly:
+            option.verbose = -1
+        if self._verbosity == 0 and plugins.has_plugin("dsession"):  # pytest-xdist
+            self._terminal.write_line(
+                "each process begins with any searches for all clauses; checks show as they end"
+            )
+
+    def pytest_runtest_call(self, item: pytest.Function) -> None:
+        """Show the check of a test when it begins, which may be after the searches."""
+
+        def announce(name: str, text: str) -> None:
+            item.stash[ACTIVITY] = name
+            self._begin(name, text)
+
+        def run_announced(trial: object, clause: str, check: Callable[[], None]) -> None:
+            run_check(trial, clause, lambda: (announce(*title), check()))
+
+        title = self._title(item.nodeid, item.user_properties)
+        trial: Any = item.funcargs.get("trial")
+        if trial is None:  # a log store or a backup target
+            announce(*title)
+        else:
+            run_check, trial.run_check, trial.announce = trial.run_check, run_announced, announce
+
+    def _title(self, nodeid: str, properties: list[tuple[str, object]]) -> tuple[str, str]:
+        """Return the clause of a test, and a few words for what the test tries."""
+        name = nodeid.rpartition("::")[2]
+        if found := re.fullmatch(r"test_clause\[(\w+)]", name):
+            clause = found[1].upper().replace("_", "-")
+            return clause, re.split(r"[.;:]|, (?=[a-z])", self._reporter.promises[clause])[0]
+        clause = str(dict(properties).get("clause", ""))
+        clause = next((one for one, text in MACHINE_PROMISES.items() if text == clause), clause)
+        return clause, re.sub(r"^test_([a-z]+_\d+_)?", "", name).replace("_", " ")
+
+    def _begin(self, name: str, text: str, search_outcome: str = "done") -> None:
+        """Print a line unless it is open already; any other open line is that of a search."""
+        if (line := f"{name:<{_WIDTH}}  {text} ... ") != self._open:
+            self._end(search_outcome)
+            self._open = line
+            self._write(line)
+
+    def _end(self, outcome: str) -> None:
+        if self._open:
+            self._open = ""
+            self._write(f"{outcome}\n")
+
+    def _write(self, text: str) -> None:
+        if self._verbosity == 0:
+            capture = self._config.pluginmanager.getplugin("capturemanager")
+            with capture.global_and_fixture_disabled() if capture else nullcontext():
+                self._terminal.write(text, flush=True)
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        """End the line of a check with its outcome."""
+        reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else ""
+        # The summary has one line for all checks that are skipped because of a failure.
+        if (report.passed and report.when != "call") or IS_BROKEN + TO_TEST in reason:
+            return
+        clause, text = self._title(report.nodeid, report.user_properties)
+        outcome = OUTCOMES.get("not bound" if NOT_BOUND in reason else report.outcome, "")
+        broken = dict(report.user_properties).get("broken", clause)
+        if broken != clause and broken in self._reporter.promises:
+            outcome = f"found that {broken} is broken"
+        if self._verbosity <= 0:  # pytest takes the heading of a failure from here
+            report.location = (*report.location[:2], f"{clause}: {text}")
+        self._begin(clause, text, "found a mistake" if report.failed else "done")
+        self._end(outcome)
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_report_teststatus(self) -> Generator[None, Any, Any]:
+        """Leave out the letter that pytest prints for each test."""
+        category, _, word = yield
+        return category, "", word
+
+    def pytest_keyboard_interrupt(self, excinfo: pytest.ExceptionInfo[BaseException]) -> None:
+        """Say that Ctrl-C has ended the run, without the line of the kit that was running."""
+        if excinfo.type is KeyboardInterrupt and not self._config.option.fulltrace:
+            self._end("stopped")
+            click.echo("interrupted", err=True)
+            self._terminal._report_keyboardinterrupt = lambda: None  # pytest has no option for it
+
+    @pytest.hookimpl(wrapper=True, tryfirst=True)
+    def pytest_sessionfinish(self, exitstatus: int) -> Generator[None]:
+        """Print the verdict after pytest's line of counts, also if a call hangs."""
+        self._config.option.verbose = self._verbosity + 1  # the line of counts keeps its frame
+        yield
+        if exitstatus != pytest.ExitCode.USAGE_ERROR:
+            self._terminal.write_line(self._verdict())
+
+    def _verdict(self) -> str:
+        result, count = self._reporter.result(), len(self._reporter.promises)
+        outcomes = {one["clause"]: one["outcome"] for one in result["clauses"]}
+        if result["verdict"] == "passed":
+            return "verdict: passed"
+        if failed := [clause for clause in outcomes if outcomes[clause] == "failed"]:
+            return f"verdict: failed ({', '.join(failed)})"
+        if (result["exercised"] or {}).get("accepted") == 0:
+            return "verdict: incomplete (no command was accepted)"
+        untested = count - sum(one != "skipped" for one in outcomes.values())
+        return f"verdict: incomplete ({untested} of {count} clauses not tested)"
