@@ -192,7 +192,7 @@ def target_distribution(file: str) -> str:
 
 @functools.cache
 def _recorded_in(*folders: str) -> dict[str, str]:
-    packages = {}
+    packages: dict[str, str] = {}
     for folder in (Path(os.path.abspath(one)) for one in folders if "-packages" not in str(one)):
         with suppress(OSError):
             for record in folder.glob("*.dist-info/RECORD"):

@@ -44,9 +44,8 @@ class Output:
         if self._verbosity <= 0 and not option.collectonly:
             option.verbose = -1
         if self._verbosity == 0 and plugins.has_plugin("dsession"):  # pytest-xdist
-            self._terminal.write_line(
-                "each process begins with any searches for all clauses; checks show as they end"
-            )
+            self._terminal.write_line("testing in several processes; each check shows when it ends")
+        self._terminal.flush()
 
     def pytest_runtest_call(self, item: pytest.Function) -> None:
         """Show the check of a test when it begins, which may be after the searches."""
@@ -56,7 +55,11 @@ class Output:
             self._begin(name, text)
 
         def run_announced(trial: object, clause: str, check: Callable[[], None]) -> None:
-            run_check(trial, clause, lambda: (announce(*title), check()))
+            def announced() -> None:
+                announce(*title)
+                check()
+
+            run_check(trial, clause, announced)
 
         title = self._title(item.nodeid, item.user_properties)
         trial: Any = item.funcargs.get("trial")
@@ -101,11 +104,12 @@ class Output:
             return
         clause, text = self._title(report.nodeid, report.user_properties)
         outcome = OUTCOMES.get("not bound" if NOT_BOUND in reason else report.outcome, "")
-        broken = dict(report.user_properties).get("broken", clause)
-        if broken != clause and broken in self._reporter.promises:
+        broken = str(dict(report.user_properties).get("broken"))
+        broken = broken if broken in self._reporter.promises else clause
+        if broken != clause:
             outcome = f"found that {broken} is broken"
         if self._verbosity <= 0:  # pytest takes the heading of a failure from here
-            report.location = (*report.location[:2], f"{clause}: {text}")
+            report.location = (*report.location[:2], broken or text)
         self._begin(clause, text, "found a mistake" if report.failed else "done")
         self._end(outcome)
 
