@@ -79,6 +79,11 @@ class SendsItsNames(Notes):
         return self.far.recv(self.near.send(b"x")) and name
 
 
+class LoadsNoJam(Notes):
+    def load(self, path):
+        self.notes = json.loads(path.read_text().replace("jam", ""))
+
+
 class KeepsWhatWasRead(Notes):
     finding = "the state of the node"
 

@@ -62,4 +62,4 @@ def after(part, subject, root, **arguments):
         part(trial)
     finally:
         trial.close()
-    return [*trial.findings.values()], [one["what"] for _, one in trial.properties]
+    return [*trial.findings.values()], [one["what"] for _, one in trial.properties if "what" in one]

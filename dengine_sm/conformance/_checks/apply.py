@@ -39,8 +39,8 @@ class ApplyChecks:
         `None`. `update_last_applied` and `persist_last_applied` must accept the current id, and
         never move it.
         """
-        with trial.case(trial.sample(trial.if_fast(trial.effort(60, 300, 3000)))) as case:
-            small_methods.expect_bookkeeping(case)
+        entries = trial.if_fast(trial.effort(60, 300, 3000))
+        trial.attempt(small_methods.expect_bookkeeping, trial.sample(entries))
         with trial.case(log_to_observe(trial)) as case:
             for seen in observe(case):
                 if seen.error:
@@ -86,10 +86,10 @@ class ApplyChecks:
         100 entries. The rate never fails the check, but a steep drop suggests that each chunk
         copies or rewrites the state.
 
-        An engine gets 1,200 small writes with overwrites, deletes, flushes and reopening. It also
-        gets one write of 34,000 rows, one that deletes most of them, and one of 12 MiB. Readers
-        must see each write whole or not at all. `get_many` gets 1,024 keys, some absent or
-        repeated.
+        An engine gets 1,200 small writes with overwrites, deletes, flushes and reopening, and then
+        values of every size up to 1 MiB in place of each other. It also gets one write of 34,000
+        rows, one that deletes most of them, and one of 12 MiB. Readers must see each write whole or
+        not at all. `get_many` gets 1,024 keys, some absent or repeated.
 
         Rows of an old state of 4 MB (`standard`: up to 32 MB) are deleted and overwritten in every
         order. They are read again after as many bytes of other writes, flushes and restarts.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from itertools import chain, cycle
 from pathlib import Path
 
@@ -164,17 +165,24 @@ def _fill_disks(trial: Trial) -> None:
     large = [entries[: len(entries) // 2], entries[len(entries) // 2 :]]
     short = [(trial.sample(length), size) for length in (100, 8) for size in SIZES]
     for chunks, size in [*short, (large, 1.5)]:
-        with trial.case(chunks) as case:
-            process = trial.spawn(fill_disk, trial.directory(), case.chunks, size)
-            failure: FullDiskOutcome = next(process)
-            case.history = ["the disk is full", f"{failure.call or 'nothing'} fails"]
-            if not failure.is_storage_error:
-                case.expect(f"error of {failure.call}()", "StorageError", failure.error)
-            case.history += ["there is room again", "stop()", "start()"]
-            for last, state in process:
-                case.expect_state_at("the state with room again", last, state)
-                _expect_kept(case, failure.durable, last)
-            case.expect("last_applied() after the rest", case.last_id, last)
+        if trial.has_engine:  # `attempt` would discard the files of the engine's own test
+            with trial.case(chunks) as case:
+                _fill_disk(size, case)
+        else:
+            trial.attempt(partial(_fill_disk, size), chunks)
+
+
+def _fill_disk(size: float, case: Case) -> None:
+    process = case.trial.spawn(fill_disk, case.trial.directory(), case.chunks, size)
+    failure: FullDiskOutcome = next(process)
+    case.history = ["the disk is full", f"{failure.call or 'nothing'} fails"]
+    if not failure.is_storage_error:
+        case.expect(f"error of {failure.call}()", "StorageError", failure.error)
+    case.history += ["there is room again", "stop()", "start()"]
+    for last, state in process:
+        case.expect_state_at("the state with room again", last, state)
+        _expect_kept(case, failure.durable, last)
+    case.expect("last_applied() after the rest", case.last_id, last)
 
 
 def _expect_power_failures(case: Case, after: Iterable[str]) -> None:

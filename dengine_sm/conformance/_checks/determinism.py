@@ -101,8 +101,7 @@ class DeterminismChecks:
         keys = [b"%d" % number for number in range(300)]
         together = [(encode_command(Put(key, b"1", 10)), 0) for key in keys]
         again = [(encode_command(CompareAndSwap(key, None, b"2")), 0) for key in reversed(keys)]
-        with trial.case([together, [(b"", 10)], again[:100], again[100:]]) as case:
-            run(case)
+        trial.attempt(run, [together, [(b"", 10)], again[:100], again[100:]])
 
 
 def expect_log_alone(case: Case, chunks: Sequence[EntryBlock]) -> set[str]:

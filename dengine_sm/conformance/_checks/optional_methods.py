@@ -48,8 +48,10 @@ def reproducible_snapshots(trial: Trial) -> None:
         checksums.append(expected)
 
     trial.explore(run)
-    with trial.case(trial.sample(trial.effort(400, 2000, 20_000))) as case:
-        run(case)
+    trial.attempt(run, chunks := trial.sample(trial.effort(400, 2000, 20_000)))
+    if trial.findings:
+        return
+    with trial.case(chunks) as case:
         # Wait for the next second, because gzip and tar store the time in whole seconds.
         time.sleep(1 - time.time() % 1)
         (observed,) = trial.spawn(_checksum, trial.directory(), case.chunks)

@@ -62,7 +62,8 @@ def attack(trial: Trial, kind: str) -> None:
     """
     originals = trial.workload.queries if kind == "query" else keys_in(trial.commands[-20:])[:20]
     hostile = (query_reads if kind == "query" else key_reads)(_hostile(trial, originals))
-    with trial.case(trial.sample(60)) as case:
+
+    def run(case: Case) -> None:
         driver, half = case.open(), case.half
         driver.apply_all(case.chunks[:half])
         before = driver.state()
@@ -80,3 +81,5 @@ def attack(trial: Trial, kind: str) -> None:
         case.history = [f"{len(hostile)} hostile reads are made"]
         case.apply(driver, *case.chunks[half:])
         case.expect_state("the state after hostile reads", driver, case.last_id)
+
+    trial.attempt(run, trial.sample(60))

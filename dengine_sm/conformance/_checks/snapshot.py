@@ -56,20 +56,19 @@ class SnapshotChecks:
 
         The snapshot's work in the event loop, in thread pools and in new threads is delayed while
         one command is applied. That is repeated for each example and each kind of command, in
-        states where it has an effect. The work is also delayed for 1,100 chunks, new values for all
-        items, and a flush.
+        states where it has an effect, beside long texts, and among 1,100 items (`standard`: 2,600).
+        The work is also delayed for as many chunks, new values for all items, and a flush.
         `snapshot_metadata` must return the latest record.
 
-        An engine gets each kind of write to each kind of row while a view is open. It holds views
-        of different ages across hundreds of writes and a flush, one of them in the middle of a
-        scan. It is also read after a view was closed in the middle of a scan.
+        An engine gets each kind and size of write to each kind and size of row while a view is
+        open. It holds views of different ages across megabytes of writes and a flush, one of them
+        in the middle of a scan. It is also read after a view was closed in the middle of a scan.
         """
         run_on_engine(trial, past.each_write_beside_a_view)
         run_on_engine(trial, operations.old_views)
         if trial.findings:
             return
-        with trial.case(trial.sample(50)) as case:
-            small_methods.expect_snapshot_metadata(case)
+        trial.attempt(small_methods.expect_snapshot_metadata, trial.sample(50))
 
         def run(case: Case) -> None:
             driver = case.open()
@@ -113,7 +112,8 @@ class SnapshotChecks:
         including their types and the order of dicts and sets. A difference is no failure, because a
         correct `save` may sort. The check probes such a state with the workload's commands and
         reads, and fails only for a different answer or an exception. States without a visible
-        difference, such as those in SQLite, get an eighth of the probes.
+        difference, such as those in SQLite, get an eighth of the probes. In as many other states,
+        all names come from a pool of four or five, so that the items relate to each other.
 
         **Upgrades.** Each of `readable_formats` is tested with its entry in `earlier_versions`, or
         is listed as not tested. Given a class, the check runs 100 histories of the commands that
@@ -140,15 +140,13 @@ class SnapshotChecks:
         if not (trial.findings or trial.is_only_an_engine or trial.logs_effects):
             reloads.reload_and_probe(trial)
         upgrades.check_readable_formats(trial)
-        with trial.case(trial.sample(40)) as case:
-            small_methods.expect_reset(case)
+        trial.attempt(small_methods.expect_reset, trial.sample(40))
         if not trial.findings and not trial.is_only_an_engine:  # a short history is clearer
             size_checks.renew_a_large_state(trial)
         # Random histories may have no key that expires after the snapshot, so add one.
         if trial.is_key_value:
             expiring = encode_command(Put(b"a", b"1", 10))
-            with trial.case([[(expiring, 0)], [(b"", 1000)]]) as case:
-                _install_and_go_on(case)
+            trial.attempt(_install_and_go_on, [[(expiring, 0)], [(b"", 1000)]])
 
     @check("SNAP-3")
     def test_snap_3_equal_states_give_identical_bytes(self, trial: Trial) -> None:
@@ -229,10 +227,8 @@ class SnapshotChecks:
     @check("SNAP-5")
     def test_snap_5_a_failed_snapshot_changes_nothing(self, trial: Trial) -> None:
         """Cancel snapshots, write one into no directory, and install a damaged one."""
-        count = trial.if_fast(
-            trial.effort(1200 if trial.is_only_an_engine else 3000, 12_000, 120_000)
-        )
-        with trial.case(trial.large_sample(count)) as case:
+
+        def run(case: Case) -> None:
             driver = case.open()
             driver.apply_all(case.chunks)
             last = driver.last_applied()
@@ -254,6 +250,9 @@ class SnapshotChecks:
             installing = other.machine.apply_snapshot_from_file(metadata, directory)
             case.expect("installing a damaged snapshot", "an error", _error(other, installing))
             case.expect("last_applied() after that", LogId.ZERO, other.last_applied())
+
+        count = trial.effort(1200 if trial.is_only_an_engine else 3000, 12_000, 120_000)
+        trial.attempt(run, trial.large_sample(trial.if_fast(count)))
 
 
 def has_its_checksum(case: Case, metadata: SnapshotMetadata, directory: Path) -> bool:

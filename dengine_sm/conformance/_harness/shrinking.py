@@ -14,7 +14,7 @@ SHRINKING_STEPS = 20_000
 """The number of steps that attempts to shrink a history may replay without much progress."""
 STEPS_OF_AN_ATTEMPT = 50
 """The steps that an attempt counts in addition to its own, for starting its machines."""
-_LONG = 4000
+_LONG = 2500
 """The budget is granted once more for this many steps, which suffices to halve a long history."""
 
 
@@ -36,7 +36,7 @@ def shortened(
         # Start at the end, because the steps after the failure are the easiest to remove.
         for end in range(before, 0, -size):
             if (length := size_of(best)) < goal:
-                goal, left = length * 2 / 3, budget * (1 + length / _LONG)
+                goal, left = length * 2 / 3, budget * (1 + length // _LONG)
             if left <= 0:
                 return best
             fewer = best[: max(end - size, 0)] + best[end:]

@@ -355,8 +355,10 @@ class Trial(BaseTrial):
             later: more chunks, which begin at `Case.half` however far both parts are shrunk.
             reads: see `Case`.
         """
-        if found := self._findings_of(run, chunks, later, reads):
-            self.keep([self._shrunk(run, found[0], chunks, later, reads), *found[1:]])
+        found = self._findings_of(run, chunks, later, reads)
+        if found and not self.findings:  # only the first finding of a check is reported
+            found[0] = self._shrunk(run, found[0], chunks, later, reads)
+        self.keep(found)
 
     def _findings_of(
         self, run: _Run, chunks: Chunks, later: Chunks = (), reads: Reads = NO_READS
