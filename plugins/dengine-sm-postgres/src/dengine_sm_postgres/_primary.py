@@ -317,7 +317,7 @@ class Primary:
                     addresses = await self._look_up(name)
                     probes = {one: task for one, task in probes.items() if not task.done()}
                     for one in addresses:
-                        if one not in probes and self._login_wait_s(name, one) <= 0:
+                        if one not in probes:
                             probes[one] = asyncio.create_task(self._ask_address(name, one))
                 if self._is_quiet():
                     due_s = _SURPLUS_S if name == self.name else asked_s + _IDLE_PROBE_S - now_s
@@ -342,6 +342,9 @@ class Primary:
         return addresses
 
     async def _ask_address(self, name: str, address: Address) -> None:
+        # Nothing may suspend between this check and the login, or a statement takes the same turn.
+        if self._login_wait_s(name, address) > 0:
+            return
         try:
             await self._probe(name, address)
         except _FAILURES as exc:
