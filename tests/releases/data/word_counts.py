@@ -46,7 +46,7 @@ class Words(SimpleStateMachine, strict=True):
 
 
 class Edited(Words):
-    """It has the same state, and another answer to one word."""
+    """This edit has the same state as `Words`, and another answer to one word."""
 
     def apply(self, command):
         answer = super().apply(command)
@@ -60,7 +60,7 @@ class Fragile(Words):
 
 
 class Files(BaseStateMachine):
-    """It spreads its state over files whose names release 0.7.0 did not carry."""
+    """This machine spreads its state over files whose names release 0.7.0 did not carry."""
 
     snapshot_format, names = "files/1", NAMES
     counts, last, runs = {}, LogId.ZERO, False
@@ -111,13 +111,13 @@ class Files(BaseStateMachine):
 
 
 class Lookalike(Files):
-    """Its backup file begins like a snapshot of the first release."""
+    """This machine's backup file begins like a snapshot of the first release."""
 
     names = ("DSNP",)
 
 
 class Limited(Files):
-    """It may omit values, so its `answers/1` cover only the outcomes."""
+    """This machine may omit values, so its `answers/1` cover only the outcomes."""
 
     def limit_answers(self, max_bytes):
         pass
