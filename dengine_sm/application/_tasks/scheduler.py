@@ -85,7 +85,7 @@ class TaskRunner:
                     logger.debug("tasks are postponed: %s", exc)
                     await asyncio.sleep(_POLL_S)
                     continue
-                if self._slots.is_idle() and not (self._workers.missing or self._must_read()):
+                if self._workers.is_idle() and not self._must_read():
                     self._is_idle.set()
                 await self._pause()
         finally:

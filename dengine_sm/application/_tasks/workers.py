@@ -68,7 +68,14 @@ class Workers:
         self._queued: queue.SimpleQueue[Attempt | None] = queue.SimpleQueue()
         self._idle: list[None] = []
         """One item for each thread that waits for work; `append` and `pop` are atomic."""
+        self._ending: list[None] = []
+        """One item for each attempt whose end is being logged and counted."""
         self._is_told = False
+
+    def is_idle(self) -> bool:
+        """Tell whether no task runs or may begin, and the end of each attempt is fully recorded."""
+        # The slots come first, because an attempt enters the other two before it leaves its slot.
+        return self._slots.is_idle() and not (self._ending or self.missing)
 
     def follow(self, state: ApplicationState) -> None:
         """Use the node's present state, which a rebuild may have replaced."""
@@ -330,13 +337,17 @@ class Workers:
     def _end(self, attempt: Attempt, error: BaseException | None) -> bool:
         """Record the outcome of an attempt; return False if the attempt has already ended."""
         error = self._verdicts.judge_drops(attempt, error)
-        if not self._slots.end(attempt, outcome := outcome_of(attempt, error)):
-            return False
-        if error is not None:
-            # The note is written first, because logging may take long, and a death meanwhile is not
-            # this task's.
-            self._slots.note.flush()
-        self._verdicts.record(attempt, outcome, error, self._task_loop.is_own)
+        self._ending.append(None)
+        try:
+            if not self._slots.end(attempt, outcome := outcome_of(attempt, error)):
+                return False
+            if error is not None:
+                # The note is written first, because logging may take long, and a death meanwhile is
+                # not this task's.
+                self._slots.note.flush()
+            self._verdicts.record(attempt, outcome, error, self._task_loop.is_own)
+        finally:
+            self._ending.pop()
         if not self._slots.is_reporting:
             self._tell()
         return True

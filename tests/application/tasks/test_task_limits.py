@@ -17,6 +17,7 @@ from dengine_sm._base.codec import encode
 from dengine_sm.application import Task, run_tasks
 from dengine_sm.application._containers.table import Table
 from dengine_sm.application._tasks import backlog, scheduler, status
+from dengine_sm.application._tasks.verdicts import Verdicts
 from dengine_sm.node import _core
 
 SECOND = timedelta(seconds=1)
@@ -233,6 +234,19 @@ def test_retry_after_is_no_failure(app_of, tmp_path, caplog, kind):
         assert service.query(app.App.left) == []
         assert '{kind="task",name="bulk",outcome="failed"} 0.0' in service.metrics()
     assert not [one for one in caplog.records if one.levelno >= logging.ERROR]
+
+
+async def test_the_runner_is_idle_only_when_each_end_is_logged(app_of, tmp_path, monkeypatch):
+    app = app_of(is_open=True)
+    monkeypatch.setattr(Verdicts, "record", lambda *_: app.gate.acquire())
+    async with node_of(app.App, tmp_path) as node:
+        await node.execute(app.App.add, 1)
+        idle = asyncio.create_task(node._core.runner.wait_idle())
+        await until_counts(node)
+
+        assert not (await asyncio.wait([idle], timeout=0.05))[0]
+        app.gate.release()
+        await idle
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from support.polling import until, until_async, until_result
 from support.urls import url as url
 
 from dengine_sm import ConfigError, connect, connect_async, sandbox
-from dengine_sm.application._tasks import scheduler
+from dengine_sm.application._tasks import scheduler, task_loop
 from dengine_sm.node import _core
 
 APP = """
@@ -61,7 +61,7 @@ async def test_a_task_uses_an_object_of_the_loop_or_gets_advice(
             await asyncio.to_thread(clock.wait_for_tasks)
 
             assert await service.query(cls.failures) == ([] if share_loop else [1])
-    await until_async(lambda: ("Call serve(share_loop=True)" in caplog.text) != share_loop)
+    assert ("Call serve(share_loop=True)" in caplog.text) != share_loop
 
 
 @pytest.mark.parametrize("is_shared", [False, True])
@@ -86,7 +86,9 @@ async def test_a_task_sends_its_command_within_its_grace(tmp_path, url, monkeypa
 
 
 @decorators
-async def test_a_task_that_is_cut_off_cleans_up_before_serving_ends(tmp_path, decorator):
+async def test_a_task_that_is_cut_off_cleans_up_before_serving_ends(
+    tmp_path, monkeypatch, decorator
+):
     async def step():
         try:
             events.append("begun")
@@ -95,6 +97,7 @@ async def test_a_task_that_is_cut_off_cleans_up_before_serving_ends(tmp_path, de
             await asyncio.sleep(0.1)
             events.append("cleaned up")
 
+    monkeypatch.setattr(task_loop, "_CLEANUP_S", 60)
     events, cls = [], app_with(step, 0, decorator)
     async with connect_async(cls, tmp_path).serve(share_loop=True) as service:
         await service.execute(cls.start)
