@@ -53,7 +53,9 @@ def after_next_send(monkeypatch, meanwhile, error=None):
 
 async def as_one_batch(worker, *amounts):
     """Return the tasks of commands; the background thread is held until all are in the queue."""
-    worker.dispatcher.call_soon((are_queued := threading.Event()).wait)
+    is_held, are_queued = threading.Event(), threading.Event()
+    worker.dispatcher.call_soon(lambda: (is_held.set(), are_queued.wait()))
+    assert is_held.wait(60)  # until then, the thread may take the first command alone
     calls = [asyncio.create_task(worker.adding(amount)) for amount in amounts]
     await asyncio.sleep(0)
     are_queued.set()
