@@ -28,13 +28,18 @@ class Tally(Machine):
 class Accounts(Machine):
     @command
     def sign_up(self, email: str) -> None:
-        raise Rejected("not an address")
+        if "@" in email:
+            return
+        raise Rejected("not an address") from Invalid(email=email)
+
+class Invalid(Rejected):
+    email: str
 
 class TestAccounts(MachineTests):
     machine = Accounts
 
     def invariant_never_holds(self, accounts):
-        return False
+        assert len(accounts.fields) == 1
 
     def test_of_the_user(self, a_fixture_of_the_user):
         pass
@@ -93,11 +98,29 @@ def test_a_test_class_gives_the_command_its_invariants(run) -> None:
 
 
 @pytest.mark.slow
+def test_the_reports_of_a_pass_name_the_lines_that_never_ran(run, tmp_path) -> None:
+    options = "--profile quick --report r.json --report r.html -- -k 'do_not or apply_1'"
+
+    finished = run(f"dengine-sm conformance shop:Accounts {options}")
+
+    blocks = json.loads((tmp_path / "r.json").read_text())["never_ran"]
+    assert [(one["line"], one["source"]) for one in blocks] == [(16, "return")]
+    assert re.findall(r"shop.py:\d.*", finished.stdout) == ["shop.py:16: return"]
+    assert "<dt>16</dt>" in (tmp_path / "r.html").read_text()
+
+
+@pytest.mark.slow
 def test_pytest_names_a_command_that_never_succeeded_and_passes(run) -> None:
     finished = run("pytest shop.py -q -p no:asyncio -W error -k do_not_fail")
 
     assert finished.returncode == 0, finished.stdout
     assert re.search(r"TestAccounts: sign_up\(\) in \d+ calls: Rejected: not an", finished.stdout)
+    assert "TestAccounts: shop.py:16: return\n" in finished.stdout
+
+
+@pytest.mark.slow
+def test_a_finding_keeps_the_values_that_pytest_adds_to_an_assertion(run) -> None:
+    assert "AssertionError: assert 0 == 1" in run("pytest shop.py -k invariants").stdout
 
 
 @pytest.mark.parametrize(

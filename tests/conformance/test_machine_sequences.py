@@ -6,16 +6,18 @@ import re
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal, NamedTuple, NewType, TypedDict
 from uuid import uuid4
 
 import attrs
+import pydantic
 import pytest
 from hypothesis import strategies as st
 from support.effort import EFFORT
 
-from dengine_sm import Machine, Rejected, Survives, command, query
+from dengine_sm import Machine, Rejected, Survives, Table, command, query
 from dengine_sm.application import Application
+from dengine_sm.application._hosted.conformance.arguments import Replacer
 from dengine_sm.conformance import MachineTests
 from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.conformance._subject.trial import Trial
@@ -155,8 +157,10 @@ def test_a_large_stored_number_is_no_count(run) -> None:
         ids: set[int]
 
         @command
-        def create(self, count: int) -> None:
-            assert count < 10_000
+        def create(self, count: int, number_of_ids: int, amount: int) -> None:
+            assert max(count, number_of_ids, amount) < 10_000
+            if count < 6:
+                raise Rejected("too few")
             self.ids.add(10**12 + self.random.getrandbits(32))
 
         @command
@@ -192,6 +196,106 @@ def test_a_failure_with_a_random_id_shrinks_to_the_calls_that_it_needs(run) -> N
         r"place\(quantity=3\) returns ('\w{32}')\nprice\(order=\1\)",
         "\n".join(finding.history),
     )
+
+
+Sku = NewType("Sku", str)
+
+
+@attrs.define
+class Line:
+    sku: Sku
+    unit: Literal["kg"] = "kg"
+
+
+class Shelf(NamedTuple):
+    place: tuple[str, int]
+
+
+class Basket(pydantic.BaseModel):
+    shelf: Shelf
+    coupon: str | None
+
+
+class Cart(TypedDict):
+    lines: dict[str, list[Line]]
+    basket: Basket
+
+
+class Carts(Machine):
+    @command
+    def save(self, cart: Cart) -> None:
+        pass
+
+
+def cart(text: str, sku: str) -> Cart:
+    basket = Basket(shelf=Shelf((text, 1)), coupon=text)
+    return {"lines": {text: [Line(Sku(sku))]}, "basket": basket}
+
+
+@pytest.mark.parametrize(
+    ("key", "expected"),
+    [
+        (int, cart("id", "id")),
+        *((key, cart("id", "a")) for key in (Sku, Line, list[Line])),
+        *((key, cart("a", "a")) for key in (str, "save", "save.cart")),
+    ],
+)
+def test_ids_go_into_each_field_that_has_no_strategy(key, expected) -> None:
+    replacer = Replacer(Carts.save, {key: st.nothing()})
+
+    observed = replacer.replaced(
+        {"cart": cart("a", "a")}, lambda _, classes, drawn: "id" if str in classes else drawn
+    )
+
+    assert {"cart": expected} == observed
+
+
+def require(condition: object) -> None:
+    if not condition:
+        raise Rejected("not now")
+
+
+class Store(Machine):
+    prices: dict[str, int]
+    orders: Table[int, tuple[str, int]]
+    parcels: dict[tuple[str, int], bool]
+
+    @command
+    def offer(self) -> None:
+        self.prices[f"sku-{len(self.prices)}"] = 1999
+
+    @command
+    def place(self, lines: list[Line]) -> int:
+        require(lines and all(line.sku in self.prices for line in lines))
+        return self.orders.add(("placed", 495 + sum(self.prices[line.sku] for line in lines)))
+
+    @command
+    def pay(self, order: int, amount: int) -> None:
+        require(self.orders.get(order) == ("placed", amount))
+        self.orders[order] = "paid", 0
+
+    @command
+    def ship(self, order: int) -> None:
+        require(self.orders.pop(order, None) == ("paid", 0))
+        self.parcels[f"van-{order}", 700 + order] = False
+
+    @command
+    def deliver(self, van: str, stop: int) -> None:
+        require((van, stop) in self.parcels)
+        self.parcels[van, stop] = True
+
+    @command
+    def refund(self, parcel: tuple[str, int]) -> None:
+        require(self.parcels.get(parcel))
+        raise NotImplementedError
+
+
+@pytest.mark.slow
+def test_a_failure_at_the_end_of_a_workflow_is_found_and_shrunk(run) -> None:
+    history = run(Store).findings["refund()"].history
+
+    names = [call.partition("(")[0] for call in history]
+    assert names == ["offer", "place", "pay", "ship", "deliver", "refund"]
 
 
 class Counter(Machine):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from typing import Any
 
 import attrs
@@ -42,7 +42,8 @@ def counting_lines(trial: Trial, item: Any, server: Callable[..., ForkServer]) -
     trial.probes = probes = lines.probes
     if load := trial.subject.load:
         trial.subject = attrs.evolve(trial.subject, load=probes.elsewhere(load))
-    with probes.inserted():
+    # `MachineTests` inserts the probes itself, so that it can repeat a failure without them.
+    with nullcontext() if trial.logs_effects else probes.inserted():
         yield
     if clause_of(item) == "START-1":  # it is the first check, and need not wait for the fork server
         return
@@ -60,8 +61,12 @@ def _lines_for(trial: Trial, item: Any) -> _Lines | None:
     by_variant = item.parent.stash.setdefault(_BY_VARIANT, {})
     if (variant := item.name.partition("[")[2]) not in by_variant:
         by_variant[variant] = None
-        # The library runs the commands of a `Machine`, and `MachineTests` reports on them.
-        if trial.unstarted is not None and not trial.logs_effects:
+        if trial.logs_effects:
+            # Only `MachineTests` tries to reach the lines of a `Machine`.
+            if hasattr(item.cls, "test_commands_do_not_fail"):
+                with suppress(RecursionError):  # as in `Trial.probes`
+                    by_variant[variant] = _Lines("machine", Probes([item.cls.machine]))
+        elif trial.unstarted is not None:
             by_classes = item.parent.stash.setdefault(_BY_CLASSES, {})
             if (classes := classes_of(trial.unstarted)) not in by_classes:
                 by_classes[classes] = _Lines(repr(classes), trial.probes)

@@ -170,6 +170,8 @@ class AuthorsCode:
                 parts += (one for name, one in vars(value).items() if not name.startswith("__"))
                 # The subclasses of a command are commands, but those of a machine are not its own.
                 parts += type.__subclasses__(value) if value not in self._bases else ()
+        elif type(value) is dict and "__builtins__" in value:
+            return  # a subclass of `Rejected` keeps all names of its module, for its annotations
         elif isinstance(value, dict | list | tuple):
             parts += [*(value.values() if isinstance(value, dict) else value)][:_MOST_ITEMS]
         elif self._file(type(value).__module__):

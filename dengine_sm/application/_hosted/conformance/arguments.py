@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import operator
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -21,6 +21,7 @@ from dengine_sm.application._types import pydantic_support
 from dengine_sm.application._types.abstract import CONCRETE
 from dengine_sm.application._types.frozen_dates import plain_class
 from dengine_sm.application._types.hints import is_alias, unqualified
+from dengine_sm.application._types.records import has_fields, values_of
 from dengine_sm.application._types.structures import structure_for
 from dengine_sm.application._types.values import (
     JSON,
@@ -37,6 +38,8 @@ Strategies: TypeAlias = Mapping[Any, st.SearchStrategy[Any]]
 `MachineTests.strategies`.
 """
 Arguments: TypeAlias = dict[str, Any]
+Choose: TypeAlias = Callable[[str, Collection[Any], Any], Any]
+"""Returns the value for an argument or field, given its name, its classes and its present value."""
 
 # Each type has few values, so that different commands use the same items.
 _VALUES: Strategies = {
@@ -98,17 +101,75 @@ def parts_of(
     return parts
 
 
-def reusable_classes(call: Operation[Any, Any, Any], given: Strategies) -> dict[str, set[Any]]:
-    """Return the classes that each argument accepts, so that earlier values can be reused for it.
+class Replacer:
+    """Replaces values in the arguments of one method, also within records and containers.
 
-    An argument for which the user has given a strategy is left out.
+    A value that one of the user's strategies has drawn is never replaced.
     """
-    return {
-        name: classes
-        for name, hint in _hints(call).items()
-        if not (classes := {*_classes_in(hint, call.names)}) & {*given}
-        and not {call.name, f"{call.name}.{name}"} & {*given}
-    }
+
+    def __init__(self, call: Operation[Any, Any, Any], given: Strategies) -> None:
+        self._names, self._given = call.names, [*map(plain_class, given)]
+        self._hints = {
+            name: hint
+            for name, hint in _hints(call).items()
+            if not {call.name, f"{call.name}.{name}"} & {*given}
+        }
+        self._read: dict[int, tuple[list[Any], list[Any]]] = {}
+
+    def replaced(self, values: Arguments, choose: Choose, hints: Any = None) -> Arguments:
+        """Return the method's arguments, or fields with these `hints`, as `choose` changes them."""
+        hints = hints or self._hints
+        return {name: self._value(name, choose, hints.get(name), values[name]) for name in values}
+
+    def _value(self, name: str, choose: Choose, hint: Any, value: Any) -> Any:
+        if id(hint) not in self._read:  # a hint may be unhashable
+            members = [*_classes_in(hint, self._names)]
+            self._read[id(hint)] = members, [*filter(None, map(self._composite, members))]
+        members, composites = self._read[id(hint)]
+        if hint is None or any(one in members for one in self._given):
+            return value
+        # A stored record may have fields that the strategy for their type would not draw.
+        is_free = not composites or all(isinstance(one, str) for one in self._given)
+        if is_free and (chosen := choose(name, members, value)) is not value:
+            return chosen
+        part, cls = functools.partial(self._value, name.removesuffix("s"), choose), type(value)
+        match [parts for origin, parts in composites if origin is cls]:
+            case [Structure() as type_]:
+                old = value if cls is dict else fields_of(value)
+                new = self.replaced(old, choose, type_.annotations)
+                with suppress(Exception):  # the class's validators may refuse the new fields
+                    # A converter must not change the other fields a second time.
+                    if new != old and repr(type_.construct(old)) == repr(value):
+                        return type_.construct(new)
+            case [(keys, items)] if cls is dict:
+                return {part(keys, key): part(items, one) for key, one in value.items()}
+            case [hints] if cls is tuple and ... not in hints:
+                return tuple(map(part, hints, value))
+            case [(items, *_)] if cls in (list, tuple, set, frozenset):
+                return cls(part(items, one) for one in in_order(value))
+        return value
+
+    def _composite(self, hint: Any) -> tuple[Any, Any] | None:
+        """Return the class of a record with its type, or of a container with its items' hints."""
+        if not isinstance(cls := get_origin(hint) or hint, type) or cls is UnionType:
+            return None
+        if structure_for(cls):
+            return dict if dict in cls.__mro__ else cls, type_of(hint, self._names)
+        return (CONCRETE.get(cls, cls), get_args(hint)) if get_args(hint) else None
+
+
+def fields_of(value: Any) -> dict[str, Any]:
+    """Return the fields of a record, a pydantic model or a named tuple; none for other values."""
+    if has_fields(type(value)):
+        return values_of(value)
+    if pydantic_support.is_model(type(value)):
+        return {**vars(value)}
+    return {name: getattr(value, name) for name in getattr(value, "_fields", ())}
+
+
+def in_order(items: Iterable[Any]) -> Iterable[Any]:
+    """Sort a set, which has another order in each process; return other items as they are."""
+    return sorted(items, key=repr) if isinstance(items, set | frozenset) else items
 
 
 def _keywords(name: str, drawn: object) -> Arguments:

@@ -1,7 +1,11 @@
 """Random sequences of calls on a `Machine`, and the shortest one that shows each failure.
 
 A sequence is chosen while it runs, so that a call can take an id that an earlier one returned or
-stored. Hypothesis only draws the other arguments.
+stored. Hypothesis only draws the other arguments. Two things lead through a workflow:
+
+- Many sequences begin with an *opening*: the steps that led an earlier one to a rare change.
+- A command is *rehearsed* with several arguments, until it changes the state. A rehearsal runs on
+  an overlay that is then discarded, and costs a fraction of a step.
 """
 
 from __future__ import annotations
@@ -9,11 +13,12 @@ from __future__ import annotations
 import itertools
 import logging
 import shutil
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
+from enum import Enum
+from functools import partial
 from typing import Any, TypeAlias
-from uuid import UUID
 
 import attrs
 from hypothesis.errors import Unsatisfiable
@@ -22,13 +27,13 @@ from hypothesis.strategies import SearchStrategy
 from dengine_sm.application import CommandFailed, Machine, Operation, Rejected, result_of
 from dengine_sm.application._hosted.conformance.arguments import (
     Arguments,
+    Replacer,
     Strategies,
     parts_of,
-    reusable_classes,
 )
+from dengine_sm.application._hosted.conformance.reuse import Values
+from dengine_sm.application._runtime.queries import UNSAFE_TO_RAISE
 from dengine_sm.application._runtime.state_machine import logger
-from dengine_sm.application._types.pydantic_support import is_model
-from dengine_sm.application._types.records import compared, has_fields, is_record, values_of
 from dengine_sm.conformance._commands.times import AWKWARD_TIMES_MS, FIRST_TIME_MS, shown_time
 from dengine_sm.conformance._harness.findings import Finding, describe_error, shown
 from dengine_sm.conformance._subject.case import Case
@@ -38,21 +43,10 @@ from dengine_sm.conformance._subject.trial import MOST_FINDINGS, Trial, draw
 from dengine_sm.contract import Entry
 
 Invariants: TypeAlias = Mapping[str, Callable[[Any], object]]
-Origin: TypeAlias = tuple[int, type, int]
-"""Identifies a value across runs of a sequence: the number of the step that first returned or
-stored it, its class, and its position among that step's new values of the class.
-"""
 
 _WAITS_MS = (1, 10, 1000, 100_000, 3_600_000, 366 * 86_400_000)
-_MOST_ITEMS = 50
-"""The search takes reusable values from at most this many items of a container. Shrinking tries at
-most this many simpler values for an argument.
-"""
-_MOST_CHARS = 200
-_LARGEST_COUNT = 1000
-"""An integer beyond this limit is reused only for an argument that is an id, because a command may
-take another argument as the count of a loop.
-"""
+_MOST_SIMPLER = 50
+"""Shrinking tries at most this many simpler values for an argument."""
 
 
 @attrs.frozen
@@ -62,11 +56,10 @@ class Step:
     number: int
     name: str = ""
     arguments: Arguments = attrs.field(factory=dict)
-    origins: Mapping[str, Origin] = attrs.field(factory=dict)
-    """For each argument that reuses an earlier value, where that value came from. Shrinking runs
-    the steps again, and has to find the value anew, because a random id differs in each run.
-    """
+    values: Values = attrs.field(factory=Values)
+    """The values of the run that the arguments belong to. Another run has other random ids."""
     wait_ms: int = 0
+    """The length of a wait. A call ignores it."""
 
 
 class Search:
@@ -96,7 +89,7 @@ class Search:
             ]
             for name, call in self._calls.items()
         }
-        self._reusable = {name: reusable_classes(call, given) for name, call in self._calls.items()}
+        self._replacers = {name: Replacer(call, given) for name, call in self._calls.items()}
         self._outcomes: dict[str, Counter[str]] = defaultdict(Counter)
         """How often each method has raised each error. The empty text counts the successful calls.
         """
@@ -104,6 +97,15 @@ class Search:
         """For each method, the drawn arguments with which it has succeeded. They are used again,
         because such calls build the state that other calls need.
         """
+        self._openings: dict[object, deque[list[Step]]] = defaultdict(lambda: deque(maxlen=8))
+        """For each kind of change, the latest openings that end in it."""
+        self._numbers = itertools.count()
+        self._changes = Counter[object]()
+        """How often each kind of change has been made or continued."""
+        self._words = {repr(one) for one in trial.probes.code.constants() if isinstance(one, str)}
+        """The texts in the code. A stored value that is one of them is a status, such as "paid"."""
+        self._refusals = Counter[str]()
+        """How many rehearsals of each command have changed nothing."""
         self._time_ms = FIRST_TIME_MS
         """The wall-clock time at which the present sequence begins."""
         self.tally = Tally()
@@ -112,17 +114,17 @@ class Search:
         """Run random sequences of calls; report each new failure with a shortened sequence."""
         findings = self._trial.findings
         times_ms = itertools.cycle([FIRST_TIME_MS] * 6 + AWKWARD_TIMES_MS * 3)
-        for _ in range(self._trial.effort(30, 200, 3000)):
+        for age in range(self._trial.effort(30, 200, 3000)):
             self._time_ms = next(times_ms)
-            run = self._run(self._random_steps)
+            # Shrinking runs without probes, so a finding shows what the unchanged code does.
+            with self._trial.probes.inserted():
+                run = self._run(partial(self._random_steps, age))
             self.tally.states |= run.states
             calls = (step for step in run.steps if step.name)
             for step, error in zip(calls, run.errors, strict=False):
                 self._outcomes[step.name][error] += 1
                 if not (self._calls[step.name].is_read_only or error.startswith("CommandFailed")):
                     self.tally.count(step.name.encode(), error or None)
-                if not error and not step.origins:
-                    self._accepted[step.name].append(step.arguments)
             for what, (finding, length) in run.findings.items():
                 if what not in findings and len(findings) < MOST_FINDINGS:
                     findings[what] = self._shrink(finding, run.steps[:length])
@@ -137,47 +139,109 @@ class Search:
                 found.append({"name": name, "calls": outcomes.total(), "error": error})
         return found
 
-    def _run(self, steps: Callable[[Values], Iterable[Step]]) -> CallSequence:
+    def _run(self, steps: Callable[[CallSequence], Iterable[Step]]) -> CallSequence:
         state_dir, node_dir = self._trial.directory(), self._trial.directory()
         with _timer_failures() as failures, Case(self._trial) as case:
             run = CallSequence(self._invariants, failures, self._time_ms)
             with closing(EffectLog(case.open(state_dir), node_dir)) as reference:
-                run.perform(reference, steps(run.values))
+                run.perform(reference, steps(run))
         for finding in case.findings:  # the machine itself has raised
             run.note("the sequence", finding.expected, finding.observed)
         for directory in (state_dir, node_dir):
             shutil.rmtree(directory)
         return run
 
-    def _random_steps(self, values: Values) -> Iterator[Step]:
-        rng = self._rng
+    def _again(self, steps: list[Step], run: CallSequence) -> Iterator[Step]:
+        """Yield the steps of an earlier run, with the ids of this run."""
+        for step in steps:
+            choose = partial(run.values.counterpart, step.values)
+            same = step.arguments and self._replacers[step.name].replaced(step.arguments, choose)
+            yield attrs.evolve(step, arguments=same, values=run.values)
+
+    def _random_steps(self, age: int, run: CallSequence) -> Iterator[Step]:
+        """Yield the steps of a new sequence, which comes after `age` others."""
+        rng, changes, length = self._rng, self._changes, self._trial.effort(30, 50, 80)
         names = ["", *(name for name, parts in self._samples.items() if all(parts))]
         # The weights are uneven, so that some sequences only fill the state, and others also drain
         # it.
-        weights = [0.05 + rng.random() ** 2 for _ in names]
-        length = self._trial.effort(30, 50, 80)
-        for number, name in enumerate(rng.choices(names, weights, k=length)):
-            if not name:
-                yield Step(number, wait_ms=rng.choice(_WAITS_MS))
+        weights = [0.05 + rng.random() ** 3 for _ in names]
+        if (rare := [one for one in changes if changes[one] < age / 2]) and rng.random() < 0.6:
+            (kind,) = rng.choices(rare, [changes[one] ** -2 for one in rare])
+            changes[kind] += 1
+            yield from self._again(min(rng.choices(self._openings[kind], k=2), key=len), run)
+        # A rare change may have enabled the next command of a workflow. So the hard commands get
+        # their turn at once, and with more tries, before a random call undoes the change.
+        urgent = self._hard_commands() if run.steps else []
+        if any(urgent):  # their rehearsals take the time of some random steps
+            length = max(length - len(run.steps), length // 3)
+        while urgent or (length := length - 1) >= 0:
+            name, tries = (urgent.pop(), 10) if urgent else (rng.choices(names, weights)[0], 2)
+            if (arguments := self._arguments(name, run, tries) if name else {}) is None:
                 continue
+            self._trial.probes.take()
+            yield Step(next(self._numbers), name, arguments, run.values, rng.choice(_WAITS_MS))
+            if kinds := dict.fromkeys(self._kinds(name, run.values), 1):
+                changes.update(kinds)
+                for kind in kinds:
+                    self._openings[kind].append([*run.effective])
+                is_rare = rng.random() * min(changes[one] for one in kinds) < 2
+                urgent = self._hard_commands() if is_rare else []
+
+    def _hard_commands(self) -> list[str]:
+        """Return the commands that mostly refuse, the rarest last, and sometimes a wait."""
+        hard = [name for name, count in self._refusals.items() if count > 3 * self._changes[name]]
+        hard.sort(key=lambda name: -self._rng.random() * self._changes[name])
+        return hard + [""] * (self._rng.random() < 0.25)
+
+    def _kinds(self, name: str, values: Values) -> Iterator[object]:
+        """Yield what sets the latest change apart: its command, its lines, and each status."""
+        if values.has_changed:
+            yield from (name, (name, *self._trial.probes.take()))
+            for field, text, value in values.latest:
+                if isinstance(value, bool | Enum) or text in self._words:
+                    yield name, field, text
+
+    def _arguments(self, name: str, run: CallSequence, tries: int) -> Arguments | None:
+        """Rehearse a call until it changes the state or crashes, and return those arguments.
+
+        Each argument adds `tries` rehearsals. If all are in vain, the result is mostly None, which
+        saves the step; a few such calls still run, for the counts and errors in the report.
+        """
+        rng, call, scope = self._rng, self._calls[name], run.application.machine.__scope__
+        tried, best, most_lines = set(), list[tuple[str, Any]](), 0
+        for attempt in range(tries + tries * min(len(call.arguments), 4)):
+            drawn = dict(item for part in self._samples[name] for item in rng.choice(part).items())
             if self._accepted[name] and rng.random() < 0.3:
-                yield Step(number, name, rng.choice(self._accepted[name]))
+                drawn = rng.choice(self._accepted[name])
+            arguments = self._replacers[name].replaced(drawn, run.values.chooser(rng, attempt > 1))
+            # Vary one argument of the call that has passed the most guards. A strategy for a whole
+            # method is one part, so its arguments stay together.
+            if attempt % 3 and len(self._samples[name]) > 1:
+                arguments.update(rng.sample(best, len(best) - 1))
+            self._trial.probes.take()
+            if (text := repr(arguments)) in tried:
                 continue
-            arguments, origins = dict[str, Any](), {}
-            for part in self._samples[name]:
-                arguments |= rng.choice(part)
-            for argument, classes in self._reusable[name].items():
-                if (known := values.matching(argument, classes)) and rng.random() < 0.6:
-                    recent = known[-rng.choice([1, 3, len(known)]) :]
-                    origins[argument], arguments[argument] = rng.choice(recent)
-            yield Step(number, name, arguments, origins)
+            try:
+                with suppress(Rejected):
+                    # `run_in` also encodes a rejection, whose fields may have the wrong types.
+                    call.run_in(scope, call.received((), arguments))
+                    if call.is_read_only or scope.rows.changes or not self._outcomes[name][""]:
+                        self._accepted[name].append(drawn)
+                        return arguments
+            except (Exception, *UNSAFE_TO_RAISE):  # the step itself reports the error
+                return arguments
+            if (lines := len(self._trial.probes.take())) >= most_lines:
+                best, most_lines = [*arguments.items()], lines
+            tried.add(text)
+            self._refusals[name] += not call.is_read_only
+        return arguments if rng.random() < 0.1 or not self._outcomes[name] else None
 
     def _shrink(self, finding: Finding, steps: list[Step]) -> Finding:
         """Delete and simplify steps as long as the finding recurs; return its shortest form."""
 
         def keep_if_it_fails(candidate: list[Step]) -> bool:
             nonlocal finding, steps
-            run = self._run(lambda values: candidate)
+            run = self._run(partial(self._again, candidate))
             if found := run.findings.get(finding.what):
                 finding, steps = found[0], run.steps[: found[1]]
             return found is not None
@@ -185,37 +249,30 @@ class Search:
         awkward_ms, self._time_ms = self._time_ms, FIRST_TIME_MS
         if not keep_if_it_fails(steps):
             self._time_ms = awkward_ms
-        for _ in range(3):  # simpler arguments may make more steps needless
+        for turn in range(3):  # simpler arguments may make more steps needless
+            before = len(steps)
             for size in (16, 8, 4, 3, 2, 1):
                 for at in range(len(steps) - size, -1, -max(1, size // 2)):
                     if at < len(steps):
                         keep_if_it_fails(steps[:at] + steps[at + size :])
-            for at in range(len(steps)):
-                if at < len(steps):
-                    self._simplify(steps, at, keep_if_it_fails)
+            if turn and len(steps) == before:
+                break
+            for at, step in enumerate(steps):
+                for part in self._samples.get(step.name, [[]]):
+                    simpler = _simpler(steps[at], part) if at < len(steps) else ()
+                    any(keep_if_it_fails([*steps[:at], one, *steps[at + 1 :]]) for one in simpler)
         self._time_ms = awkward_ms
         return finding
 
-    def _simplify(self, steps: list[Step], at: int, fails: Callable[[list[Step]], bool]) -> None:
-        def first_failing(candidates: Iterable[Step]) -> Step:
-            return next(
-                (one for one in candidates if fails([*steps[:at], one, *steps[at + 1 :]])), step
-            )
 
-        step = steps[at]
-        if not step.name:
-            first_failing(Step(step.number, wait_ms=ms) for ms in _WAITS_MS if ms < step.wait_ms)
-            return
-        for part in self._samples[step.name]:
-            step = first_failing(_with_simpler(step, part))
-
-
-def _with_simpler(step: Step, samples: Sequence[Arguments]) -> Iterator[Step]:
-    for simpler in samples[:_MOST_ITEMS]:
+def _simpler(step: Step, samples: list[Arguments]) -> Iterator[Step]:
+    """Yield a step with each shorter wait, or with each sample that is simpler than its own."""
+    if not step.name:
+        yield from (Step(step.number, wait_ms=ms) for ms in _WAITS_MS if ms < step.wait_ms)
+    for simpler in samples[:_MOST_SIMPLER]:
         if simpler.items() <= step.arguments.items():
             return
-        origins = {name: one for name, one in step.origins.items() if name not in simpler}
-        yield attrs.evolve(step, arguments=step.arguments | simpler, origins=origins)
+        yield attrs.evolve(step, arguments=step.arguments | simpler)
 
 
 class CallSequence:
@@ -226,7 +283,10 @@ class CallSequence:
     ) -> None:
         self.states: set[int] = set()
         self.values = Values()
+        self.application: Any = None
         self.steps: list[Step] = []
+        self.effective: list[Step] = []
+        """The waits and the successful commands, which suffice to reach the present state."""
         self.errors: list[str] = []
         """The error of each call; empty if the call succeeded."""
         self.findings: dict[str, tuple[Finding, int]] = {}
@@ -243,7 +303,8 @@ class CallSequence:
         Each inspection checks the invariants, and collects the stored values for reuse.
         """
         reference.evaluate(self._entry(b""))
-        self._look(reference.machine(), -1, None)
+        self.application = reference.machine()
+        self._look(-1, None)
         for step in steps:
             self.steps.append(step)
             result = None
@@ -253,8 +314,10 @@ class CallSequence:
                 reference.evaluate(self._entry(b""))
             else:
                 call = reference.machine().machine_class().operations[step.name]
-                result = self._call(reference, call, self.values.arguments_of(step))
-            self._look(reference.machine(), step.number, result)
+                result = self._call(reference, call, step.arguments)
+            if not (step.name and (call.is_read_only or self.errors[-1])):
+                self.effective.append(step)
+            self._look(step.number, result)
 
     def note(self, what: str, expected: str, observed: str) -> None:
         """Record a failure of `what` with the steps so far, unless `what` has failed before."""
@@ -313,88 +376,20 @@ class CallSequence:
         if not self._invariants:
             self.note(what, expected, observed)
 
-    def _look(self, application: Any, number: int, result: Any) -> None:
+    def _look(self, number: int, result: Any) -> None:
         for name, error in self._timer_failures:
             self._note_call(f"scheduled {name}()", "a result, or Rejected", error)
         self._timer_failures.clear()
         for name, invariant in self._invariants.items():
             try:
-                holds = invariant(application.machine)
+                holds = invariant(self.application.machine)
             except Exception as exc:
                 self.note(f"{name}()", "no exception", describe_error(exc))
             else:
                 if holds is not None and not holds:
                     self.note(f"{name}()", "a true value, or None", repr(holds))
-        stored = [*_stored_in(application.machine)]
-        with suppress(ValueError):  # an integer may be too long to print
-            self.states.add(hash(repr(stored)))
-        self.values.add(number, [*stored, result])
-
-
-class Values:
-    """The values that the calls of one sequence have returned and stored, oldest first."""
-
-    def __init__(self) -> None:
-        self._by_origin: dict[Origin, Any] = {}
-        self._texts: set[str] = set()
-
-    def add(self, number: int, found: Iterable[Any]) -> None:
-        """Keep the new identifiers among the values that step `number` has returned or stored."""
-        counts = Counter[type]()
-        for value in itertools.chain.from_iterable(map(_identifiers_in, found)):
-            if (text := repr(value)) not in self._texts and len(text) <= _MOST_CHARS:
-                self._texts.add(text)
-                self._by_origin[number, type(value), counts[type(value)]] = value
-                counts[type(value)] += 1
-
-    def matching(self, argument: str, classes: set[Any]) -> list[tuple[Origin, Any]]:
-        """Return the known values that an argument of these classes can take, with origins."""
-        is_id = argument == "id" or argument.endswith("_id")
-        return [
-            (origin, value)
-            for origin, value in self._by_origin.items()
-            if type(value) in classes
-            and (type(value) is not int or is_id or abs(value) <= _LARGEST_COUNT)
-        ]
-
-    def arguments_of(self, step: Step) -> Arguments:
-        """Return a step's arguments, with each reused value replaced by its value in this run.
-
-        The step may come from an earlier run, in which a random id was different.
-        """
-        return step.arguments | {
-            name: self._by_origin[origin]
-            for name, origin in step.origins.items()
-            if origin in self._by_origin and repr(step.arguments[name]) not in self._texts
-        }
-
-
-def _stored_in(machine: Any) -> Iterator[Any]:
-    for name, field in machine.fields.items():
-        held = getattr(machine, name)
-        if field.container is None:
-            yield held
-        else:
-            yield from itertools.islice(held.items() if field.has_keys else held, _MOST_ITEMS)
-
-
-def _identifiers_in(value: Any) -> Iterator[Any]:
-    """Yield the strings, bytes, integers, UUIDs and records in a value, for reuse as arguments."""
-    cls = type(value)
-    if cls in (str, bytes, UUID) or (cls is int and value.bit_length() <= 256):
-        yield value
-    elif is_record(cls):
-        yield value
-        yield from _identifiers_in([getattr(value, name) for name in compared(cls)])
-    # The object may be changed later, so only its parts are reused.
-    elif has_fields(cls) or is_model(cls):
-        yield from _identifiers_in(
-            [*(values_of(value) if has_fields(cls) else vars(value)).values()]
-        )
-    elif cls in (list, dict, set, frozenset) or isinstance(value, tuple):
-        items = sorted(value, key=repr) if cls in (set, frozenset) else value
-        for item in itertools.islice(value.items() if cls is dict else items, _MOST_ITEMS):
-            yield from _identifiers_in(item)
+        self.values.add(number, self.application.machine, result)
+        self.states.add(hash(self.values.state))
 
 
 def _sample(strategy: SearchStrategy[Arguments], count: int, seed: int) -> list[Arguments]:

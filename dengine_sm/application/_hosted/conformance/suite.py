@@ -57,20 +57,25 @@ class MachineTests(Fixtures):
     - a few small values of its annotation, so that calls use the same keys;
     - a one-word string literal in the method, such as `"admin"`;
     - one with which the method has succeeded before;
-    - a string, `bytes`, integer, UUID or record that an earlier call has returned or stored. An
-      integer beyond 1,000 or -1,000 is reused only for an argument named `id` or `*_id`.
+    - a string, `bytes`, integer, UUID or record that an earlier call has returned or stored, also
+      as a part of a tuple, a container or a record. An integer beyond 1,000 or -1,000 needs a name
+      such as `id` or `*_id`;
+    - if the command refuses those, a stored `Decimal`, float or date, or a larger integer for a
+      name such as `amount`, `number`, or `order` beside a field `orders`.
 
     An invariant runs on the initial state, after every call, and after time has passed and due
     timers have run. It fails if it raises, or returns a false value other than None. It may read
     fields and call queries, and its changes are discarded. A query may raise any exception.
 
     The profile `quick` runs 30 sequences of 30 steps, `standard` 200 of 50, and `deep` 3,000 of 80.
+    Many continue an earlier sequence from a rare change of the state, and then take further steps.
+    A step may first try its command with several arguments, and discard the changes. No task runs.
     In a failure, `wait 1000 ms` advances the clock and runs the due timers. The seed does not fix
     `self.random` or other random sources, so a failure that depends on them may shrink less.
 
     The reports name the checks `COMMANDS`, `INVARIANTS`, `UPGRADE` and `HISTORIES`. They also list
     the methods that never succeeded, in JSON and JUnit XML as `never_succeeded`; calls by timers
-    are not counted there.
+    and discarded tries are not counted there. A pass names the lines that never ran.
     """
 
     machine: ClassVar[type[Machine]]
@@ -148,7 +153,8 @@ class MachineTests(Fixtures):
             of_old.workload = machine_workload(old, self.strategies)
             create = functools.partial(Application, old)
             of_old.subject = Subject(create, trial.subject.survives, of_old.workload)
-            of_old.explore(run)
+            with trial.probes.inserted():
+                of_old.explore(run)
 
     @check(MACHINE_PROMISES["HISTORIES"])
     def test_recorded_results_stay(self, trial: Trial) -> None:
@@ -156,7 +162,7 @@ class MachineTests(Fixtures):
         if not self.histories:
             not_bound("there are no histories")
         for path in self.histories:
-            with trial.case() as case:
+            with trial.case() as case, trial.probes.inserted():
                 for entry, expected, observed in changes(self.machine, path):
                     call = "the last state" if entry is None else _describe(entry.data)
                     case.history = [f"entry {entry.index}: {call}"] if entry else []

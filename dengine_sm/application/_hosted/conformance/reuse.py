@@ -1,0 +1,169 @@
+"""The values that a sequence of calls has returned and stored, for the arguments of later calls.
+
+The next call of a workflow tends to take its id, its key and its amount from the rows that one
+recent call has changed. So the values are kept by step, each with the name of its field.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import re
+from collections import Counter
+from collections.abc import Collection, Iterator
+from datetime import date, datetime
+from decimal import Decimal
+from enum import Enum
+from random import Random
+from typing import Any, NamedTuple, TypeAlias
+from uuid import UUID
+
+from dengine_sm.application._hosted.conformance.arguments import Choose, fields_of, in_order
+from dengine_sm.application._types.records import is_record
+
+Origin: TypeAlias = tuple[int, str, type, int]
+"""Identifies a value across runs of a sequence: the number of the step that first returned or
+stored it, its name, its class, and its position among that step's new values of the same kind.
+"""
+
+_IDS = str, bytes, int, UUID
+_MEASURES = Decimal, float, date, datetime
+_MONEY = "total|price|cents|cost|balance|owed|fee|payment|paid"
+_MOST_ITEMS = 50
+"""Values are taken from at most this many items of a container."""
+_MOST_CHARS = 200
+_LARGEST_COUNT = 1000
+
+
+class Known(NamedTuple):
+    """A value that a call has returned or stored."""
+
+    name: str
+    """The innermost field that holds the value. The name of a key or a result ends in `_id`."""
+    text: str
+    value: Any
+
+
+class Values:
+    """The values that the calls of one sequence have returned and stored, oldest first."""
+
+    def __init__(self) -> None:
+        self.state: tuple[str, ...] = ()
+        """The text of each row."""
+        self.has_changed, self.latest = False, list[Known]()
+        """Whether the latest step has changed the state, and the values in its rows and result."""
+        self._by_origin: dict[Origin, Known] = {}
+        self._texts: set[tuple[str, str]] = set()
+        self._by_step: list[list[Known]] = []
+
+    def add(self, number: int, machine: Any, result: Any) -> None:
+        """Keep the values in the result of step `number`, and in the rows that it has changed."""
+        rows, before = [*_rows_in(machine)], self.state
+        self.state = (*map(_text, rows),)
+        changed = [row for row, text in zip(rows, self.state, strict=True) if text not in before]
+        found = [one for row in (*changed, ("_id", result)) for one in _values_in(*row)]
+        self.has_changed, self.latest = self.state != before, found
+        counts = Counter[tuple[str, type]]()
+        for one in found:
+            if one[:2] not in self._texts:
+                self._texts.add(one[:2])
+                counts[kind := (one.name, type(one.value))] += 1
+                self._by_origin[number, *kind, counts[kind]] = one
+        if found and (changed or counts):
+            self._by_step.append(found)
+
+    def chooser(self, rng: Random, is_refused: bool) -> Choose:
+        """Return a function that replaces some drawn values of one call by related known values.
+
+        `is_refused` says that the command has refused several other arguments; see `_suits`.
+        """
+        recent = rng.choice(self._by_step[-rng.choice([1, 1, 3, 100]) :] or [[]])
+        share, following = rng.choice([0.6, 0.9, 1] if is_refused else [0.3, 0.7]), None
+
+        def choose(name: str, classes: Collection[Any], drawn: Any) -> Any:
+            nonlocal following
+            pools = [recent] * (rng.random() < 0.7) + [[*self._by_origin.values()]]
+            for pool in pools if rng.random() < share else ():
+                if places := [
+                    at
+                    for at, one in enumerate(pool)
+                    if type(one.value) in classes and _suits(name, one, is_refused)
+                ]:
+                    # The parts of a tuple key follow each other, also as arguments.
+                    odds = [_affinity(name, pool[at].name) + 8 * (at == following) for at in places]
+                    following = rng.choices(places, odds)[0] + 1
+                    return pool[following - 1].value
+            return drawn
+
+        return choose
+
+    def counterpart(self, earlier: Values, name: str, _: object, value: Any) -> Any:
+        """Return the value that stands in this run for an argument of an earlier run.
+
+        A random id differs in each run, and a row's number or a total changes during shrinking.
+        """
+        text, known = _text(value), earlier._by_origin
+        if origins := [at for at in known if known[at].text == text and at in self._by_origin]:
+            origin = max(origins, key=lambda at: _affinity(name, known[at].name))
+            if known[origin][:2] not in self._texts:
+                return self._by_origin[origin].value
+        return value
+
+
+def _suits(name: str, known: Known, is_refused: bool) -> bool:
+    """Tell whether a known value is harmless as the argument or field `name`.
+
+    A sum that is fed back grows without limit, until it loses digits, overflows, or stalls a loop
+    that it counts. So only a command that refuses other values gets fractions and dates, and
+    large integers only as an amount of money or as a key, such as `order` from `orders`.
+    """
+    if type(known.value) is not int or abs(known.value) <= _LARGEST_COUNT:
+        return is_refused or type(known.value) not in _MEASURES
+    noun, field = _canonical(name).rpartition("_")[2], _words(known.name)
+    is_money = noun == "amount" and "id" not in field and abs(known.value) < 10**8
+    return f"_{name}".endswith("_id") or (is_refused and (is_money or {noun, "id"} <= field))
+
+
+@functools.cache
+def _affinity(argument: str, field: str) -> int:
+    """Return the odds that an argument takes a value of a field, judging by their names."""
+    return int(4 ** len(_words(argument) & _words(field)))
+
+
+@functools.cache
+def _words(name: str) -> set[str]:
+    return {word.removesuffix("s") for word in _canonical(name).split("_")}
+
+
+@functools.cache
+def _canonical(name: str) -> str:
+    return re.sub("number|key", "id", re.sub(_MONEY, "amount", name))
+
+
+def _text(value: Any) -> str:
+    try:
+        return repr(value)
+    except ValueError:  # an integer may be too long to print
+        return ""
+
+
+def _rows_in(machine: Any) -> Iterator[tuple[str, Any]]:
+    for name, field in machine.fields.items():
+        held = getattr(machine, name)
+        rows = ({key: one} for key, one in held.items()) if field.has_keys else held
+        for row in [held] if field.container is None else itertools.islice(rows, _MOST_ITEMS):
+            yield name, row
+
+
+def _values_in(name: str, value: Any) -> Iterator[Known]:
+    """Yield the immutable values within a value, which a later call cannot have changed."""
+    cls, parts = type(value), [*fields_of(value).items()]
+    is_whole = cls in (*_IDS, *_MEASURES, bool) or isinstance(value, Enum) or is_record(cls)
+    if is_whole and 0 < len(text := _text(value)) <= _MOST_CHARS:
+        yield Known(name, text, value)
+    if cls is dict:
+        parts = [one for key in value for one in ((f"{name}_id", key), (name, value[key]))]
+    elif cls in (list, tuple, set, frozenset):
+        parts = [(name, one) for one in in_order(value)]
+    for part in parts[: 2 * _MOST_ITEMS]:
+        yield from _values_in(*part)
