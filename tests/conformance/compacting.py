@@ -2,6 +2,7 @@
 
 import json
 import os
+from contextlib import suppress
 from functools import partial
 
 import cbor2
@@ -11,6 +12,7 @@ from support.tallies import KEYS, Tally
 from dengine_sm import LogId, Survives, in_thread
 from dengine_sm.conformance import Workload
 from dengine_sm.conformance._subject.subject import Subject
+from dengine_sm.files import sync_path
 
 
 class JournalTally(Tally):
@@ -60,6 +62,35 @@ class TripsOverItsSpareFile(JournalTally):
     def compact(self):
         self.append(self.spare, "x")
         self.spare.replace(self.path)
+
+
+class SyncedTally(JournalTally):
+    def flush(self):
+        sync_path(self.path)
+        sync_path(self.directory)
+
+    async def stop(self):
+        self.flush() if self.state else None
+        await super().stop()
+
+    async def start(self):
+        with suppress(FileNotFoundError), (self.directory / "journal").open("r+b") as file:
+            file.truncate(file.read().partition(b"\0")[0].rfind(b"\n") + 1)  # a torn tail
+        await super().start()
+
+    def compact(self):
+        self.append(self.spare, "w")
+        self.sync_spare()
+        self.spare.replace(self.path)
+        sync_path(self.directory)
+
+    def sync_spare(self):
+        sync_path(self.spare)
+
+
+class RenamesAnUnsyncedFile(SyncedTally):
+    def sync_spare(self):
+        pass
 
 
 def tally_subject(machine):

@@ -42,6 +42,24 @@ def test_a_machine_is_killed_within_its_compaction(machine, expected, tmp_path, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
+    ("machine", "expected"),
+    [
+        (compacting.SyncedTally, []),
+        (compacting.RenamesAnUnsyncedFile, ["last_applied() after the crash"]),
+    ],
+)
+def test_the_power_fails_within_a_compaction(machine, expected, tmp_path, fork_server):
+    def fail(trial):
+        with trial.case(*crash._long_history(trial)) as case:
+            crash._expect_power_failures(case, crash._rare_flushes(case), 30)
+
+    findings, _ = after(fail, compacting.tally_subject(machine), tmp_path, server=fork_server)
+
+    assert [one.what for one in findings] == expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
     ("engine", "clauses"),
     [(compacting.CheckpointEngine, []), (compacting.EmptiesItsJournalFirst, ["CRASH-2"])],
 )

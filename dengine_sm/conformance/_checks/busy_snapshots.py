@@ -21,9 +21,7 @@ from dengine_sm.conformance._subject.driver import Driver, Reads
 from dengine_sm.conformance._subject.example_commands import in_chunks_of
 from dengine_sm.conformance._subject.large_states import keys_in, noise
 from dengine_sm.conformance._subject.shapes import coroutine_of, results_of, returned
-from dengine_sm.conformance._subject.shared_histories import (
-    changes,
-)
+from dengine_sm.conformance._subject.shared_histories import changes
 from dengine_sm.conformance._subject.subject import key_reads
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.contract import ApplyResult, SnapshotMetadata

@@ -32,6 +32,7 @@ from dengine_sm.errors import StorageError
 
 _BETWEEN = "stop start", "", "flush", "snapshot", "", "flush", "", ""
 """The calls between the chunks of a short history. It begins with a restart and then a flush."""
+_AT_THE_END = "flush snapshot stop start"
 
 
 class CrashChecks:
@@ -89,8 +90,9 @@ class CrashChecks:
         """Start on what is left if the power fails at each sync.
 
         The power also fails while a state of hundreds of items is flushed, which may compact a
-        journal. A machine may refuse to open after a power failure before its first `flush` or
-        `stop` has returned. The check needs `strace`.
+        journal. In `standard`, it fails wherever a history of megabytes adds, renames or deletes a
+        file. A machine may refuse to open after a power failure before its first `flush` or `stop`
+        has returned. The check needs `strace`.
         """
         with trial.case(trial.sample(trial.effort(30, 200, 2000))) as case:
             _expect_power_failures(case, cycle(_BETWEEN))
@@ -98,6 +100,9 @@ class CrashChecks:
         with trial.case(trial.large_sample(800)) as case:
             names = [*case.open(start=False).own_flushes(), *["flush"] * 3]
             _expect_power_failures(case, names)
+        if trial.profile != "quick" and not (trial.findings or trial.logs_effects):
+            with trial.case(*_long_history(trial)) as case:
+                _expect_power_failures(case, _rare_flushes(case), trial.effort(0, 30, 200))
 
     @check("CRASH-4", needs=Survives.KILL)
     def test_crash_4_a_full_disk_is_reported(self, trial: Trial) -> None:
@@ -113,30 +118,37 @@ class CrashChecks:
 
 def _long_history(trial: Trial) -> tuple[Chunks, Reads]:
     """Return a history that fills a journal with chunks, items and bytes, with reads of items."""
+    rng, growth = trial.rng, trial.growth
+    if trial.is_key_value and growth:  # its model would be too slow for thousands of items
+        puts = [growth.command(at % 150, noise(8000, rng.randbytes)) for at in range(1200)]
+        return in_chunks_of(2, puts[: trial.if_fast(len(puts))]), {}
     singles, items = (trial.if_fast(trial.effort(1100, one, 20_000)) for one in (2600, 6000))
-    chunks = [*trial.large_sample(50), *in_chunks_of(1, changes(trial, trial.rng, 50, singles))]
+    chunks = [*trial.large_sample(50), *in_chunks_of(1, changes(trial, rng, 50, singles))]
     chunks += trial.large_sample(items)
     for earlier, commands in long_texts(trial):
         chunks += at_once(earlier, *zip(commands))
-    # Texts of a medium length fill a journal sooner.
-    texts = [
-        one.field.holding(noise(size, trial.rng.randbytes))
-        for one, size in long_fields(trial, (60, 200, 1000))
-    ]
+    fields = long_fields(trial, (60, 200, 1000))  # such texts fill a journal sooner
+    texts = [one.field.holding(noise(size, rng.randbytes)) for one, size in fields]
     for _ in range(trial.if_fast(trial.effort(20, 400, 2000))):
-        chunks += at_once([*(texts * 50)[:50], *changes(trial, trial.rng, items, 100)])
+        chunks += at_once([*(texts * 50)[:50], *changes(trial, rng, items, 100)])
     return chunks, {**item_reads(trial, 50), **item_reads(trial, items, items // 50)}
+
+
+def _rare_flushes(case: Case) -> list[str]:
+    """Return the names of the calls after each chunk of a long history.
+
+    The gaps grow, since a flush may empty a journal before it is full. The last chunks get many
+    flushes, for a machine that merges their files.
+    """
+    last, flushes = len(case.chunks) - 1, cycle(["flush", *case.open(start=False).own_flushes()])
+    places = {*(2**power - 1 for power in range(20)), *range(last - 11, last)}
+    return [next(flushes) if at in places else "" for at in range(last)] + [_AT_THE_END]
 
 
 def _kill_in(trial: Trial, history: Chunks, reads: Reads) -> None:
     """Aim kills at the calls of a history. After each, check the state, and go on from there."""
-    with Case(trial, trial.with_settings(history), reads) as case:
-        chunks, flushes = case.chunks, cycle(["flush", *case.open(start=False).own_flushes()])
-        # The gaps grow, since a flush may empty a journal before it is full. The last chunks get
-        # many flushes, for a machine that merges their files.
-        places = {*(2**power - 1 for power in range(20)), *range(len(chunks) - 12, len(chunks))}
-        after = [next(flushes) if at in places else "" for at in range(len(chunks) - 1)]
-        calls = with_calls(chunks, [*after, "flush snapshot stop start"])
+    with trial.case(history, reads) as case:
+        calls = with_calls(chunks := case.chunks, _rare_flushes(case))
         for directory, done, lines in aimed_kills(trial, Subject.open, calls):
             count, durable = 0, LogId.ZERO
             for name, *_ in done[:-1]:
@@ -154,7 +166,6 @@ def _kill_in(trial: Trial, history: Chunks, reads: Reads) -> None:
             last = chunks[: count + 2][-1].last_id
             case.expect_state("the state after a crash and more entries", driver, last)
             case.close(driver)
-    trial.keep(case.findings)
 
 
 def _fill_disks(trial: Trial) -> None:
@@ -165,11 +176,7 @@ def _fill_disks(trial: Trial) -> None:
     large = [entries[: len(entries) // 2], entries[len(entries) // 2 :]]
     short = [(trial.sample(length), size) for length in (100, 8) for size in SIZES]
     for chunks, size in [*short, (large, 1.5)]:
-        if trial.has_engine:  # `attempt` would discard the files of the engine's own test
-            with trial.case(chunks) as case:
-                _fill_disk(size, case)
-        else:
-            trial.attempt(partial(_fill_disk, size), chunks)
+        trial.attempt(partial(_fill_disk, size), chunks)
 
 
 def _fill_disk(size: float, case: Case) -> None:
@@ -185,8 +192,8 @@ def _fill_disk(size: float, case: Case) -> None:
     case.expect("last_applied() after the rest", case.last_id, last)
 
 
-def _expect_power_failures(case: Case, after: Iterable[str]) -> None:
-    for event, directory, steps in fail_power(case.trial, with_calls(case.chunks, after)):
+def _expect_power_failures(case: Case, after: Iterable[str], most: int = 0) -> None:
+    for event, directory, steps in fail_power(case.trial, with_calls(case.chunks, after), most):
         case.history = [*map(str, steps), event]
         try:
             _expect_recovered(case, directory, _durable(steps))

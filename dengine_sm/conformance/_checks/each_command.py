@@ -20,10 +20,7 @@ from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.example_commands import in_chunks_of
 from dengine_sm.conformance._subject.key_value_workload import WRITES
 from dengine_sm.conformance._subject.large_states import keys_in
-from dengine_sm.conformance._subject.shared_histories import (
-    changes,
-    long_texts,
-)
+from dengine_sm.conformance._subject.shared_histories import changes, long_texts
 from dengine_sm.conformance._subject.subject import key_reads
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.entries import EntryBlock

@@ -16,10 +16,7 @@ from dengine_sm.conformance._subject.example_commands import at_once
 from dengine_sm.conformance._subject.large_states import REMEDY, Growth, other_growths
 from dengine_sm.conformance._subject.observers import in_threads, stumbling
 from dengine_sm.conformance._subject.replicas import Replicas
-from dengine_sm.conformance._subject.shared_histories import (
-    changes,
-    item_reads,
-)
+from dengine_sm.conformance._subject.shared_histories import changes, item_reads
 from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.contract import Entry

@@ -18,11 +18,7 @@ from typing import Any
 from dengine_sm._base.platform import open_paths
 from dengine_sm._base.processes import held_resources
 from dengine_sm.conformance._engine.operations import generation, latest_generation, numbered
-from dengine_sm.conformance._engine.writes import (
-    FEW_KEYS,
-    small_writes,
-    writes_of_every_size,
-)
+from dengine_sm.conformance._engine.writes import FEW_KEYS, small_writes, writes_of_every_size
 from dengine_sm.conformance._faults.aimed_kills import aimed_kills
 from dengine_sm.conformance._faults.damage import break_descriptors
 from dengine_sm.conformance._faults.kills import Call

@@ -11,10 +11,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import cycle, islice, product
 
-from dengine_sm.conformance._engine.writes import (
-    FEW_KEYS,
-    writes_of_every_size,
-)
+from dengine_sm.conformance._engine.writes import FEW_KEYS, writes_of_every_size
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.storage._model import MOST_KEYS, Changes, MismatchError, ModelledEngine, brief
 

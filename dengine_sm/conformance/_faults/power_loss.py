@@ -14,6 +14,7 @@ import signal
 import stat
 import subprocess
 import time
+from collections import deque
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -100,8 +101,13 @@ def _mix(durable: bytes, present: bytes, rng: random.Random) -> bytes:
     return bytes(mixed)
 
 
-def fail_power(trial: Trial, calls: list[Call]) -> Iterator[tuple[str, Path, list[ReturnedCall]]]:
+def fail_power(
+    trial: Trial, calls: list[Call], most: int = 0
+) -> Iterator[tuple[str, Path, list[ReturnedCall]]]:
     """Make the calls in another process, and let the power fail at each sync.
+
+    With `most`, it fails at no more than that many syncs, and only at those that closely follow a
+    new, renamed or deleted file. The syncs of a long history are too many to try them all.
 
     Yields:
         A description of the failure, a directory with the files that it leaves, and the calls that
@@ -115,10 +121,15 @@ def fail_power(trial: Trial, calls: list[Call]) -> Iterator[tuple[str, Path, lis
     next(process)
     with closing(_Disk(directory)) as disk, _trace(process.pid) as log:
         steps: list[ReturnedCall] = []
+        listings, failures = deque[object](maxlen=4), 0
         try:
             for path in _syncs(log, process.pid):
                 steps += process.available()
-                for rng in (None, trial.rng):
+                listings.append(frozenset((at, at.lstat().st_ino) for at in directory.rglob("*")))
+                is_tried = not most or len({*listings}) > 1
+                if 0 < most < (failures := failures + is_tried):
+                    return
+                for rng in (None, trial.rng) if is_tried else ():
                     left = trial.directory() / "state"
                     yield f"power fails while {path.name} is synced", disk.leave(left, rng), steps
                     trial.retire_copy(left)

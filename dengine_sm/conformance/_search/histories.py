@@ -13,9 +13,7 @@ from dengine_sm.conformance._commands.mutations import FIXED, mutants_of, trunca
 from dengine_sm.conformance._commands.times import AWKWARD_TIMES_MS, FIRST_TIME_MS, GAPS_MS
 from dengine_sm.conformance._commands.variations import renamed, similar_to, values_in
 from dengine_sm.conformance._harness.findings import Steps
-from dengine_sm.conformance._subject.shared_histories import (
-    NamePool,
-)
+from dengine_sm.conformance._subject.shared_histories import NamePool
 from dengine_sm.conformance._subject.tally import Tally
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.contract import Entry

@@ -46,20 +46,16 @@ class Case:
 
     Args:
         trial: the run of the check, which has the state machine under test.
-        chunks: the commands; or another case, to use its log again.
+        chunks: the commands.
         reads: more reads that show the state, besides those of the workload.
     """
 
-    def __init__(self, trial: Trial, chunks: Chunks | Case = (), reads: Reads = NO_READS) -> None:
+    def __init__(self, trial: Trial, chunks: Chunks = (), reads: Reads = NO_READS) -> None:
         self.trial, self.reads = trial, reads
         self.findings: list[Finding] = []
         self.history: list[str] = []
         self.clause = ""
         """The clause that a finding would break at present; empty for that of the check."""
-        self.answers: list[tuple[Entry, ApplyResult | None]] = []
-        """Each command with its result, or with None if it could not be parsed. The list is filled
-        only if the log holds the effects of commands instead of the commands, as for a `Machine`.
-        """
         self.chunks: list[EntryBlock] = []
         self.log: list[Entry] = []
         self._commands: dict[bytes, bytes | None] = {}
@@ -69,9 +65,7 @@ class Case:
         """
         self._drivers: list[Driver] = []
         self._engines: list[ModelledEngine] = []
-        if isinstance(chunks, Case):
-            self.chunks, self._commands = chunks.chunks, chunks._commands
-        elif chunks and trial.logs_effects:
+        if chunks and trial.logs_effects:
             with self:
                 self._evaluate(_blocks(chunks))
         else:
@@ -102,7 +96,6 @@ class Case:
                         f"  at {command.elapsed_ms} ms: {self.trial.describe(command.data)}"
                     )
                     count, result = len(reference.entries), reference.evaluate(command)
-                    self.answers.append((command, result))
                     *others, last = (entry.data for entry in reference.entries[count:])
                     self._commands |= {**dict.fromkeys(others), last: command.data}
                     if model and result:

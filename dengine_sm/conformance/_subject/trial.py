@@ -224,12 +224,9 @@ class Trial(BaseTrial):
         self.discard()
 
     @contextmanager
-    def case(self, chunks: Chunks | Case = ()) -> Iterator[Case]:
-        """Yield a new `Case` for some chunks, and add its findings to this trial afterwards.
-
-        If `chunks` is another case, the log of that case is used again.
-        """
-        with Case(self, chunks if isinstance(chunks, Case) else self.with_settings(chunks)) as case:
+    def case(self, chunks: Chunks = (), reads: Reads = NO_READS) -> Iterator[Case]:
+        """Yield a new `Case` for some chunks, and add its findings to this trial afterwards."""
+        with Case(self, self.with_settings(chunks), reads) as case:
             yield case
         self.keep(case.findings)
 
@@ -363,10 +360,12 @@ class Trial(BaseTrial):
     def _findings_of(
         self, run: _Run, chunks: Chunks, later: Chunks = (), reads: Reads = NO_READS
     ) -> list[Finding]:
+        is_alone = all(one.connection.closed for one in self._processes)
         with Case(self, self.with_settings([*chunks, *later]), reads) as case:
             case.half = len(case.chunks) - len(later) if later else case.half
             run(case)
-        self.discard()
+        if is_alone:  # an earlier process that still runs needs its files
+            self.discard()
         return case.findings
 
     def _shrunk(

@@ -216,7 +216,7 @@ class Search:
             arguments = self._replacers[name].replaced(drawn, run.values.chooser(rng, attempt > 1))
             # Vary one argument of the call that has passed the most guards. A strategy for a whole
             # method is one part, so its arguments stay together.
-            if attempt % 3 and len(self._samples[name]) > 1:
+            if best and attempt % 3 and len(self._samples[name]) > 1:
                 arguments.update(rng.sample(best, len(best) - 1))
             self._trial.probes.take()
             if (text := repr(arguments)) in tried:
