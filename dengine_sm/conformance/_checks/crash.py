@@ -199,7 +199,7 @@ def _expect_power_failures(case: Case, after: Iterable[str], most: int = 0) -> N
             _expect_recovered(case, directory, _durable(steps))
         except StorageError:
             # A store that was being created may not open: the node rebuilds it (NODE-5).
-            if any(step.is_durable for step in steps):
+            if steps:
                 raise
 
 

@@ -110,8 +110,8 @@ def fail_power(
     new, renamed or deleted file. The syncs of a long history are too many to try them all.
 
     Yields:
-        A description of the failure, a directory with the files that it leaves, and the calls that
-        had returned before it.
+        A description of the failure, a directory with the files that it leaves, and the flushes and
+        stops that had returned before it.
     """
     if not IS_LINUX:
         not_tested("syncs are followed with strace", "run the kit on Linux")
@@ -151,7 +151,8 @@ def _work_traced(
     yield None
     while not signals:
         time.sleep(0.001)
-    yield from work(subject, directory, calls)
+    # The kit reads only at a sync, so a message for each of a thousand chunks would fill the pipe.
+    yield from (one for one in work(subject, directory, calls) if one.is_durable)
 
 
 @contextmanager
