@@ -90,9 +90,9 @@ class CrashChecks:
         """Start on what is left if the power fails at each sync.
 
         The power also fails while a state of hundreds of items is flushed, which may compact a
-        journal. In `standard`, it fails wherever a history of megabytes adds, renames or deletes a
-        file. A machine may refuse to open after a power failure before its first `flush` or `stop`
-        has returned. The check needs `strace`.
+        journal. In `standard`, it fails at the first 30 syncs near which a history of megabytes
+        adds, renames or deletes a file. A machine may refuse to open after a power failure before
+        its first `flush` or `stop` has returned. The check needs `strace`.
         """
         with trial.case(trial.sample(trial.effort(30, 200, 2000))) as case:
             _expect_power_failures(case, cycle(_BETWEEN))

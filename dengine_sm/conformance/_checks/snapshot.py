@@ -112,8 +112,8 @@ class SnapshotChecks:
         including their types and the order of dicts and sets. A difference is no failure, because a
         correct `save` may sort. The check probes such a state with the workload's commands and
         reads, and fails only for a different answer or an exception. States without a visible
-        difference, such as those in SQLite, get an eighth of the probes. In as many other states,
-        all names come from a pool of four or five, so that the items relate to each other.
+        difference, such as those in SQLite, get an eighth of the probes. Further histories with
+        reloads take all names from a pool of four or five, so that the items relate to each other.
 
         **Upgrades.** Each of `readable_formats` is tested with its entry in `earlier_versions`, or
         is listed as not tested. Given a class, the check runs 100 histories of the commands that

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from random import Random
 from typing import Any
 
-from dengine_sm.conformance._commands.messages import MOST_FIELDS, MOST_OFFSET, Field, readings
+from dengine_sm.conformance._commands import messages
+from dengine_sm.conformance._commands.messages import ENCODERS, Field, converted, readings
 
 _NAMES = ["Zo\u00eb", "bob", "\u6771\u4eac", "carol", "dave", "erin", "zed", "ab", "abc", "mia"]
 _COUNTS = [1, 2, 10, 3, 9, 0, 7, 11, 100, 4, 20, 256, 1000, 70_000]
@@ -20,10 +22,10 @@ def ordinary_fields(command: bytes) -> list[Field]:
     """Return a command's fields that hold a single value, except a first word that is a verb."""
     message = next(readings(command))
     if message.form == "raw":
-        return message.fields[1:MOST_OFFSET]
+        return message.fields[1 : messages.MOST_OFFSET]
     fields = [one for one in message.fields if type(one.value) in (str, bytes, int, float)]
     has_verb = len(fields) > 1 and fields[0].form == "words" and text_of(fields[0]).isalpha()
-    return fields[has_verb:MOST_FIELDS]
+    return fields[has_verb : messages.MOST_FIELDS]
 
 
 def text_of(field: Field) -> str:
@@ -35,11 +37,8 @@ def text_of(field: Field) -> str:
         return str(field.value[0])
     if isinstance(field.value, bytes):
         return field.value.decode(errors="replace")
-    return (
-        hex(field.value)
-        if isinstance(field.value, int) and field.value >> 999 > 0
-        else str(field.value)
-    )
+    is_huge = isinstance(field.value, int) and field.value.bit_length() > 999
+    return hex(field.value) if is_huge else str(field.value)
 
 
 def similar_to(text: str) -> list[str]:
@@ -69,21 +68,25 @@ def alike(text: str) -> list[str]:
     return sorted(others, key=lambda one: (len(one) != len(text), one == "0"))
 
 
-def holding_text(field: Field, text: str) -> bytes:
-    """Return a command with a text in its field, converted to the field's type."""
+def _typed(field: Field, text: str) -> Any:
     kind: Any = {"raw": int, "words": str}.get(field.form, type(field.value))
-    try:
-        return field.holding(text.encode() if kind is bytes else kind(text))
-    except ValueError:  # a number cannot take this text
-        return field.spliced(b"")
+    with suppress(ValueError):  # a number cannot take every text
+        return converted(text if kind is bytes else kind(text), field.value, field.form)
+    return text
+
+
+def holding_text(field: Field, text: str) -> bytes:
+    """Return a command with a text in its field, converted to the field's type if possible."""
+    return field.spliced(ENCODERS[field.form](_typed(field, text)))
 
 
 def with_texts(command: bytes, new_for: Callable[[str], str | None]) -> bytes:
     """Return a command in which each field holds what `new_for` returns for its text, if any."""
-    for at, old in enumerate(map(text_of, ordinary_fields(command))):
-        for field in ordinary_fields(command)[at : at + 1] if (new := new_for(old)) else ():
-            command = holding_text(field, str(new))
-    return command
+    message = None
+    for field in ordinary_fields(command):
+        if new := new_for(text_of(field)):
+            message = (message or field.message).holding(field.path, _typed(field, new))
+    return message.constant if message else command
 
 
 def renamed(command: bytes, old: str, new: str) -> bytes:

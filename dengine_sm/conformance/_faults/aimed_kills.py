@@ -45,11 +45,12 @@ def aimed_kills(
         The directory that a kill has left, the calls that had begun, and lines for a history.
     """
     # A slow plugin gets a shorter history and fewer kills, by the processor time of its calls.
-    kills, budget_s = trial.effort(12, 80, 1000), float(trial.effort(5, 40, 1000))
+    kills, budget_s = trial.effort(12, 80, 1000), trial.effort(5, 30, 1000)
+    until_s = process_time() + budget_s  # the comparisons in this process count too
     (aims,) = trial.spawn(_survey, trial.directory(), opener, calls, budget_s / 5)
     for at, cost_s in aims:
         for changes in range(1, 1 + trial.effort(8, 20, 100)):
-            if (kills := kills - 1) < 0 or (budget_s := budget_s - cost_s) < 0:
+            if (kills := kills - 1) < 0 or (until_s := until_s - cost_s) < process_time():
                 return
             directory, has_returned = trial.directory(), False
             process = trial.spawn(_die, directory, opener, calls[: at + 1], changes)
@@ -70,7 +71,7 @@ def _files(directory: Path | str) -> _Files:
     files: _Files = {}
     with suppress(OSError):  # another thread has removed a file
         for one in [*os.scandir(directory)]:
-            stat = one.stat()
+            stat = one.stat(follow_symlinks=False)
             own = {one.path: (stat.st_ino, stat.st_size, stat.st_mtime_ns)}
             files |= _files(one.path) if one.is_dir(follow_symlinks=False) else own
     return files
@@ -122,7 +123,7 @@ def _die(
     def watch(_frame: object, event: str, function: Any) -> None:
         nonlocal files
         module = event == "c_call" and (function.__module__ or type(function.__self__).__module__)
-        if files is not None and module and not _PURE.fullmatch(module):
+        if files is not None and module and (function is print or not _PURE.fullmatch(module)):
             with lock:  # no other thread may begin its next change before the exit
                 # The many writes that fill one file count as a few changes.
                 if effect := _effect(files, files := _files(directory)):

@@ -7,6 +7,7 @@ O_SYNC counts as durable from the next sync of its file on.
 
 from __future__ import annotations
 
+import math
 import os
 import random
 import re
@@ -17,6 +18,7 @@ import time
 from collections import deque
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from itertools import takewhile
 from pathlib import Path
 from typing import IO
 
@@ -107,7 +109,8 @@ def fail_power(
     """Make the calls in another process, and let the power fail at each sync.
 
     With `most`, it fails at no more than that many syncs, and only at those that closely follow a
-    new, renamed or deleted file. The syncs of a long history are too many to try them all.
+    new, renamed or deleted file. The syncs of a long history are too many to try them all. Such a
+    history also ends after a fifth as many seconds of processor time.
 
     Yields:
         A description of the failure, a directory with the files that it leaves, and the flushes and
@@ -117,7 +120,7 @@ def fail_power(
         not_tested("syncs are followed with strace", "run the kit on Linux")
     directory = Path(os.path.realpath(trial.directory())) / "state"
     directory.mkdir()
-    process = trial.spawn(_work_traced, directory, calls)
+    process = trial.spawn(_work_traced, directory, calls, most / 5 or math.inf)
     next(process)
     with closing(_Disk(directory)) as disk, _trace(process.pid) as log:
         steps: list[ReturnedCall] = []
@@ -141,7 +144,7 @@ def fail_power(
 
 
 def _work_traced(
-    subject: Subject, directory: Path, calls: list[Call]
+    subject: Subject, directory: Path, calls: list[Call], most_s: float
 ) -> Iterator[ReturnedCall | None]:
     """Run `work` in a forked process, once the kit signals with SIGUSR1 that strace is attached."""
     allow_tracing()
@@ -151,8 +154,9 @@ def _work_traced(
     yield None
     while not signals:
         time.sleep(0.001)
+    steps = takewhile(lambda _: time.process_time() < most_s, work(subject, directory, calls))
     # The kit reads only at a sync, so a message for each of a thousand chunks would fill the pipe.
-    yield from (one for one in work(subject, directory, calls) if one.is_durable)
+    yield from (one for one in steps if one.is_durable)
 
 
 @contextmanager

@@ -366,12 +366,10 @@ class Oracle:
             if self._model is None or index < self._applied:
                 self._model, self._applied = self._new_model(), 0
             # Single entries would take quadratic time on a machine that copies its large state.
-            while isinstance(self._model, _OneByOne) and index - self._applied > _LONG_GAP:
-                if self._model.model:
-                    break
-                entries = self._log[self._applied : self._applied + 100]
-                for result in self._model.driver.apply(entries):
-                    self._results[result.index] = result.outcome, result.value
+            singles = _LONG_GAP if index < 3 * _LONG_GAP else 1
+            while isinstance(self._model, _OneByOne) and index - self._applied > singles:
+                entries = self._log[self._applied : min(self._applied + 100, index)]
+                self._results.update(enumerate(self._model.apply_all(entries), self._applied + 1))
                 self._applied += len(entries)
             for entry in self._log[self._applied : index]:
                 self._results[entry.index] = self._model.apply(entry)
@@ -395,8 +393,11 @@ class _OneByOne:
     """
 
     def apply(self, entry: Entry) -> tuple[Outcome, bytes | None]:
-        (result,) = self.driver.apply([entry])
-        return self.model.apply(entry) if self.model else (result.outcome, result.value)
+        return self.apply_all([entry])[0]
+
+    def apply_all(self, entries: Sequence[Entry]) -> list[tuple[Outcome, bytes | None]]:
+        results = [(one.outcome, one.value) for one in self.driver.apply(entries)]
+        return [*map(self.model.apply, entries)] if self.model else results
 
     def state(self) -> Mapping[str, Any]:
         return {**self.driver.state(), **(self.model.state() if self.model else {})}

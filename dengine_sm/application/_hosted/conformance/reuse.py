@@ -28,6 +28,8 @@ stored it, its name, its class, and its position among that step's new values of
 
 _IDS = str, bytes, int, UUID
 _MEASURES = Decimal, float, date, datetime
+_END = re.compile(r"(?i)\binf|nan\b|date(time)?\((1|9999),")
+"""Matches the text of a measure that stands for "never" or "no limit", such as `date.max`."""
 _MONEY = "total|price|cents|cost|balance|owed|fee|payment|paid"
 _MOST_ITEMS = 50
 """Values are taken from at most this many items of a container."""
@@ -118,7 +120,7 @@ def _suits(name: str, known: Known, is_refused: bool) -> bool:
     large integers only as an amount of money or as a key, such as `order` from `orders`.
     """
     if type(known.value) is not int or abs(known.value) <= _LARGEST_COUNT:
-        return is_refused or type(known.value) not in _MEASURES
+        return type(known.value) not in _MEASURES or (is_refused and not _END.search(known.text))
     noun, field = _canonical(name).rpartition("_")[2], _words(known.name)
     is_money = noun == "amount" and "id" not in field and abs(known.value) < 10**8
     return f"_{name}".endswith("_id") or (is_refused and (is_money or {noun, "id"} <= field))
