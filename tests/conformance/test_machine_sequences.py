@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
+from datetime import date, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, NewType, TypedDict
@@ -343,3 +344,22 @@ def test_a_query_must_not_write(run) -> None:
             return self.prices.setdefault(item, 0)
 
     assert "changed the state" in run(Caching).findings["price()"].observed
+
+
+class Plans(Machine):
+    ends: dict[str, date]
+
+    @command
+    def for_life(self, user: str) -> None:
+        self.ends[user] = date.max
+
+    @command
+    def for_a_month(self, user: str, start: date) -> None:
+        if user in self.ends:
+            raise Rejected("has a plan")
+        self.ends[user] = start + timedelta(days=30)
+
+
+@pytest.mark.slow
+def test_a_date_that_stands_for_never_is_not_reused(run) -> None:
+    assert run(Plans).findings == {}

@@ -31,6 +31,7 @@ _Effect = frozenset[tuple[str, str]]
 
 _NUMBER = re.compile(r"[0-9a-f-]*[0-9][0-9a-f-]*")
 _LOSSES = {"deleted", "replaced", "shortened"}
+_RESTARTS = {"stop", "start", "reopen"}
 _PURE = re.compile("builtins|zlib|binascii|re|time|select|_(struct|json|heapq|thread|asyncio)")
 """The modules of native functions that change no file, and that are called too often to look."""
 _MOST_FILES, _MOST_REPEATS, _LONG = 300, 3, 100
@@ -92,8 +93,8 @@ def _survey(
 ) -> Iterator[list[tuple[int, float]]]:
     """Make the calls, and yield those to aim at, each with the processor time up to its end.
 
-    These are the first, the third and the last call with each effect. Rare effects that destroy
-    something come first.
+    These are the first, the third and the last call with each effect. Effects that destroy
+    something come first, except those of a restart, whose many steps would use up the kills.
     """
     owner, files, spent_s = opener(subject, directory), _files(directory), 0.0
     by_effect: dict[_Effect, list[tuple[int, float]]] = defaultdict(list)
@@ -106,7 +107,7 @@ def _survey(
         if spent_s > most_s or len(files) > _MOST_FILES:
             break
     ranked = [
-        ((turn + _LOSSES.isdisjoint(dict(effect)), len(same)), aim)
+        (turn + _LOSSES.isdisjoint(dict(effect)) + 2 * (calls[aim[0]][0] in _RESTARTS), aim)
         for effect, same in by_effect.items()
         for turn, aim in enumerate([same[0], same[:3][-1], same[-1]])
     ]
