@@ -4,12 +4,14 @@ import subprocess
 import sys
 import time
 from collections import defaultdict
+from multiprocessing import Pipe
 
 import pytest
 from conformance.machines import journal_machine
 
 from dengine_sm import Survives
 from dengine_sm.conformance._faults.power_loss import _syncs, _trace
+from dengine_sm.conformance._harness.fork_server import Process
 from dengine_sm.conformance._suite import StateMachineTests
 
 
@@ -58,3 +60,13 @@ def test_power_fails_at_each_sync_of_concurrent_threads(tmp_path):
             process.kill()
 
     assert sizes == {name: list(range(1, 201)) for name in "abcd"}
+
+
+def test_reading_the_last_message_does_not_wait_for_a_stopped_process():
+    """strace stops a process whose background thread syncs just before the exit."""
+    ours, theirs = Pipe()
+    with ours, theirs:
+        for message in 0, ("yielded", "flush"), ("returned", None):
+            theirs.send(message)
+
+        assert Process(ours, 60).available() == ["flush"]

@@ -58,6 +58,7 @@ def after(part, subject, root, **arguments):
     """Run one part of a check; return its findings, and what it has left out."""
     root.mkdir(exist_ok=True)
     trial = Trial(subject, "quick", root, **arguments)
+    trial._is_slow = False  # a busy host must not shorten the histories
     try:
         part(trial)
     finally:

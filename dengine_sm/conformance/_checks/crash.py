@@ -201,6 +201,7 @@ def _expect_power_failures(case: Case, after: Iterable[str], most: int = 0) -> N
             # A store that was being created may not open: the node rebuilds it (NODE-5).
             if steps:
                 raise
+        case.history = []  # an error of the other process has nothing to do with this start
 
 
 def _kills(trial: Trial, case: Case) -> Iterator[tuple[Path, LogId]]:

@@ -15,7 +15,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from time import process_time
+from time import monotonic, process_time
 from typing import Any
 
 from dengine_sm.conformance._faults.kills import METHODS, Call, make
@@ -34,7 +34,7 @@ _LOSSES = {"deleted", "replaced", "shortened"}
 _RESTARTS = {"stop", "start", "reopen"}
 _PURE = re.compile("builtins|zlib|binascii|re|time|select|_(struct|json|heapq|thread|asyncio)")
 """The modules of native functions that change no file, and that are called too often to look."""
-_MOST_FILES, _MOST_REPEATS, _LONG = 300, 3, 100
+_MOST_FILES, _MOST_LOOKS, _MOST_REPEATS, _LONG = 300, 500, 3, 100
 
 
 def aimed_kills(
@@ -45,13 +45,13 @@ def aimed_kills(
     Yields:
         The directory that a kill has left, the calls that had begun, and lines for a history.
     """
-    # A slow plugin gets a shorter history and fewer kills, by the processor time of its calls.
-    kills, budget_s = trial.effort(12, 80, 1000), trial.effort(5, 30, 1000)
-    until_s = process_time() + budget_s  # the comparisons in this process count too
+    # A slow plugin gets a shorter history and fewer kills.
+    kills, budget_s = trial.effort(12, 80, 1000), trial.effort(6, 36, 1000)
+    until_s = _work_s() + budget_s  # the comparisons in this process count too
     (aims,) = trial.spawn(_survey, trial.directory(), opener, calls, budget_s / 5)
     for at, cost_s in aims:
         for changes in range(1, 1 + trial.effort(8, 20, 100)):
-            if (kills := kills - 1) < 0 or (until_s := until_s - cost_s) < process_time():
+            if (kills := kills - 1) < 0 or (until_s := until_s - cost_s) < _work_s():
                 return
             directory, has_returned = trial.directory(), False
             process = trial.spawn(_die, directory, opener, calls[: at + 1], changes)
@@ -66,6 +66,11 @@ def aimed_kills(
             trial.retire_copy(directory)
             if has_returned:
                 break
+
+
+def _work_s() -> float:
+    """Return a clock for the budget. Waiting counts little, since the host may only be busy."""
+    return process_time() + monotonic() / 6
 
 
 def _files(directory: Path | str) -> _Files:
@@ -91,7 +96,7 @@ def _effect(before: _Files, after: _Files) -> _Effect:
 def _survey(
     subject: Subject, directory: Path, opener: _Opener, calls: Sequence[Call], most_s: float
 ) -> Iterator[list[tuple[int, float]]]:
-    """Make the calls, and yield those to aim at, each with the processor time up to its end.
+    """Make the calls, and yield those to aim at, each with the work up to its end.
 
     These are the first, the third and the last call with each effect. Effects that destroy
     something come first, except those of a restart, whose many steps would use up the kills.
@@ -99,9 +104,9 @@ def _survey(
     owner, files, spent_s = opener(subject, directory), _files(directory), 0.0
     by_effect: dict[_Effect, list[tuple[int, float]]] = defaultdict(list)
     for at, call in enumerate(calls):
-        began_s = process_time()
+        began_s = _work_s()
         make(owner, directory, *call)
-        spent_s += process_time() - began_s
+        spent_s += _work_s() - began_s
         if effect := _effect(files, files := _files(directory)):
             by_effect[effect].append((at, spent_s))
         if spent_s > most_s or len(files) > _MOST_FILES:
@@ -119,18 +124,21 @@ def _die(
 ) -> Iterator[bool]:
     """Make the calls, and exit without any cleanup at a change of the files in the last call."""
     files: _Files | None = None
-    effects, lock = Counter[_Effect](), threading.Lock()
+    effects, looks, lock = Counter[_Effect](), Counter[str](), threading.Lock()
 
     def watch(_frame: object, event: str, function: Any) -> None:
         nonlocal files
         module = event == "c_call" and (function.__module__ or type(function.__self__).__module__)
         if files is not None and module and (function is print or not _PURE.fullmatch(module)):
+            looks[function.__name__] += 1
+            if looks[function.__name__] > _MOST_LOOKS:  # a look after each row would take minutes
+                return
             with lock:  # no other thread may begin its next change before the exit
                 # The many writes that fill one file count as a few changes.
                 if effect := _effect(files, files := _files(directory)):
                     effects[effect] = min(effects[effect] + 1, _MOST_REPEATS)
                 if effects.total() >= changes:
-                    os._exit(0)
+                    os._exit(1)  # a child of the plugin must not seem to have finished
 
     def watch_its_thread(event: str, _arguments: object) -> None:
         if event.startswith(("open", "os.")) and not sys.getprofile():

@@ -53,6 +53,7 @@ class Process:
 
     def __init__(self, connection: Connection, timeout_s: float) -> None:
         self.connection, self._timeout_s = connection, timeout_s
+        self._has_ended = False
         try:
             self.pid: int = connection.recv()
         except (EOFError, ConnectionError):
@@ -61,8 +62,8 @@ class Process:
     def __iter__(self) -> Iterator[Any]:
         return self
 
-    def __next__(self) -> Any:
-        """Return the next value.
+    def __next__(self, waits: bool = True) -> Any:
+        """Return the next value. After the last one, wait for the end of the process if `waits`.
 
         Raises:
             ProcessFailedError: the function raised, the process died, or a call of it hangs.
@@ -74,10 +75,11 @@ class Process:
             raise ProcessDiedError("the process died") from None
         if kind == "yielded":
             return value
-        with suppress(EOFError, ConnectionError):
-            while self.connection.recv():  # raises when the process has ended
-                pass
-        self.connection.close()
+        self._has_ended = True
+        if waits:
+            with self.connection, suppress(EOFError, ConnectionError):
+                while self.connection.recv():  # raises when the process has ended
+                    pass
         if kind == "raised":
             raise ProcessFailedError(*value)
         raise StopIteration
@@ -101,9 +103,9 @@ class Process:
     def available(self) -> list[Any]:
         """Return the values that the function has yielded and that are unread, without waiting."""
         values = []
-        while not self.connection.closed and self.connection.poll():
+        while not (self.connection.closed or self._has_ended) and self.connection.poll():
             with suppress(StopIteration):
-                values.append(next(self))
+                values.append(self.__next__(waits=False))  # the caller may have stopped the process
         return values
 
     def kill(self) -> list[Any]:
