@@ -190,7 +190,7 @@ def _compare_twice(trial: Trial, engine: ModelledEngine, keys: Sequence[bytes]) 
 
 
 def many_writes(trial: Trial, engine: ModelledEngine) -> None:
-    """Put, overwrite and delete rows of every size again and again, between flushes and restarts."""
+    """Put, overwrite and delete rows of every size many times, between flushes and restarts."""
     rng, keys = trial.rng, FEW_KEYS
     for number, changes in enumerate(chain(small_writes(trial), writes_of_every_size(trial)), 1):
         key = next(iter(changes))
