@@ -157,10 +157,9 @@ class _Search:
             return self.run([*fewer, last])
 
         plain = [_Step([one], False) for step in earlier for one in step.commands]
-        same = [one for one in run(plain) if one.what == finding.what]
-        return shrunk(
-            [*same, finding][0], plain if same else earlier, run, self._trial.shrinking_steps
-        )
+        if same := [one for one in run(plain) if one.what == finding.what]:
+            finding, earlier = same[0], plain
+        return shrunk(finding, earlier, run, self._trial.shrinking_steps)
 
 
 def _in_groups(commands: _Timed) -> list[_Step]:

@@ -57,13 +57,9 @@ def reload_and_probe(trial: Trial) -> None:
             run_on_replicas(trial, chunks, partial(_reload_each, chunks, states))
         for size in 8, 16, 24:
             if pool and not trial.findings:
-                chunks, reads = (
-                    in_chunks_of(size, pool.commands(4 * size)),
-                    query_reads(pool.queries),
-                )
-                run_on_replicas(
-                    trial, chunks, partial(_reload_each, chunks, defaultdict(list)), reads
-                )
+                chunks = in_chunks_of(size, pool.commands(4 * size))
+                run = partial(_reload_each, chunks, defaultdict(list))
+                run_on_replicas(trial, chunks, run, query_reads(pool.queries))
     # States without a difference get some probes too, since native objects cannot be compared.
     count = trial.effort(12, 100, 2000) * (8 if any(states) else 1)
     for alike in islice(cycle(states.values()), trial.if_fast(count)):

@@ -15,7 +15,7 @@ from random import Random
 from typing import Any
 
 from dengine_sm._base.platform import open_paths
-from dengine_sm.conformance._subject.example_commands import at_once
+from dengine_sm.conformance._subject.example_commands import in_chunks_of
 from dengine_sm.conformance._subject.large_states import keys_in
 from dengine_sm.conformance._subject.subject import Subject, key_reads
 from dengine_sm.conformance._subject.trial import Trial
@@ -59,13 +59,13 @@ def damage_files(trial: Trial) -> None:
         # values are random, so that they are not compressed, and can be found in the files.
         rows = [(b"key %d" % number, rng.randbytes(750)) for number in range(100, 200)]
         puts = [encode_command(Put(*row)) for row in rows]
-        history = at_once(*(puts[at : at + 5] for at in range(0, 100, 5)))
+        history = in_chunks_of(5, puts)
         keys = [key for key, _ in rows]
         values = [rows[50][0], *(value[300:340] for _, value in rows[2::30])]
     else:
         values = [rng.randbytes(8).hex().encode()]
         items = [*growth.earlier, *growth.commands(12, values[0].decode())] if growth else []
-        history, keys = [*trial.sample(50), *at_once(*zip(items))], keys_in(items[-12:])
+        history, keys = [*trial.sample(50), *in_chunks_of(1, items)], keys_in(items[-12:])
     with trial.case(history) as case:
         driver, states = case.open(sound), {}
         for chunk in ((), *case.chunks):

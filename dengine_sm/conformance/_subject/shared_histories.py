@@ -104,8 +104,8 @@ class NamePool:
         self._examples = [*compress(examples, accepted)] * 2 + examples
         for value in values_in(compress(examples, accepted))[: 2 * _MOST_EXAMPLES]:
             for other in alike(value)[:1]:
-                others = [renamed(one, value, other) for one in examples]
-                if any(map(str.isdigit, value)) or _accepted(trial, others) == accepted:
+                others = (renamed(one, value, other) for one in examples)
+                if any(map(str.isdigit, value)) or _accepted(trial, [*others]) == accepted:
                     by_shape[shape_of(value)].append(value)
         self._pools = {
             value: [*dict.fromkeys(same + alike(same[0]))][:_MOST_NAMES]
