@@ -453,8 +453,10 @@ class FlushesNoMoreAfterManyChunks(DurableBank):
         return await super().apply_chunk(chunk)
 
     def flush(self):
+        text = self.dump()  # first, or a thread that pauses after the check writes a later state
         if self.chunks < 1000:
-            super().flush()
+            (self.directory / "new").write_text(text)
+            (self.directory / "new").replace(self.directory / "bank")
 
 
 class LoadsAllFilesForASnapshot(DurableBank):
