@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from dengine_sm._base.clock import PRESENT, LogClock
-from dengine_sm._base.loop_guard import require_loop, running_loop, settle, wait_shielded
+from dengine_sm._base.loop_guard import require_loop, running_loop, wait_shielded
 from dengine_sm._base.signatures import attribute, class_of
 from dengine_sm._base.threads import QueryThreads
 from dengine_sm._capabilities import Capabilities
@@ -27,8 +27,8 @@ from dengine_sm.errors import (
     StorageError,
     UnsupportedError,
 )
-from dengine_sm.log.contract import SharedCommitLog
 from dengine_sm.node._commands.applier import Applier
+from dengine_sm.node._reads.barriers import ReadBarriers
 from dengine_sm.node._state.machine_manager import MachineManager
 
 A = TypeVar("A")
@@ -144,11 +144,8 @@ class Reads:
         entries on disk are applied, which may not happen on a full disk. Later queries do not wait
         for this index again.
         """
-        self._readers: list[asyncio.Future[None]] = []
-        """The futures of the reads that wait for the next barrier. They cannot share a barrier that
-        has already begun, because it may miss commands that were acknowledged since.
-        """
-        self._barriers: asyncio.Task[None] | None = None
+        log = self._shared
+        self._barriers = None if log is None else ReadBarriers(log, applier.wait_applied)
         self._pinging: asyncio.Future[Any] | None = None
         self._loop = running_loop()
         self._bound: set[str] = set()
@@ -184,27 +181,7 @@ class Reads:
         """Return the future that `barrier` waits for; None if the log needs no barrier."""
         self._running()
         require_loop(self._loop)
-        if self._shared is None:
-            return None
-        reader: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._readers.append(reader)
-        if self._barriers is None:
-            self._barriers = asyncio.create_task(self._run_barriers(self._shared))
-        return reader
-
-    async def _run_barriers(self, log: SharedCommitLog) -> None:
-        """Run one barrier after the other, each for all readers that wait when it begins."""
-        try:
-            while self._readers:
-                readers, self._readers = self._readers, []
-                try:
-                    await self._applier.wait_applied(await log.read_barrier())
-                except Exception as exc:
-                    settle(readers, exc)
-                else:
-                    settle(readers, None)
-        finally:
-            self._barriers = None
+        return None if self._barriers is None else self._barriers.join_next()
 
     async def get_many(
         self, consistency: ReadConsistency, keys: Sequence[bytes]

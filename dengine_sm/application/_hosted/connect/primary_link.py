@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import closing, suppress
+from operator import attrgetter
 from typing import Any
 
 from dengine_sm._base.codec import decode, encode
@@ -19,6 +20,16 @@ from dengine_sm.errors import ClientError, ProposalOutcomeUnknown
 from dengine_sm.log.contract import PurgedError
 
 _PAUSE_S = 0.02
+_BARRIER_SOCKETS = 4
+
+
+class _BarrierSocket:
+    """A connection to the feed socket that waits for one read barrier at a time."""
+
+    def __init__(self, client: CommandClient) -> None:
+        self.client, self.lock = client, threading.RLock()
+        self.began_s = -math.inf
+        """When the barrier under way began; minus infinity while there is none."""
 
 
 class PrimaryLink:
@@ -34,6 +45,7 @@ class PrimaryLink:
     def __init__(self, worker: WorkerState, timeout_s: float) -> None:
         self._worker, self._timeout_s = worker, timeout_s
         self._client, self._watching = self._new_client(), self._new_client()
+        self._barriers = [_BarrierSocket(self._new_client()) for _ in range(_BARRIER_SOCKETS)]
         self._lock = threading.RLock()
         self.position: tuple[int, bytes] = (0, b"")
         """The log index of the node's state and the id of its last effect, in its latest answer."""
@@ -55,8 +67,8 @@ class PrimaryLink:
     def close(self) -> None:
         """Disconnect; requests that wait for a primary worker fail."""
         self.give_up()
-        self._client.close()
-        self._watching.close()
+        for client in self._client, self._watching, *(one.client for one in self._barriers):
+            client.close()
 
     def give_up(self) -> None:
         """Make no further attempt at any request."""
@@ -76,17 +88,33 @@ class PrimaryLink:
             since_s: an earlier read barrier is reused if it began after this time.
             began_s: when the query began; the timeout counts from that time.
         """
-        if self._barrier_s > since_s and self._wanted is self._reached:
-            return
-        # The queries that wait for the lock together share the barrier of the first among them.
+        if self._barrier_s <= since_s:
+            # If no socket is idle, the queries that wait together share the first one's barrier.
+            socket = min(self._barriers, key=attrgetter("began_s"))
+            with socket.lock:
+                if self._barrier_s <= since_s:
+                    return self._pass_barrier(socket, began_s)
+        if self._wanted is not self._reached:
+            with self._lock:
+                if (wanted := self._wanted) is not self._reached:
+                    self._ask(Request.POSITION, 0, began_s)
+                    self._reached = wanted
+        return None
+
+    def _pass_barrier(self, socket: _BarrierSocket, began_s: float) -> None:
+        """Wait for a read barrier without the link's lock, which other queries need meanwhile."""
+        wanted, before, now_s = self._wanted, self.position, time.monotonic()
+        try:
+            socket.began_s = now_s
+            index, base, _ = self._send(socket.client, Request.BARRIER, 0, began_s)
+        finally:
+            socket.began_s = -math.inf
         with self._lock:
-            wanted, now_s = self._wanted, time.monotonic()
-            if self._barrier_s <= since_s:
-                self._ask(Request.BARRIER, 0, began_s)
-                self._barrier_s = now_s
-            elif wanted is not self._reached:
+            if self.position is before or self.position == (index, base):
+                self.position = index, base
+            else:  # another answer has arrived meanwhile, and either may be the older one
                 self._ask(Request.POSITION, 0, began_s)
-            self._reached = wanted
+            self._barrier_s, self._reached = max(self._barrier_s, now_s), wanted
 
     def entries_after(self, index: int) -> list[EntryBlock]:
         """Return the entries from after an index up to the node's state, or raise `PurgedError`."""
