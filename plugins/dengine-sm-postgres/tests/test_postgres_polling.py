@@ -59,7 +59,7 @@ async def test_a_notification_wakes_a_reader_that_would_never_poll(
             lost = reader._primary._listening
             database.primary.sql(f"SELECT pg_terminate_backend({lost.pid})")
             await until_async(lambda: lost.is_closed)
-            while reader._last:
+            while reader._has_hint:
                 assert await reader.read(Place()) == []
         reading = asyncio.ensure_future(next_records(reader, Place()))
 

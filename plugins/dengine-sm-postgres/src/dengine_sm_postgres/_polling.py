@@ -27,20 +27,24 @@ class PollSchedule:
     def hurry(self, now_s: float) -> None:
         """Note that the node waits for a record of another."""
         self._hurried_until_s, self._contended_until_s = now_s + _HURRIED_S, now_s + _CONTENDED_S
+        self._deferred_until_s = -math.inf
 
     def note_records(self, now_s: float, *, is_foreign: bool) -> None:
         """Note that records have arrived, and whether any is of another node."""
         self._record_s = now_s
         if is_foreign:
             self._contended_until_s = now_s + _CONTENDED_S
+            # A node whose turn has come appends next, and any other hurries again.
+            if now_s < self._hurried_until_s:
+                self._deferred_until_s = max(self._deferred_until_s, now_s + _APPENDED_S)
 
     def begin_append(self, now_s: float) -> None:
         """Note an append. Its answer has the records before it, which saves a poll and its sync."""
         self._deferred_until_s = now_s + _APPENDING_S
 
     def end_append(self, now_s: float) -> None:
-        """Note that an append has ended."""
-        self._deferred_until_s = now_s + _APPENDED_S
+        """Note that an append has ended. If nodes take turns, another one appends next."""
+        self._deferred_until_s = now_s + (0 if now_s < self._hurried_until_s else _APPENDED_S)
 
     def begin_poll(self, now_s: float) -> bool:
         """Note a poll; return whether it should wait on the server, since more records are likely.
@@ -54,10 +58,14 @@ class PollSchedule:
         """Note the answer to a poll."""
         self._ended_s = now_s
 
+    def notified_pause_s(self, now_s: float) -> float:
+        """Return the time until the poll for a notification, whose record an append may bring."""
+        return self._deferred_until_s - now_s if now_s < self._contended_until_s else 0
+
     def pause_s(self, now_s: float, *, has_sessions: bool) -> float:
         """Return the time until the next poll, unless a notification comes first."""
         if now_s < self._hurried_until_s:
-            return self._began_s + _HURRIED_POLL_S - now_s
+            return max(self._began_s + _HURRIED_POLL_S, self._deferred_until_s) - now_s
         if now_s < self._contended_until_s and has_sessions:
             return max(self._began_s + _CONTENDED_POLL_S, self._deferred_until_s) - now_s
         # The pauses grow, since a record without a notification may be slow to commit.

@@ -97,8 +97,10 @@ class PostgresStore:
         options, self._changed = self._options, asyncio.Event()
         self._ready: dict[Place, Record] = {}
         """Records that came with other answers, by the place before them."""
-        self._last = math.inf
-        """The highest position that was heard of since the last poll began; a hint is infinite."""
+        self._last, self._has_hint = 0, True
+        """The highest position that was heard of since the last poll began, and whether there may
+        be a later one, as after a notification.
+        """
         self._schedule, self._own_keys = PollSchedule(), deque[int](maxlen=16)
         self._sharing, self._has_checked_ids = asyncio.Lock(), False
         self._answers: dict[str, tuple[float, list[Any]]] = {}
@@ -178,7 +180,7 @@ class PostgresStore:
         return last
 
     def _hint(self) -> None:
-        self._last = math.inf
+        self._has_hint = True
         self._changed.set()
 
     async def append(self, key: int, kind: str, data: bytes, after: Place) -> int:
@@ -219,6 +221,8 @@ class PostgresStore:
             if self._poll is None:
                 has_sessions = self._connected().has_sessions
                 pause_s = self._schedule.pause_s(time.monotonic(), has_sessions=has_sessions)
+                if self._has_hint:
+                    pause_s = min(pause_s, self._schedule.notified_pause_s(time.monotonic()))
                 if pause_s > 0 and self._last <= after.position:
                     timer = asyncio.get_running_loop().call_later(pause_s, self._changed.set)
                     await self._changed.wait()
@@ -237,14 +241,14 @@ class PostgresStore:
 
     async def _ask(self, after: Place, has_sessions: bool) -> None:
         is_long = self._schedule.begin_poll(time.monotonic()) and has_sessions
-        self._last = 0
+        self._last, self._has_hint = 0, False
         last = await self._call(_AWAIT if is_long else _READ, after)
         if last > after.position and after not in self._ready:
             raise PurgedError(f"the records after {after.position} were trimmed")
 
     def _wake(self, poll: asyncio.Task[None]) -> None:
         if poll.cancelled() or poll.exception():
-            self._last = math.inf  # the hint that it was to follow up
+            self._has_hint = True  # the hint that it was to follow up
         self._schedule.end_poll(time.monotonic())
         self._changed.set()
 
