@@ -12,11 +12,14 @@ import ssl
 import time
 from collections import Counter, defaultdict
 from contextlib import suppress
+from functools import partial
+from itertools import count
 from typing import Any
 
-from nats.aio.client import Client, Srv
+from nats.aio.client import NO_RESPONDERS_STATUS, Client, Srv
 from nats.aio.msg import Msg
 from nats.errors import Error as NatsError
+from nats.errors import NoRespondersError
 from nats.protocol.parser import AWAITING_CONTROL_LINE
 
 from dengine_sm.plugin_support import LoginBackoff, TlsFiles
@@ -55,7 +58,9 @@ class Link(Client):
         super().__init__()
         self.losses = 0
         """How often the connection was lost."""
-        self._lost: asyncio.Future[None] | None = None
+        self._waiting: set[asyncio.Future[None]] = set()
+        """The futures that wake the callers of `wait`."""
+        self._tokens = count()
         self._active_until_s = 0.0
         self._large_requests = 0
         """How many of them wait for their answers."""
@@ -198,9 +203,9 @@ class Link(Client):
     async def note_loss(self) -> None:
         """End all waits: their answers went to the connection that is gone."""
         self.losses, self._active_until_s = self.losses + 1, 0.0
-        lost, self._lost, self._inbox_denial = self._lost, None, ""
-        if lost is not None:
-            lost.set_result(None)
+        self._inbox_denial = ""
+        for woken in self._waiting:
+            _wake(woken)
 
     async def request(
         self,
@@ -245,22 +250,19 @@ class Link(Client):
         sending_s = len(payload) / self._rate
         if is_large:  # nothing shows how far it has come
             self._active_until_s = max(self._active_until_s, began_s + sending_s)
-        asking = asyncio.ensure_future(
-            super().request(subject, payload, _LONGEST_S, headers=headers)
-        )
         wait_s = min(self._waits_s.get(kind, _SHORTEST_WAIT_S), most_s)
         self._large_requests += is_large
         try:
-            if not await self.wait(asking, wait_s + sending_s):
-                self._waits_s[kind] = 1.5 * wait_s
-                if is_large:
-                    self._rate = max(self._rate / 4, _RATES[0])
-                return None
-            answer = asking.result()
+            answer = await self._exchange(subject, payload, headers, wait_s + sending_s)
         finally:
             self._large_requests -= is_large
-            if not asking.cancel() and not asking.cancelled():
-                asking.exception()  # or asyncio logs it
+        if answer is None:
+            self._waits_s[kind] = 1.5 * wait_s
+            if is_large:
+                self._rate = max(self._rate / 4, _RATES[0])
+            return None
+        if answer.headers and answer.headers.get("Status") == NO_RESPONDERS_STATUS:
+            raise NoRespondersError
         took_s = time.monotonic() - began_s
         self._waits_s[kind] = max(4 * took_s, 0.9 * wait_s, _SHORTEST_WAIT_S)
         if is_large:
@@ -268,25 +270,62 @@ class Link(Client):
             self._active_until_s = time.monotonic()
         return answer
 
+    async def _exchange(
+        self, subject: str, payload: bytes, headers: dict[str, Any] | None, seconds: float
+    ) -> Msg | None:
+        """Send a request, and `wait` for its answer. The library's own would need another task."""
+        if not self._resp_sub_prefix:
+            await self._init_request_sub()
+        assert self._resp_sub_prefix
+        token = str(next(self._tokens))
+        answer: asyncio.Future[Msg] = asyncio.Future()
+        self._resp_map[token] = answer
+        try:
+            await self.publish(subject, payload, self._resp_sub_prefix.decode() + token, headers)
+            return answer.result() if await self.wait(answer, seconds) else None
+        finally:
+            self._resp_map.pop(token, None)
+
+    async def _flush_pending(self, force_flush: bool = False) -> Any:
+        """Never wait for a full buffer: that wait has no limit, and a request awaits its answer."""
+        return await super()._flush_pending()
+
     async def request_slowly(self, subject: str) -> Msg:
         """Ask another client, which may be busy, and wait a second."""
         return await super().request(subject, timeout=1)
 
     async def wait(self, answer: asyncio.Future[Any], seconds: float) -> bool:
         """Tell whether an answer comes within some seconds, not counting time in a queue."""
-        lost = self._lost = self._lost or asyncio.get_running_loop().create_future()
-        ends, first = [answer, lost], asyncio.FIRST_COMPLETED
-        done, _ = await asyncio.wait(ends, timeout=seconds, return_when=first)
-        if not done and self.is_connected:
+        losses = self.losses
+        await self._wait_for_any([answer], seconds)
+        if not answer.done() and losses == self.losses and self.is_connected:
             began_s, ping = time.monotonic(), asyncio.ensure_future(self._ping())
             try:
-                await asyncio.wait([*ends, ping], return_when=first)
+                await self._wait_for_any([answer, ping], _LONGEST_S)
             finally:
                 ping.cancel()
-            if time.monotonic() - began_s > _QUEUED_S:
-                await asyncio.wait(ends, timeout=seconds, return_when=first)
+            if time.monotonic() - began_s > _QUEUED_S and losses == self.losses:
+                await self._wait_for_any([answer], seconds)
         return answer.done()
+
+    async def _wait_for_any(self, futures: list[asyncio.Future[Any]], seconds: float) -> None:
+        """Wait until one of the futures is done, the connection is lost, or the time is over."""
+        loop = futures[0].get_loop()
+        self._waiting.add(woken := loop.create_future())
+        timer = loop.call_later(seconds, wake := partial(_wake, woken))
+        for one in futures:
+            one.add_done_callback(wake)
+        try:
+            await woken
+        finally:
+            timer.cancel()
+            self._waiting.discard(woken)
 
     async def _ping(self) -> None:
         with suppress(NatsError, OSError):
             await self.flush(_LONGEST_S)
+
+
+def _wake(woken: asyncio.Future[None], _: object = None) -> None:
+    if not woken.done():
+        woken.set_result(None)
