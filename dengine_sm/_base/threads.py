@@ -12,6 +12,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import Context
+from functools import partial
 from typing import Any, TypeVar
 
 from dengine_sm._base.greenlets import stay_in
@@ -90,8 +91,7 @@ class Worker:
     def __init__(self, name: str, most_threads: int = 1) -> None:
         self._name, self._most_threads = name, most_threads
         # `SimpleQueue` is looked up only now, because gevent may have replaced it since the import.
-        self._calls: queue.SimpleQueue[tuple[asyncio.Future[Any], Callable[[], Any]] | None]
-        self._calls = queue.SimpleQueue()
+        self._calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._threads: list[threading.Thread] = []
         self._unsettled = 0
         """The number of functions whose results have not been delivered. It only decides when to
@@ -104,12 +104,27 @@ class Worker:
             self._add_thread()
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._unsettled += 1
-        self._calls.put((future, function))
+        self._calls.put(partial(self._call, future, function))
         return future
+
+    def begin(self, function: Callable[[], T], reply: Callable[[T | BaseException], None]) -> None:
+        """Run a function in a thread, which passes what it returns or raises to `reply`."""
+
+        def call() -> None:
+            try:
+                result = function()
+            except BaseException as exc:
+                reply(exc)
+            else:
+                reply(result)
+
+        if not self._threads:
+            self._add_thread()
+        self._calls.put(call)
 
     @property
     def is_idle(self) -> bool:
-        """Whether every function that was submitted has returned."""
+        """Whether every function that was given to `run` has returned."""
         return not self._unsettled
 
     def unblock(self, most_threads: int) -> None:
@@ -141,7 +156,7 @@ class Worker:
     def _serve(self, pid: int) -> None:
         while call := self._calls.get():
             stay_in(pid)
-            self._call(*call)
+            call()
             del call  # an idle thread must not keep large arguments alive
         self._calls.put(None)  # pass the signal to end on to the next thread
 

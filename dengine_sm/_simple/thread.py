@@ -11,12 +11,11 @@ import queue
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from typing import Any, TypeAlias, TypeVar
 
 from dengine_sm._base.greenlets import is_patched, stay_in
-from dengine_sm._base.loop_thread import is_own_thread
+from dengine_sm._base.handoff import Handoff
 from dengine_sm._base.short_traceback import one_line
 from dengine_sm._base.threads import start_in_empty_context
 from dengine_sm.errors import CorruptionError, NotRunningError, StorageError
@@ -32,11 +31,7 @@ With it, `connect` refuses a machine's call to its own node, which would wait fo
 """
 
 _BRIEF_S = 0.001
-"""How long `MachineThread.run` blocks its event loop for a result, before it awaits the result.
-
-Most calls end sooner, and waking an event loop from another thread would cost more than they do. A
-program's own event loop is never blocked.
-"""
+"""How long `MachineThread.run` blocks its event loop for a result, before it awaits the result."""
 
 
 class _Current(threading.local):
@@ -195,35 +190,15 @@ class MachineThread:
         A cancelled caller still waits for the function to end, because the caller may next delete
         the files that the function uses (SNAP-5).
         """
-        loop = asyncio.get_running_loop()
-        outcomes: queue.SimpleQueue[T] = queue.SimpleQueue()
-        # Under gevent the loop must not block. Another greenlet could fork during the wait, and the
-        # child would then finish this turn of the event loop too.
-        may_block = is_own_thread() and not is_patched()
-        done = None if may_block else asyncio.Event()
-
-        def reply(outcome: T) -> None:
-            outcomes.put(outcome)
-            if done is not None:
-                with suppress(RuntimeError):  # the event loop is closed
-                    loop.call_soon_threadsafe(done.set)
-
-        self.begin(function, reply)
-        if done is None:
+        handoff: Handoff[T] = Handoff()
+        self.begin(function, handoff.reply)
+        if not handoff.block(_BRIEF_S):
             try:
-                outcome = outcomes.get(timeout=_BRIEF_S)
-            except queue.Empty:
-                done = asyncio.Event()  # before the check, so that a later reply wakes the loop
-            else:
-                return _result(outcome)
-            if not outcomes.empty():
-                return _result(outcomes.get())
-        try:
-            await done.wait()
-        except asyncio.CancelledError:
-            await done.wait()
-            raise
-        return _result(outcomes.get())
+                await handoff.wait()
+            except asyncio.CancelledError:
+                await handoff.wait()
+                raise
+        return handoff.result()
 
     def _serve(self, calls: queue.SimpleQueue[tuple[Callable[[], object], Reply] | None]) -> None:
         pid, current.owner = os.getpid(), self._owner

@@ -13,6 +13,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Protocol
 
+from dengine_sm._base.handoff import Handoff
 from dengine_sm._base.service_decimals import service_context
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import Worker
@@ -42,6 +43,8 @@ from dengine_sm.errors import (
 )
 
 _MAINTENANCE_S = 0.005
+_BRIEF_S = 0.003
+"""How long the event loop blocks for an evaluation, which would hold the GIL meanwhile anyway."""
 _MOST_PASSES = 3
 """How often a node waits, during one commit, for another node to run a due timer."""
 _THREAD = "dengine-sm-evaluate"
@@ -122,6 +125,8 @@ class Evaluator:
         self._decimal_context = service_context()
         self._failures = FailureLog()
         self._worker = Worker(_THREAD)
+        self._handoff: Handoff[_Evaluated] | None = None
+        """Gets the outcome of the evaluation that the thread was given last, until that is used."""
         self._lease = WriteLease(context, self._append)
         self._attempts = Attempts()
         """The timings of the evaluations of the batch that is being evaluated or appended."""
@@ -449,27 +454,43 @@ class Evaluator:
         # The effect's base is read from the same view as the rows. So another node's effect that is
         # applied meanwhile is never seen in part, and makes this effect lose.
         with state.pinned() as rows:
-            stamp = self._present()
-            # The thread still runs an abandoned evaluation, which may never return.
-            if not self._worker.is_idle:
-                self._worker.close(wait=False)
-                self._worker = Worker(_THREAD)
-            running = self._worker.run(
-                lambda: state.evaluate(evaluation, requests, stamp, maintenance, rows)
+            evaluate = partial(
+                state.evaluate, evaluation, requests, self._present(), maintenance, rows
             )
-            # A callback notes the end, because a renewal may still wait for the log when the
-            # evaluation ends.
-            running.add_done_callback(self._attempts.end)
-            try:
-                if not await self._renew_lease(running, has_lease):
-                    return await running
-            finally:
-                running.cancel()
+            if (evaluated := await self._in_thread(evaluate, has_lease)) is not None:
+                return evaluated
         # The thread is left behind with its evaluation, which can read no more rows.
         evaluation.timers.note = lambda number: None
         self._evaluation = state.new_evaluation()
         self._note.forget()
         return Effect(b"", b"", {}, b""), []  # Without answers, the batch is evaluated again.
+
+    async def _in_thread(
+        self, evaluate: Callable[[], _Evaluated], has_lease: bool
+    ) -> _Evaluated | None:
+        """Run an evaluation in the thread; return None if a timer hangs, and was parked."""
+        # The thread still runs an abandoned evaluation, which may never return.
+        if self._handoff is not None and not self._handoff.is_done:
+            self._worker.close(wait=False)
+            self._worker = Worker(_THREAD)
+        handoff: Handoff[_Evaluated] = Handoff()
+        self._handoff = handoff
+        self._worker.begin(evaluate, handoff.reply)
+        if handoff.block(_BRIEF_S):
+            self._attempts.end(None)
+        else:
+            running = asyncio.ensure_future(handoff.wait())
+            # A callback notes the end, because a renewal may still wait for the log when the
+            # evaluation ends.
+            running.add_done_callback(self._attempts.end)
+            try:
+                if await self._renew_lease(running, has_lease):
+                    return None
+                await running
+            finally:
+                running.cancel()
+        self._handoff = None
+        return handoff.result()
 
     async def _renew_lease(self, running: asyncio.Future[Any], has_lease: bool) -> bool:
         """Renew the write lease during an evaluation; return whether a timer was quarantined."""
