@@ -47,6 +47,29 @@ def test_appends_take_the_place_of_polls_unless_one_stalls_or_the_node_hurries()
     assert schedule.pause_s(100.002, has_sessions=True) <= 0
 
 
+def test_a_node_whose_turn_has_come_polls_only_after_its_append():
+    schedule = PollSchedule()
+
+    def polls(now_s):
+        return (
+            min(schedule.pause_s(now_s, has_sessions=True), schedule.notified_pause_s(now_s)) <= 0
+        )
+
+    schedule.hurry(100)
+    schedule.note_records(100.001, is_foreign=True)
+    schedule.hurry(100.002)  # the next turn is a third node's
+    assert polls(100.002)
+
+    schedule.note_records(100.003, is_foreign=True)
+    assert (polls(100.004), polls(100.009)) == (False, True)
+
+    schedule.begin_append(100.004)
+    assert not polls(100.012)
+
+    schedule.end_append(100.012)
+    assert polls(100.012)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("loses_listener", [False, True])
 async def test_a_notification_wakes_a_reader_that_would_never_poll(

@@ -101,7 +101,7 @@ async def test_a_state_that_is_reopened_after_a_full_disk_does_not_go_back(url, 
         writing = asyncio.create_task(one.execute(b"b"))
         await until_async(lambda: is_replaying)
         reading, reads = asyncio.create_task(one.query(b"a")), core_of(worker_state(one).node).reads
-        await until_async(lambda: reading.done() or reads._barriers is not None)
+        await until_async(lambda: reading.done() or reads._barriers._running)
         gate.set()
         await asyncio.gather(writing, return_exceptions=True)
 

@@ -27,7 +27,7 @@ from dengine_sm import (
 )
 from dengine_sm._admin.purge import purge
 from dengine_sm._connect.calls import command_socket
-from dengine_sm.application._hosted.connect import feed, local_reads, log_follower
+from dengine_sm.application._hosted.connect import feed, local_reads, log_follower, primary_link
 from dengine_sm.application._hosted.connect.primary_link import PrimaryLink
 from dengine_sm.config import LogSection, NodeSection, ServerSection, StateMachineSection
 from dengine_sm.log._retry import RetryPolicy
@@ -200,6 +200,7 @@ def test_queries_share_a_barrier_but_not_one_that_began_before_them(cluster, mon
 
     local = reader._local()
     monkeypatch.setattr(EtcdStore, "tail", slow_tail)
+    monkeypatch.setattr(primary_link, "_MOST_BARRIERS", 1)
     with ThreadPoolExecutor(9) as pool:
         try:
             first = pool.submit(reader.query, Notes.count)
@@ -211,6 +212,50 @@ def test_queries_share_a_barrier_but_not_one_that_began_before_them(cluster, mon
             gate.set()
         assert [one.result() for one in later] == [1] * 8
         assert (first.result() <= 1, len(tails)) == (True, 2)
+
+
+def test_a_query_on_a_distant_log_does_not_wait_for_an_earlier_barrier(cluster, monkeypatch):
+    other, _, reader = cluster("b"), cluster("a"), cluster("a")
+    reader.query(Notes.count)
+    begun, gate, tail = threading.Event(), threading.Event(), EtcdStore.tail
+
+    async def first_is_slow(*args):
+        found = await tail(*args)
+        if not begun.is_set():
+            begun.set()
+            await asyncio.to_thread(gate.wait)
+        return found
+
+    monkeypatch.setattr("dengine_sm.node._reads.barriers._DISTANT_S", 0)
+    monkeypatch.setattr(EtcdStore, "tail", first_is_slow)
+    with ThreadPoolExecutor(2) as pool:
+        try:
+            pool.submit(reader.query, Notes.count)
+            begun.wait()
+            other.execute(Notes.add)
+            assert pool.submit(reader.query, Notes.count).result(20) == 1
+        finally:
+            gate.set()
+
+
+def test_the_late_answer_to_a_barrier_does_not_hide_a_later_command(cluster, monkeypatch):
+    other, _, reader = cluster("b"), cluster("a"), cluster("a")
+    reader.query(Notes.count)
+    link, send = reader._local()._barriers, PrimaryLink._send
+    positions = []
+
+    def overtaken(*args):
+        monkeypatch.setattr(PrimaryLink, "_send", send)
+        answer = send(*args)
+        other.execute(Notes.add)
+        link.refresh(now_s := time.monotonic(), now_s)
+        positions.append(link.position)
+        return answer
+
+    monkeypatch.setattr(PrimaryLink, "_send", overtaken)
+    link.refresh(now_s := time.monotonic(), now_s)
+
+    assert link.position >= positions[0]
 
 
 @pytest.mark.parametrize("storage", ["file", "sqlite"])

@@ -7,7 +7,6 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import closing, suppress
-from operator import attrgetter
 from typing import Any
 
 from dengine_sm._base.codec import decode, encode
@@ -20,16 +19,16 @@ from dengine_sm.errors import ClientError, ProposalOutcomeUnknown
 from dengine_sm.log.contract import PurgedError
 
 _PAUSE_S = 0.02
-_BARRIER_SOCKETS = 4
+_MOST_BARRIERS = 4
+"""How many read barriers of a connection may overlap. Each takes a socket."""
 
 
-class _BarrierSocket:
-    """A connection to the feed socket that waits for one read barrier at a time."""
+class _Barrier:
+    """A read barrier under way. Its thread holds the lock, for which other queries can wait."""
 
-    def __init__(self, client: CommandClient) -> None:
-        self.client, self.lock = client, threading.RLock()
-        self.began_s = -math.inf
-        """When the barrier under way began; minus infinity while there is none."""
+    def __init__(self) -> None:
+        self.began_s, self.thread = time.monotonic(), threading.get_ident()
+        self.lock = threading.RLock()
 
 
 class PrimaryLink:
@@ -45,7 +44,10 @@ class PrimaryLink:
     def __init__(self, worker: WorkerState, timeout_s: float) -> None:
         self._worker, self._timeout_s = worker, timeout_s
         self._client, self._watching = self._new_client(), self._new_client()
-        self._barriers = [_BarrierSocket(self._new_client()) for _ in range(_BARRIER_SOCKETS)]
+        self._barriers: dict[_Barrier, None] = {}
+        """The read barriers under way, the oldest first."""
+        self._idle: list[CommandClient] = []
+        """The connections that earlier read barriers have left."""
         self._lock = threading.RLock()
         self.position: tuple[int, bytes] = (0, b"")
         """The log index of the node's state and the id of its last effect, in its latest answer."""
@@ -67,7 +69,7 @@ class PrimaryLink:
     def close(self) -> None:
         """Disconnect; requests that wait for a primary worker fail."""
         self.give_up()
-        for client in self._client, self._watching, *(one.client for one in self._barriers):
+        for client in self._client, self._watching, *self._idle:
             client.close()
 
     def give_up(self) -> None:
@@ -88,27 +90,45 @@ class PrimaryLink:
             since_s: an earlier read barrier is reused if it began after this time.
             began_s: when the query began; the timeout counts from that time.
         """
-        if self._barrier_s <= since_s:
-            # If no socket is idle, the queries that wait together share the first one's barrier.
-            socket = min(self._barriers, key=attrgetter("began_s"))
-            with socket.lock:
-                if self._barrier_s <= since_s:
-                    return self._pass_barrier(socket, began_s)
+        while self._barrier_s <= since_s:
+            other = self._barrier_to_await(since_s) if self._barriers else None
+            if other is None or time.monotonic() > began_s + self._timeout_s:
+                self._make_barrier(began_s)
+                return
+            with other.lock:
+                self._barriers.pop(other, None)  # Ctrl-C may have kept its thread from that
         if self._wanted is not self._reached:
             with self._lock:
                 if (wanted := self._wanted) is not self._reached:
                     self._ask(Request.POSITION, 0, began_s)
                     self._reached = wanted
-        return None
 
-    def _pass_barrier(self, socket: _BarrierSocket, began_s: float) -> None:
+    def _barrier_to_await(self, since_s: float) -> _Barrier | None:
+        """Return a barrier that began after `since_s`, or the oldest one if no more may begin."""
+        # A signal handler's query must not wait for the barrier that it has interrupted.
+        others = [one for one in self._barriers.copy() if one.thread != threading.get_ident()]
+        oldest = others[0] if len(others) >= _MOST_BARRIERS else None
+        return next((one for one in others if one.began_s > since_s), oldest)
+
+    def _make_barrier(self, began_s: float) -> None:
+        with (barrier := _Barrier()).lock:
+            try:
+                client = self._idle.pop()
+            except IndexError:  # a check beforehand is no use, as other threads pop too
+                client = self._new_client()
+            try:
+                self._barriers[barrier] = None
+                self._ask_for_barrier(client, began_s)
+            finally:
+                self._barriers.pop(barrier, None)
+                self._idle.append(client)
+                if self._is_closed:
+                    client.close()
+
+    def _ask_for_barrier(self, client: CommandClient, began_s: float) -> None:
         """Wait for a read barrier without the link's lock, which other queries need meanwhile."""
         wanted, before, now_s = self._wanted, self.position, time.monotonic()
-        try:
-            socket.began_s = now_s
-            index, base, _ = self._send(socket.client, Request.BARRIER, 0, began_s)
-        finally:
-            socket.began_s = -math.inf
+        index, base, _ = self._send(client, Request.BARRIER, 0, began_s)
         with self._lock:
             if self.position is before or self.position == (index, base):
                 self.position = index, base
