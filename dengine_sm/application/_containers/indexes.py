@@ -17,6 +17,7 @@ import attrs
 from dengine_sm.application._containers.layout import Column
 from dengine_sm.application._types import enums
 from dengine_sm.application._types.enums import SortValues
+from dengine_sm.application._types.scalars import with_class
 from dengine_sm.application._types.shapes import NONE, RecordShape, Shape, UnionShape
 from dengine_sm.application._types.sort_keys import (
     SORTABLE,
@@ -189,7 +190,7 @@ class Order:
             return enums.value_of(value)
         if self.name and not all(self.types):
             return Member.for_(value, cls.__name__)
-        raise TypeError(f"expected {self._expected()}, observed {value!r:.80}")
+        raise TypeError(f"expected {self._expected()}, observed {with_class(value)}")
 
     def key(self, given: Any) -> bytes:
         """Return the sort key of a table's key; unlike `bound`, this does not check its type."""
@@ -203,7 +204,7 @@ class Order:
         if not self.is_compound:
             return self._key(self._member(0, given))
         if not isinstance(given, tuple):
-            raise TypeError(f"expected a tuple, observed {given!r:.80}")
+            raise TypeError(f"expected a tuple, observed {with_class(given)}")
         return self._key(tuple(map(self._member, range(len(given)), given)))
 
     def bound(self, given: Any) -> bytes:
@@ -215,7 +216,7 @@ class Order:
             return plain_tuple_key(given)
         key = self._own_key(given)
         if not self._is_comparable(parse(key)[0]):
-            raise TypeError(f"expected {self._expected()}, observed {given!r:.80}")
+            raise TypeError(f"expected {self._expected()}, observed {with_class(given)}")
         if self._has_plain_tuples and classes and len(classes) <= 8 and _PLAIN.issuperset(classes):
             self._plain_bounds.add(classes)
         return self._as_stored(key)

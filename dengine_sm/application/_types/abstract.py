@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any, get_origin
 
 from dengine_sm.application._types import frozen_dates
+from dengine_sm.application._types.scalars import with_class
 
 CONCRETE: dict[Any, type] = {
     **dict.fromkeys((abc.Iterable, abc.Collection, abc.Sequence, abc.MutableSequence), list),
@@ -53,7 +54,7 @@ def abstract_checker(abstract: type) -> Callable[[Any], Any]:
     def check(value: Any) -> Any:
         if type(value) is concrete or is_allowed(type(value), abstract):
             return value
-        text = f"expected {abstract.__name__}, observed {value!r:.80}"
+        text = f"expected {abstract.__name__}, observed {with_class(value)}"
         if isinstance(value, abc.Iterator):
             text += f"; it can be read only once, so put it into a {concrete.__name__}"
         elif isinstance(value, str) and concrete is list:

@@ -40,6 +40,7 @@ from dengine_sm.application._types.scalars import (
     checker,
     converted,
     identity,
+    with_class,
 )
 from dengine_sm.application._types.shapes import (
     NONE,
@@ -136,7 +137,7 @@ class Choice(Type):
             for name, one in among.items():
                 if type(given) is type(one) and given == one:
                     return name
-            raise TypeError(f"expected one of {choices}, observed {given!r:.80}")
+            raise TypeError(f"expected one of {choices}, observed {with_class(given)}")
 
         def identify(value: Any) -> Any:
             name = next((name for name, one in self.members.items() if one == value), None)
@@ -413,7 +414,7 @@ class OneOf(Type):
                 except TypeError:
                     continue
             if not last:
-                raise TypeError(f"expected {self}, observed {value!r:.80}")
+                raise TypeError(f"expected {self}, observed {with_class(value)}")
             return last, codecs[last].encode(value)
 
         def encode(value: Any) -> Any:
@@ -439,7 +440,7 @@ class OneOf(Type):
                     # Other values may be equal across members, as 1 and 1.0 are.
                     is_named = self.members[name].kind in ("record", "enum", "flag")
                     return {f"|{name}": data} if is_named and name != bare else data
-            raise TypeError(f"expected {self}, observed {value!r:.80}")
+            raise TypeError(f"expected {self}, observed {with_class(value)}")
 
         return Codec(encode, decode, identify)
 

@@ -25,6 +25,14 @@ _INTEGER_DIGITS = 20
 _INTEGER_LIMIT = 10**_INTEGER_DIGITS
 
 
+def with_class(value: Any) -> str:
+    """Show a refused value, and name its class unless the `repr` makes that plain."""
+    text, cls = f"{value!r:.80}", type(value)
+    if cls.__module__ == "builtins" or re.match(rf"[\w.<>]*\b{re.escape(cls.__name__)}\b", text):
+        return text
+    return f"{text} of the class {cls.__name__}"
+
+
 def identity(value: Any) -> Any:
     """Return data that is the same for all equal scalars, such as `1`, `True` and `1.0`.
 
@@ -47,7 +55,7 @@ def identity(value: Any) -> Any:
         return {"d": value // _MICROSECOND}
     if isinstance(value, UUID):
         return {"u": value.bytes}
-    raise TypeError(f"expected a number, text, bytes or a time, observed {value!r:.80}")
+    raise TypeError(f"expected a number, text, bytes or a time, observed {with_class(value)}")
 
 
 def _number(value: Decimal) -> Any:
@@ -82,7 +90,7 @@ def checker(*classes: type) -> Callable[[Any], Any]:
     def check(value: Any) -> Any:
         if type(value) in accepted or plain_class(type(value)) in accepted:
             return value
-        raise TypeError(f"expected {name}, observed {value!r:.80}")
+        raise TypeError(f"expected {name}, observed {with_class(value)}")
 
     return check
 

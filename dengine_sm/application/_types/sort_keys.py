@@ -19,7 +19,7 @@ from uuid import UUID
 
 import attrs
 
-from dengine_sm.application._types.scalars import EPOCH
+from dengine_sm.application._types.scalars import EPOCH, with_class
 
 SORTABLE = (NoneType, int, float, Decimal, str, bytes, date, time, timedelta, UUID, Enum, tuple)
 TUPLE = b"\x50"
@@ -185,5 +185,5 @@ def _time(value: Any) -> bytes:
     if isinstance(value, timedelta):
         return b"\x33" + sort_key(value // _MICROSECOND)
     raise TypeError(
-        f"expected a number, text, bytes, a time, an enum or a tuple, observed {value!r:.80}"
+        f"expected a number, text, bytes, a time, an enum or a tuple, observed {with_class(value)}"
     )

@@ -27,7 +27,7 @@ from dengine_sm.application._types.generated import UNSET as UNSET
 from dengine_sm.application._types.hints import hints_of, require_distinct, stored_name, unqualified
 from dengine_sm.application._types.misfits import Place, at_field
 from dengine_sm.application._types.record_origins import INCOMPLETE
-from dengine_sm.application._types.scalars import Codec, checker, identity
+from dengine_sm.application._types.scalars import Codec, checker, identity, with_class
 from dengine_sm.application._types.secret import has_secret
 from dengine_sm.application._types.shapes import RecordShape, Shape, serialize_shape
 
@@ -582,7 +582,7 @@ class NamedItems(Structure):
 
         def identify(value: Any) -> Any:
             if not isinstance(value, tuple) or len(value) != len(codecs):
-                raise TypeError(f"expected {self.name}, observed {value!r:.80}")
+                raise TypeError(f"expected {self.name}, observed {with_class(value)}")
             parts = [one.identify(item) for one, item in zip(codecs.values(), value, strict=True)]
             # Keys that were stored before a field was added have to stay as they are.
             for name, codec in reversed(codecs.items()):

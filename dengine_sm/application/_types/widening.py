@@ -15,7 +15,7 @@ from typing import Any
 
 import attrs
 
-from dengine_sm.application._types.scalars import Codec
+from dengine_sm.application._types.scalars import Codec, with_class
 from dengine_sm.application._types.shapes import ChoiceShape, ScalarShape, Shape
 
 _WIDER = {"bool": ("int", "float", "Decimal"), "int": ("float", "Decimal")}
@@ -61,7 +61,7 @@ def narrowed(shape: Shape, value: Any) -> Any:
         for one in candidates:
             if one == value:
                 return one
-    raise TypeError(f"expected {shape.name}, observed {value!r:.80}")
+    raise TypeError(f"expected {shape.name}, observed {with_class(value)}")
 
 
 def adapted(codec: Codec, shape: ScalarShape, refuse: Callable[[str], Exception]) -> Codec:

@@ -2,8 +2,9 @@
 
 import dataclasses
 import re
+from collections.abc import Sequence
 from decimal import Decimal
-from typing import Annotated, NamedTuple
+from typing import Annotated, Literal, NamedTuple
 
 import attrs
 import pydantic
@@ -138,3 +139,18 @@ async def test_arguments_rows_and_results_name_the_field(tmp_path):
             await node.execute(Shop.store)
         with pytest.raises(CommandFailed, match=re.escape(f"Model.price: {WRONG}")):
             await node.query(Shop.show)
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        *((hint, "a") for hint in (str, str | None, str | int, Literal["a"], Sequence[str], Plain)),
+        (int, 1),
+        (Decimal, Decimal(1)),
+        (list[int], [1]),
+        (dict[str, int], {"a": 1}),
+    ],
+)
+def test_a_class_that_the_repr_hides_is_named(hint, value):
+    with pytest.raises(TypeError, match=re.escape(f"observed {value!r} of the class Safe")):
+        call_codec(type_of(hint, {})).encode(type("Safe", (type(value),), {})(value))
