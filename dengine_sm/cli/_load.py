@@ -9,17 +9,14 @@ Bytes that are not UTF-8 stand as base64, marked by `"key_base64": true` or `"va
 from __future__ import annotations
 
 import base64
-import gzip
 import hashlib
 import json
 import os
 import re
-import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
-from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, Literal, cast
+from typing import TYPE_CHECKING, Any, Literal
 
 import attrs
 import click
@@ -38,10 +35,10 @@ from dengine_sm.cli._backup import write_backup
 from dengine_sm.cli._flags import old_option
 from dengine_sm.cli._history_options import moment_option, past_options, read_range
 from dengine_sm.cli._import_class import import_machine
+from dengine_sm.cli._load_file import LoadFile, examine
 from dengine_sm.cli._node_client import Ask, node_options
 from dengine_sm.cli._output import (
     json_fields,
-    open_with_progress,
     print_json,
     print_result,
     progress_bar,
@@ -50,7 +47,7 @@ from dengine_sm.cli._resume import ResumeFile
 from dengine_sm.cli._running import primary_address
 from dengine_sm.cli._target import Target, Use, json_option, machine_option
 from dengine_sm.cli._types import EXISTING_FILE, UserPath
-from dengine_sm.errors import ClientError, ConfigError, DEngineError, StorageError
+from dengine_sm.errors import ClientError, ConfigError, DEngineError
 from dengine_sm.kv import Delete, Put, encode_command, read_snapshot
 
 if TYPE_CHECKING:
@@ -64,9 +61,7 @@ _BATCH_BYTES = 1 << 20
 _MAX_COMMAND_BYTES = 18 << 20
 """The size limit of one line's command. A larger command does not fit into a request."""
 _TOO_LARGE = re.compile(r"message of \d+ bytes, expected at most")
-_OF_APPLICATION = re.compile(rb'\s*{\s*"(machine|field)"\s*:(?!.*"op"\s*:)')
 _PLACES = (Kind.LOG, Kind.BACKUP, Kind.ARCHIVE, Kind.CONFIG)
-_GZIP = b"\x1f\x8b"
 
 
 @command("dengine-sm load examples/data/raft-history.ndjson.gz")
@@ -108,51 +103,58 @@ def load(
     Encode bytes that are not UTF-8 as base64, and add `"key_base64": true` or `"value_base64":
     true`. The file is UTF-8, UTF-16 or UTF-32, and may be compressed with gzip.
 
+    The file may also be one JSON array of such objects, of up to 64 MiB as uncompressed UTF-8. Each
+    item then counts as a line.
+
     After an interruption, run the same command again to resume. Each batch stores the progress in
     the key `dengine-sm/load/SHA256-OF-THE-FILE`, which is deleted at the end. So you can resume
     through any node, from any host, and after a restore. On a server with users, that needs the
     role `write:dengine-sm/load/`.
 
     Invalid lines are reported and skipped, with exit code 1. They include a put without a value, a
-    line in another encoding, and a line larger than the node's `max_request_bytes`. The dump of an
-    application is refused with exit code 2; copy one with `backup` and `restore`.
+    line in another encoding, and a line larger than the node's `max_request_bytes`. A CSV file, a
+    malformed or larger array, and the dump of an application are refused with exit code 2. Copy an
+    application with `backup` and `restore`.
     """  # noqa: D301 - click needs a real \b
-    with suppress(StorageError):  # the load itself reports an unreadable file
-        if any(_OF_APPLICATION.match(text) for _, text in _read_lines(file, 0, 1)):
-            raise click.UsageError(
-                "the file is the dump of an application, and load takes only keys and values. "
-                "To copy an application, use backup and restore"
-            )
+    source = examine(file)
+    if resume_file and source.items is not None:
+        raise click.UsageError("--resume-file: the load of a JSON array resumes without a file")
     if resume_file and ask.target.kind is Kind.LOG:
         raise click.UsageError("--resume-file: on a URL, load resumes without a file")
-    with open(file, "rb") as stream:
-        digest = hashlib.file_digest(stream, "sha256").hexdigest()
-    job = _Load(_BOOKMARK + digest.encode(), as_json)
+    job = _Load(source, _bookmark_of(source), as_json)
 
     async def send(client: Client) -> None:
         if resume_file:
             job.record = ResumeFile(resume_file, file, client.servers.name)
         if not restart:
             await job.resume(client)
-        await job.run(client, file, until_line, min(batch_lines, _BATCH_LINES))
+        await job.run(client, until_line, min(batch_lines, _BATCH_LINES))
 
     try:
         ask(send)
     except (DEngineError, KeyboardInterrupt) as exc:
         if getattr(exc, "code", "") != "UNIMPLEMENTED":  # after UNIMPLEMENTED, resuming cannot help
-            text = f"{job.lines} lines are done; run the same command again to resume"
+            text = f"{job.lines} {source.unit}s are done; run the same command again to resume"
             click.echo(text, err=True)
         raise
     facts = {"event": "done", "lines": job.lines, "sent": job.sent, "refused": job.refused}
-    print_result(as_json, facts, f"{job.lines} lines done, {job.refused} of them refused")
+    print_result(as_json, facts, f"{job.lines} {source.unit}s done, {job.refused} of them refused")
     if job.refused:
         raise click.exceptions.Exit(_exit_codes.NEGATIVE)
+
+
+def _bookmark_of(file: LoadFile) -> bytes:
+    with open(file.path, "rb") as stream:
+        digest = hashlib.file_digest(stream, "sha256").hexdigest()
+    # Releases up to 0.8.0 read an array as lines, so their bookmark would skip items.
+    return _BOOKMARK + digest.encode() + (b"" if file.items is None else b"/items")
 
 
 @attrs.define
 class _Load:
     """Sends a file's lines in batches. Each batch also stores how far the file is loaded."""
 
+    file: LoadFile
     key: bytes
     """The bookmark: the key in which the state records how far the file is loaded."""
     as_json: bool
@@ -175,13 +177,12 @@ class _Load:
         elif bookmark := await client.get(self.key):
             self.lines, self.refused = json.loads(bookmark)
         if self.lines:
-            self._tell("resumed", f"{self.lines} lines were loaded before", lines=self.lines)
+            text = f"{self.lines} {self.file.unit}s were loaded before"
+            self._tell("resumed", text, lines=self.lines)
 
-    async def run(
-        self, client: Client, file: Path, until_line: int | None, batch_lines: int
-    ) -> None:
+    async def run(self, client: Client, until_line: int | None, batch_lines: int) -> None:
         size_bytes, number = 0, self.lines
-        for number, text in _read_lines(file, self.lines, until_line):
+        for number, text in self.file.read(self.lines, until_line):
             try:
                 command = _command_of(text)
             except (ValueError, ConfigError, RecursionError) as exc:
@@ -234,29 +235,14 @@ class _Load:
 
     def _refuse(self, number: int, problem: str) -> None:
         self.refused += 1
-        self._tell("refused", f"line {number}: {problem}; left out", line=number, problem=problem)
+        text = f"{self.file.unit} {number}: {problem}; left out"
+        self._tell("refused", text, line=number, problem=problem)
 
     def _tell(self, event: str, text: str = "", **fields: Any) -> None:
         if self.as_json:
             print_json({"event": event, **fields})
         elif text:
             click.echo(text, err=True)
-
-
-def _read_lines(file: Path, done: int, until_line: int | None) -> Iterator[tuple[int, bytes]]:
-    """Yield a file's lines after the first `done`, with their numbers, and show the progress."""
-    number = 0
-    try:
-        with open_with_progress(file) as raw:
-            is_packed = raw.read(2) == _GZIP
-            raw.seek(0)
-            lines = inputs.lines(cast("BinaryIO", gzip.GzipFile(fileobj=raw)) if is_packed else raw)
-            for number, text in enumerate(islice(lines, until_line), 1):
-                if number > done:
-                    yield number, text
-    except (OSError, EOFError, UnicodeError, zlib.error) as exc:
-        problem = f"{file}: cannot be read after line {number}: {exc}"
-        raise StorageError(problem, path=file) from exc
 
 
 @attrs.frozen

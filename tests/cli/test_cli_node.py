@@ -180,6 +180,53 @@ def test_bad_lines_are_named_and_left_out(node: RunningNode, tmp_path: Path) -> 
     assert [entry["key"] for entry in node.events("scan", "d/", "--json")] == ["d/1", "d/8"]
 
 
+@pytest.mark.parametrize(
+    ("indent", "encoding", "pack"), [(None, "utf-8-sig", bytes), (2, "utf-16", gzip.compress)]
+)
+def test_a_json_array_is_loaded_and_resumed_by_items(
+    node: RunningNode, tmp_path: Path, indent: int | None, encoding: str, pack: Any
+) -> None:
+    puts = [{"op": "put", "key": f"{encoding}/{key}", "value": "é"} for key in "abc"]
+    text = "\n" + json.dumps([*puts, 7], indent=indent, ensure_ascii=False)
+    (file := tmp_path / "array").write_bytes(pack(text.encode(encoding)))
+
+    node.call("load", file, "--until-line", "2")
+    rest = node.call("load", file)
+
+    assert (rest.exit_code, rest.stdout) == (1, "4 items done, 1 of them refused\n")
+    assert rest.stderr.startswith("2 items were loaded before\nitem 4: ")
+    assert [one["value"] for one in node.events("scan", encoding, "--json")] == ["é"] * 3
+
+
+@pytest.mark.parametrize(
+    ("text", "code", "message"),
+    [
+        ("key,value\na,1\nb,2\n", 2, "looks like CSV"),
+        ("\ufeffTitle\n\nkey;value\r\na;1\r\n", 2, "looks like CSV"),
+        ("[\nPUT,\nPUT\n", 2, "JSON array: Expecting ',' delimiter: line 4"),
+        ("[\n" + "PUT,\n" * 30 + "PUT\n]", 2, "JSON array: it is larger than"),
+        ('[{"field": "orders", "key": 1}]', 2, "dump of an application"),
+        *((f"{stray}\nPUT\n", 1, "line 1: ") for stray in ("key,value", "[INFO] a,", "[1]", "[")),
+    ],
+)
+def test_another_format_is_refused_as_a_whole_and_a_stray_line_alone(
+    node: RunningNode,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    text: str,
+    code: int,
+    message: str,
+) -> None:
+    monkeypatch.setattr("dengine_sm.cli._load_file._MAX_ARRAY_BYTES", 1000)
+    put = json.dumps({"op": "put", "key": (key := f"format/{os.urandom(8).hex()}"), "value": ""})
+    (tmp_path / "file").write_bytes(text.replace("PUT", put).encode())
+
+    result = node.call("load", tmp_path / "file")
+
+    assert (result.exit_code, result.stderr.count(message)) == (code, 1)
+    assert len(node.events("scan", key, "--json")) == result.stderr.count("left out") == 2 - code
+
+
 def test_a_running_node_is_backed_up(node: RunningNode, tmp_path: Path) -> None:
     node.call("put", "f/1", "1", "--ttl", "1000")
     node.call("put", "f/2", "2" * 3_000_000)

@@ -1,0 +1,127 @@
+"""Reads the file of `load`, which has lines of JSON or one JSON array, and refuses other files."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import re
+import zlib
+from collections.abc import Generator, Iterator
+from contextlib import closing, suppress
+from itertools import islice
+from pathlib import Path
+from typing import Any, BinaryIO, cast
+
+import attrs
+import click
+
+from dengine_sm._base import inputs
+from dengine_sm.cli._output import open_with_progress, progress_bar
+from dengine_sm.errors import StorageError
+
+_MAX_ARRAY_BYTES = 64 << 20
+"""The size limit of a JSON array, which is parsed in memory as a whole."""
+_HEAD_LINES = 20
+"""How many lines that are not blank are read to tell the format."""
+_GZIP = b"\x1f\x8b"
+_OF_APPLICATION = re.compile(rb'\s*{\s*"(machine|field)"\s*:(?!.*"op"\s*:)')
+_IS_OF_APPLICATION = (
+    "the file is the dump of an application, and load takes only keys and values. "
+    "To copy an application, use backup and restore"
+)
+_IS_CSV = (
+    "the file looks like CSV, and load takes only JSON. Convert each row to a line such as "
+    '{"op": "put", "key": "a", "value": "1"}. To import into an application, use execute_many'
+)
+
+
+@attrs.frozen
+class LoadFile:
+    """A file of puts and deletes."""
+
+    path: Path
+    items: list[Any] | None = None
+    """The items of a JSON array, or None for a file of lines."""
+
+    @property
+    def unit(self) -> str:
+        """What the numbers of `read` count."""
+        return "line" if self.items is None else "item"
+
+    def read(self, done: int, until: int | None) -> Iterator[tuple[int, bytes]]:
+        """Yield the lines or items after the first `done`, numbered, and show the progress."""
+        if self.items is None:
+            yield from _read_lines(self.path, done, until)
+            return
+        items = self.items[done:until]
+        with progress_bar("loading", len(items), counts_bytes=False) as advance:
+            for number, item in enumerate(items, done + 1):
+                yield number, json.dumps(item).encode()
+                advance(1)
+
+
+def examine(path: Path) -> LoadFile:
+    """Find out the format of a file; raise `click.UsageError` if `load` cannot take the file."""
+    head: list[str] = []
+    # The load itself reports an unreadable file of lines, after the lines before the damage.
+    with suppress(StorageError), closing(_texts(path)) as texts:
+        head.extend(islice(texts, _HEAD_LINES))
+    file = LoadFile(path, _array_in(path, head) if head and head[0][0] == "[" else None)
+    with suppress(StorageError):
+        if any(_OF_APPLICATION.match(text) for _, text in file.read(0, 1)):
+            raise click.UsageError(_IS_OF_APPLICATION)
+        may_be_csv = file.items is None and any(re.search("[,;\t|]", text) for text in head)
+        if may_be_csv and not any(text[0] == "{" for text in _texts(path)):
+            raise click.UsageError(_IS_CSV)
+    return file
+
+
+def _array_in(path: Path, head: list[str]) -> list[Any] | None:
+    """Return the items of a file that begins with `[`, or None if it is a file of lines."""
+    try:
+        return _parse_array(path)
+    except (ValueError, RecursionError, StorageError) as exc:
+        # Lines of JSON may follow a stray line, such as `[INFO] exporting`.
+        is_opened = re.fullmatch(r"\[\s*({.*)?", head[0]) and not head[0].endswith("]")
+        has_commas = is_opened and any("," in (text[0], text[-1]) for text in head)
+        if not has_commas and any(text[0] + text[-1] == "{}" for text in _texts(path)):
+            return None
+        if isinstance(exc, StorageError):
+            raise
+        raise click.UsageError(f"the file cannot be loaded as a JSON array: {exc}") from None
+
+
+def _parse_array(path: Path) -> list[Any]:
+    data = bytearray()
+    with closing(_read_lines(path, 0, None)) as lines:
+        for _, text in lines:
+            if len(data) + len(text) > _MAX_ARRAY_BYTES:
+                advice = "Convert it to lines, which have no limit, with jq -c '.[]'"
+                raise ValueError(f"it is larger than {_MAX_ARRAY_BYTES >> 20} MiB. {advice}")
+            data += text
+    return cast("list[Any]", json.loads(inputs.decode(bytes(data))))
+
+
+def _texts(path: Path) -> Generator[str, None, None]:
+    """Yield the lines that are not blank, without the spaces around them."""
+    for _, line in _read_lines(path, 0, None):
+        if text := line.decode("utf-8-sig", "replace").strip():
+            yield text
+
+
+def _read_lines(
+    file: Path, done: int, until_line: int | None
+) -> Generator[tuple[int, bytes], None, None]:
+    """Yield a file's lines after the first `done`, with their numbers, and show the progress."""
+    number = 0
+    try:
+        with open_with_progress(file) as raw:
+            is_packed = raw.read(2) == _GZIP
+            raw.seek(0)
+            lines = inputs.lines(cast("BinaryIO", gzip.GzipFile(fileobj=raw)) if is_packed else raw)
+            for number, text in enumerate(islice(lines, until_line), 1):
+                if number > done:
+                    yield number, text
+    except (OSError, EOFError, UnicodeError, zlib.error) as exc:
+        problem = f"{file}: cannot be read after line {number}: {exc}"
+        raise StorageError(problem, path=file) from exc
