@@ -16,6 +16,7 @@ from __future__ import annotations
 import logging
 from contextvars import copy_context
 from functools import partial
+from itertools import islice
 from typing import Any
 
 from dengine_sm.application._containers import layout
@@ -30,7 +31,7 @@ from dengine_sm.application._runtime import calls, effects
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.effects import Applying
 from dengine_sm.application._runtime.executor import Answer, Evaluation
-from dengine_sm.application._runtime.sessions import Sessions
+from dengine_sm.application._runtime.sessions import SESSION_MS, Sessions
 from dengine_sm.application._runtime.state import ApplicationState
 from dengine_sm.application._types.misfits import IS_REPLAYING
 from dengine_sm.application.failures import ConversionFailed, place_of
@@ -45,6 +46,13 @@ logger = logging.getLogger("dengine_sm.application")
 
 
 class _ExactSessions(Sessions):
+    def expire(self, elapsed_ms: int, count: int) -> None:
+        """Delete up to `count` sessions that were idle for an hour, as the first run did."""
+        for session, used in islice(self.table.items(), count):
+            if used[0] + SESSION_MS > elapsed_ms:
+                return
+            del self.table[session]
+
     def must_move(self, used_ms: int, elapsed_ms: int, most: int) -> bool:
         """Return True, so that every use of a session makes it the most recently used session.
 

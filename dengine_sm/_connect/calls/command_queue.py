@@ -19,6 +19,7 @@ import math
 import threading
 import time
 from collections.abc import Coroutine, Iterable
+from contextlib import suppress
 from contextvars import Context
 from inspect import isbuiltin
 from itertools import count, islice, takewhile
@@ -61,6 +62,9 @@ _STALLED_S = 2.0
 """The node gets no further batch while an earlier one has waited there for this long, or for a
 quarter of its time limit. In an outage, the primary worker's later calls then fail unsent.
 """
+_OLD_SESSION_S = 1800.0
+"""A series uses no session that was idle for this long, which is half the time until it expires."""
+_UNUSED = -1, -math.inf
 _GATHER_S = 0.002
 """The longest pause after a batch of several commands. Their callers are likely to call again at
 once, and the pause lets those new commands share one batch.
@@ -110,9 +114,10 @@ class CommandQueue:
         """The length of the queue that ends the brief pause in which `_gather` lets a batch fill
         up. It is 0 outside that pause.
         """
-        self.session_ids: dict[int, int] = {}
+        self.session_ids: dict[int, tuple[int, float]] = {}
         """The sessions that this connection has opened, and does not know to have expired. Each has
-        a number from `_uses`, which tells how recently the node has used it.
+        a number from `_uses`, which tells how recently the node has used it, and the time at which
+        its last call began.
         """
         self._uses = count()
         self._idle_sessions: list[tuple[int, int]] = []
@@ -356,6 +361,8 @@ class CommandQueue:
             node = sender.route(calls)
             # An answer from this process's own node cannot get lost, so it needs no session.
             if was_in_doubt or node is None or sender.uses_sessions_here:
+                if len(batch.spared) > 1:  # the calls of a series are spared
+                    self._forget_old_sessions()
                 while lacking := [call for call in calls if not self._lend_session(call)]:
                     await self.open_sessions(node, len(lacking))
                     node = sender.route(calls)  # another process may have taken over meanwhile
@@ -504,7 +511,7 @@ class CommandQueue:
         if not isinstance(outcome, ApplyResult):
             return self._conclude_error(call, outcome, was_in_doubt)
         if call.session is not None:
-            self.session_ids[call.session[0]] = next(self._uses)
+            self.session_ids[call.session[0]] = next(self._uses), call.began_s
         is_typed_rejection = call.is_typed and not outcome.succeeded
         if isinstance(outcome, Refusal) or (
             is_typed_rejection and outcome.value in (SESSION_UNKNOWN, SEQUENCE_PASSED)
@@ -597,7 +604,7 @@ class CommandQueue:
 
     def add_session(self, session_id: int) -> None:
         """Keep a session that was just opened."""
-        self.session_ids[session_id] = next(self._uses)
+        self.session_ids[session_id] = next(self._uses), time.monotonic()
         self._idle_sessions.append((session_id, 0))
 
     def _lend_session(self, call: Call) -> bool:
@@ -610,6 +617,20 @@ class CommandQueue:
             call.session = session_id, sequence + 1
         return True
 
+    def _forget_old_sessions(self) -> None:
+        """Leave the idle sessions that may expire soon to the node, which will delete them.
+
+        `_sort_sessions` alone is not enough: a node of 0.8.0 deletes sessions out of order, and the
+        answers to concurrent attempts may arrive out of order. Nor is this alone enough, since the
+        node has a clock of its own.
+        """
+        uses, oldest_s = self.session_ids, time.monotonic() - _OLD_SESSION_S
+        for session in self._idle_sessions.copy():
+            if uses.get(session[0], _UNUSED)[1] < oldest_s:
+                with suppress(ValueError):  # another thread has borrowed the session
+                    self._idle_sessions.remove(session)
+                    uses.pop(session[0], None)
+
     def _sort_sessions(self, calls: list[Call]) -> None:
         """Give the earlier calls of a series the sessions that were used more recently.
 
@@ -618,7 +639,7 @@ class CommandQueue:
         """
         calls = [call for call in calls if call.series]
         uses, sessions = self.session_ids, [call.session for call in calls if call.session]
-        sessions.sort(key=lambda session: uses.get(session[0], -1), reverse=True)
+        sessions.sort(key=lambda session: uses.get(session[0], _UNUSED), reverse=True)
         for call, session in zip(calls, sessions, strict=True):
             call.session = session
 

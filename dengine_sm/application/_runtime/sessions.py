@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from itertools import islice
 from typing import Any
 
 from dengine_sm._base.codec import encode
@@ -70,8 +69,15 @@ class Sessions:
         return True, session.to_bytes(8, "big")
 
     def expire(self, elapsed_ms: int, count: int) -> None:
-        """Delete up to `count` sessions that were idle for an hour."""
-        for session, used in islice(self.table.items(), count):
-            if used[0] + SESSION_MS > elapsed_ms:
+        """Delete about `count` sessions that were idle for an hour.
+
+        `execute_many` keeps its order only if no session outlasts one that was used later. The
+        table is in order only to the second, so the sessions of one second are deleted together.
+        """
+        previous_s = None
+        for deleted, (session, used) in enumerate(self.table.items()):
+            used_s = used[0] // 1000
+            if used_s != previous_s and (deleted >= count or used[0] + SESSION_MS > elapsed_ms):
                 return
+            previous_s = used_s
             del self.table[session]

@@ -265,6 +265,24 @@ async def test_an_idle_session_expires(tmp_path: Path) -> None:
         assert sessions_of(node) == 0
 
 
+async def test_the_sessions_of_one_second_expire_together(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dengine_sm.application._runtime.maintenance._MAINTENANCE_ITEMS", 2)
+    clock, left = ManualClock(), []
+    async with builder(Till, tmp_path).clock(clock).build() as node:
+        for pause_s in 0, 0, 1, 0, 0, 7200:
+            await node.open_session()
+            clock.advance(pause_s)
+
+        for _ in range(2):
+            await node.execute(Till.add)
+            left.append(sessions_of(node))
+            clock.advance(1)
+
+    assert left == [3, 0]
+
+
 async def test_a_repeated_call_gets_its_answer_also_after_a_restart(tmp_path: Path) -> None:
     async with node_of(Till, tmp_path) as node:
         call = Till.add.to_bytes((), {}, (await node.open_session()).session_id, 1)

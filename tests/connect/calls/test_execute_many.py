@@ -32,6 +32,7 @@ from dengine_sm import (
 )
 from dengine_sm._connect.calls import sender, series
 from dengine_sm._connect.calls.series_caller import SeriesCaller
+from dengine_sm.client._client import close_sessions
 from dengine_sm.config import NodeSection, ServerSection
 from dengine_sm.errors import CommitLogError, ProposalOutcomeUnknown
 from dengine_sm.node._internal import core_of
@@ -401,10 +402,24 @@ def test_expired_sessions_among_live_ones_stop_no_batch(writers):
     queue, oldest = other.queue, itertools.count(-1, -1)
     for session_id in range(1, 4):  # the node has never heard of them
         queue._idle_sessions.insert(-2, (session_id, 0))
-        queue.session_ids[session_id] = next(oldest)
+        queue.session_ids[session_id] = next(oldest), time.monotonic()
 
     assert other.note(range(20, 120)) == counting(120)[20:]
     assert not {1, 2, 3} & {*queue.session_ids}
+
+
+@only_blocking
+@pytest.mark.parametrize("machine", [Journal])
+@pytest.mark.usefixtures("steady_sizes", "moved_clock")
+def test_old_sessions_may_expire_in_any_order(writers):
+    other = writers[1]
+    other.note(range(100))
+    Clock.skipped_s += 7200
+    idle = [session_id for session_id, _ in other.queue._idle_sessions]
+    closing = close_sessions(other.queue.sender.client, idle[-2::-2])
+    other.connection._opener.dispatcher().run(closing, None)
+
+    assert other.note(range(100, 200)) == counting(200)[100:]
 
 
 @only_blocking
