@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -20,6 +21,10 @@ else:
 
 _STORED_MODULE = "dengine_sm.application.failures"
 """Stored answers and pickles name this module for `Rejected` and `DeployPending`."""
+_NOT_DEPLOYED = re.compile(
+    r"no command .+ of version \d+: \d+ is in force"
+    r"|.+ runs in a process that is not the service, and whose code is not the deployed code: .+"
+)
 REJECTIONS: dict[tuple[str, str], type[Rejected]] = {}
 """The subclasses of `Rejected`, by their module and qualified name."""
 
@@ -121,6 +126,18 @@ def names_in_scope(cls: type[Rejected]) -> dict[str, Any]:
     They are needed to resolve its fields' annotations, which may name a function's local classes.
     """
     return dict(cls._names)
+
+
+def is_not_deployed(answer: bytes | None) -> bool:
+    """Tell whether a rejected call's answer stands for `CodeNotDeployed`.
+
+    Nodes send a plain `Rejected`, so that callers and nodes of any two releases understand each
+    other. Unlike the rejection of a command, such an answer names no module.
+    """
+    if not answer or not answer.startswith(b"\x82hRejected"):
+        return False
+    (_, fields), origin = decode_pair(answer)
+    return not origin and bool(_NOT_DEPLOYED.fullmatch(fields.get("message", "")))
 
 
 def is_deploy_pending(answer: bytes | None) -> bool:

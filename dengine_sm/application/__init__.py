@@ -50,6 +50,7 @@ from dengine_sm.application._runtime.state_machine import Application
 from dengine_sm.application._types.hints import StoredAs
 from dengine_sm.application._types.secret import Secret
 from dengine_sm.application.failures import (
+    CodeNotDeployed,
     CommandFailed,
     DeployPending,
     Rejected,
@@ -59,6 +60,7 @@ from dengine_sm.application.failures import (
 
 __all__ = [
     "Application",
+    "CodeNotDeployed",
     "Command",
     "CommandFailed",
     "DeployPending",

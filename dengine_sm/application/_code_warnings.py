@@ -248,8 +248,8 @@ class WarningKind(Enum):
     """A command runs outside the service, with code that is not the deployed code.
 
     This happens when a script from an edited checkout sends a command on a shared log: the script's
-    code runs the command. A strict machine raises `Rejected` instead. Run the script from the
-    deployed code.
+    code runs the command. A strict machine raises `CodeNotDeployed` instead. Run the script from
+    the deployed code.
     """
 
     UNENFORCED_INDEX = (

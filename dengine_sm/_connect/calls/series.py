@@ -15,6 +15,7 @@ from typing import TypeAlias
 from dengine_sm._base.waiters import Waiter
 from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.errors import failure
+from dengine_sm._rejected import is_not_deployed
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ResultLostError
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS
@@ -46,6 +47,8 @@ class Series:
         """Whether the series has a place in the queue, is being sent, or pauses before a retry."""
         self.is_stopped = False
         """Whether a command has ended without the machine's answer, so that no more are sent."""
+        self.stopped_by: Call | None = None
+        """The first call whose refusal by the node has stopped the series."""
         self.progress_s = 0.0
         """When a call last ended, or was added while no other was under way."""
         self.size = 1
@@ -79,13 +82,15 @@ class Series:
         if final is None:
             repeated.append((call, outcome))
             return
-        self.ended.append((call, final))
-        self._has_progressed = True
         if isinstance(final, ApplyResult):
-            # Each further command would wait for the deploy just as long.
-            self.is_stopped |= call.is_typed and awaits_deploy(final)
+            # Each further command would wait for the deploy just as long, or be refused too.
+            is_rejected = call.is_typed and not final.succeeded
+            if is_rejected and (awaits_deploy(final) or is_not_deployed(final.value)):
+                self.is_stopped, self.stopped_by = True, self.stopped_by or call
         elif not isinstance(final, ResultLostError | TypeError):
             self.is_stopped = True
+        self.ended.append((call, final))  # last, because the caller's thread reads `stopped_by`
+        self._has_progressed = True
 
     def _end_overtaken(self) -> None:
         """End the calls that were to be repeated, because a later call may have run already."""

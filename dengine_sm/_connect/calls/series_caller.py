@@ -53,6 +53,8 @@ class SeriesCaller:
         self._is_read = False
         """Whether the input was read to its end."""
         self._input_error: Exception | None = None
+        self._stopped_at: int | None = None
+        """The position of the refusal that has stopped the series."""
 
     def run(self, items: Iterable[Any], return_exceptions: bool) -> list[Any]:
         """Commit the commands of an input, and block until each has an outcome."""
@@ -165,6 +167,8 @@ class SeriesCaller:
                 outcomes[position] = decode(outcome)
             except DEngineError as exc:
                 outcomes[position] = exc.with_traceback(None)
+                if call is self._series.stopped_by:
+                    self._stopped_at = position
 
     def _time_out(self) -> None:
         self._queue.stop(self._series, self._open)
@@ -208,8 +212,10 @@ class SeriesCaller:
             parts.append(f"then the input has raised {self._input_error!r:.200}")
         elif not self._is_read:
             parts.append("the rest of the input was not read")
-        # After a rejection, the first error of the connection is the one that says why it stopped.
-        stops = [at for at in failed if isinstance(outcomes[at], ClientError)]
+        # After a rejection, the first error of the node or connection says why the batch stopped.
+        stops = [
+            at for at in failed if at == self._stopped_at or isinstance(outcomes[at], ClientError)
+        ]
         for at in sorted({*failed[:1], *stops[:1]}):
             parts.append(f"outcomes[{at}] is {type(outcomes[at]).__name__}: {outcomes[at]!s:.500}")
         return f"execute_many: {'; '.join(parts)}"

@@ -135,6 +135,8 @@ def test_strict_refuses_only_undeployed_code(programs):
     equal = programs.start("equal", strict, "host=False")
 
     assert "is not the deployed code" in edited(QUOTE)
+    stopped = edited("db.execute_many(App.quote, [()] * 5000, return_exceptions=True)")
+    assert "was not read; outcomes[0] is CodeNotDeployed: App.quote runs in a process" in stopped
     assert (edited(QUOTES), equal(QUOTE), equal.log()) == (1, 49, "")
 
 

@@ -28,6 +28,7 @@ from dengine_sm._connect.base_connection import AsyncBase, BaseConnection, Block
 from dengine_sm._connect.declared_service import AsyncServing
 from dengine_sm._connect.opener import Opener
 from dengine_sm.application import Command, Machine, Operation, Query, result_of
+from dengine_sm.application._hosted.connect.batch_rows import Row, arguments_in
 from dengine_sm.application._hosted.connect.call import MachineCall
 from dengine_sm.application._hosted.connect.errors import NotLocalError
 from dengine_sm.application._model import spans
@@ -50,7 +51,6 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 M = TypeVar("M", bound=Machine)
-_Row = tuple[Any, ...]
 
 
 class _Base(BaseConnection, Generic[M]):
@@ -84,14 +84,11 @@ class _Base(BaseConnection, Generic[M]):
         """Check the command of `execute_many`, and return what runs it for each row."""
         if self._opener.is_readonly:
             raise _cannot_execute(call)
-        own_method(Command, call, self._machine)
+        own = own_method(Command, call, self._machine)
         from dengine_sm._connect.calls.series_caller import SeriesCaller  # it imports the node
 
         def encode(row: object) -> MachineCall:
-            if not isinstance(row, tuple):
-                text = f"expected a tuple of arguments as a row, observed {type(row).__name__}"
-                raise TypeError(f"{call.name}: {text}")
-            return self._command(call, row, {}, "")
+            return self._command(call, arguments_in(row, own), {}, "")
 
         dispatcher = self._dispatcher()
         return SeriesCaller(dispatcher, encode, partial(self._answered, dispatcher, call))
@@ -195,17 +192,17 @@ class Connection(_Base[M], BlockingBase):
     def execute_many(
         self,
         call: Command[M, P, R],
-        rows: Iterable[_Row],
+        rows: Iterable[Row],
         /,
         *,
         return_exceptions: Literal[False] = False,
     ) -> list[R]: ...
     @overload
     def execute_many(
-        self, call: Command[M, P, R], rows: Iterable[_Row], /, *, return_exceptions: bool
+        self, call: Command[M, P, R], rows: Iterable[Row], /, *, return_exceptions: bool
     ) -> list[R | Exception]: ...
     def execute_many(
-        self, call: Command[M, P, R], rows: Iterable[_Row], /, *, return_exceptions: bool = False
+        self, call: Command[M, P, R], rows: Iterable[Row], /, *, return_exceptions: bool = False
     ) -> list[Any]:
         """Run a command for each row, in order and at most once; return the results.
 
@@ -215,12 +212,15 @@ class Connection(_Base[M], BlockingBase):
         server at an address answers up to 1,024 commands at once, fewer if the previous were slow.
 
         After a command that the machine could not answer, such as one with an unknown outcome, no
-        more are sent or read. A `close` or `serve` lets the call go on for a few seconds, and then
-        stops it likewise.
+        more are sent or read. `CodeNotDeployed` also stops the batch. A `close` or `serve` lets the
+        call go on for a few seconds, and then stops it likewise.
 
         Args:
             call: the command.
-            rows: a tuple of positional arguments for each run.
+            rows: the arguments of each run. A sequence, such as a tuple, a list or a database's
+                row, gives them by position, and so does a named tuple. A mapping gives them by the
+                names of the parameters. The outcome is a `TypeError` for text, bytes, an unknown
+                key, and an empty row other than `()`.
             return_exceptions: put the exception of a failed command in its place in the list,
                 instead of raising. The call still raises if it has not read all its input.
 
@@ -343,7 +343,7 @@ class AsyncConnection(_Base[M], AsyncBase):
     async def execute_many(
         self,
         call: Command[M, P, R],
-        rows: Iterable[_Row] | AsyncIterable[_Row],
+        rows: Iterable[Row] | AsyncIterable[Row],
         /,
         *,
         return_exceptions: Literal[False] = False,
@@ -352,7 +352,7 @@ class AsyncConnection(_Base[M], AsyncBase):
     async def execute_many(
         self,
         call: Command[M, P, R],
-        rows: Iterable[_Row] | AsyncIterable[_Row],
+        rows: Iterable[Row] | AsyncIterable[Row],
         /,
         *,
         return_exceptions: bool,
@@ -361,7 +361,7 @@ class AsyncConnection(_Base[M], AsyncBase):
     async def execute_many(
         self,
         call: Command[M, P, R],
-        rows: Iterable[_Row] | AsyncIterable[_Row],
+        rows: Iterable[Row] | AsyncIterable[Row],
         /,
         *,
         return_exceptions: bool = False,

@@ -13,6 +13,7 @@ from urllib.parse import parse_qsl
 from dengine_sm._base import tracing
 from dengine_sm.application import (
     Application,
+    CodeNotDeployed,
     CommandFailed,
     DeployPending,
     IdempotencyKeyReused,
@@ -169,7 +170,8 @@ def _encode_result(call: Any, result: Any) -> bytes:
 
 
 def _rejection(error: Rejected) -> HttpError:
-    kind = type(error)
+    # HTTP clients compare the name, and cannot know that one class derives from the other.
+    kind = Rejected if type(error) is CodeNotDeployed else type(error)
     status = (
         503 if isinstance(error, DeployPending) else 422 if kind is IdempotencyKeyReused else 409
     )
