@@ -238,6 +238,24 @@ def _methods() -> Iterator[str]:
     yield _table(("Method", "Default", "What it must do"), *rows)
 
 
+_WARNING_TITLES = {
+    WarningKind.TWO_PLACES: "One object stored in two places",
+    WarningKind.NONE_IN_RANGE: "A range that includes `None`",
+    WarningKind.SECOND_LOOP: "A second loop over one view",
+    WarningKind.GROWN_LIST: "A list that grows during a loop",
+    WarningKind.INVALID_ROW: "A lookup while a row is invalid",
+    WarningKind.AMBIGUOUS_JSON: "Ambiguous JSON",
+    WarningKind.OMITTED_KEY: "A new key that older callers erase",
+    WarningKind.UNFIT_EXTRA: "A new field that clashes with an extra key",
+    WarningKind.MAY_BE_COPY: "A copy that loses newer fields",
+    WarningKind.EQUALS_PAST: "A copy of a record from the history",
+    WarningKind.MAY_BE_RESENT: "A record replaced by an older caller's copy",
+    WarningKind.MAY_BE_MOVED: "A record rebuilt instead of moved",
+    WarningKind.MAY_BE_DEFAULT: "A value computed from an omitted field",
+}
+"""The headings of the warnings whose names do not describe the mistake."""
+
+
 def _warnings() -> Iterator[str]:
     docstrings = _attribute_docstrings(WarningKind)
     for warning in WarningKind:
@@ -245,7 +263,7 @@ def _warnings() -> Iterator[str]:
             text + ("" if field is None else "<name>")
             for text, field, _, _ in string.Formatter().parse(warning.value)
         )
-        yield f"## {warning.name.replace('_', ' ').capitalize().replace('json', 'JSON')}"
+        yield f"## {_WARNING_TITLES.get(warning, warning.name.replace('_', ' ').capitalize())}"
         yield docstrings.get(warning.name, "")
         yield f"```text\n{textwrap.fill(message, 100, break_on_hyphens=False)}\n```"
 
