@@ -120,5 +120,7 @@ def status_of(error: Exception) -> int:
     """Return the HTTP status for a `Rejected`, a `ClientError` or a `CommitLogError`."""
     if isinstance(error, ClientError | CommitLogError | DeployPending):
         return 503  # temporary, so the caller should retry
+    if isinstance(error, IdempotencyKeyReused) and not error.outcome_known:
+        return 410  # the command may have committed, but a purge has erased its result
     statuses = {NoSuchTicket: 404, SeatTaken: 409, IdempotencyKeyReused: 422}
     return next((status for kind, status in statuses.items() if isinstance(error, kind)), 400)
