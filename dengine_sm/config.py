@@ -157,7 +157,14 @@ class LogSection:
 @keeps_defaults
 @attrs.frozen
 class SnapshotSection:
-    """`[snapshot]`: when to take snapshots."""
+    """`[snapshot]`: when to take snapshots.
+
+    A custom state machine also takes one at a clean stop. It leaves that to other processes if
+    workers with the same code wait for its directory, if its start has replayed commands that no
+    published snapshot covers, or if it is a script that has joined running hosts within the last
+    minute. Without a retention, up to 16 snapshots are kept after a stop, as long as they fit into
+    `min_log_bytes`.
+    """
 
     min_log_bytes: int = attrs.field(default=64 << 20, validator=ge(1))
     """A snapshot is due when the log has grown by more than this since the last snapshot.
@@ -268,7 +275,19 @@ def _interval(_section: Any, attribute: Any, value: float) -> None:
 @keeps_defaults
 @attrs.frozen
 class BackupSection:
-    """`[backup]`: the continuous backup of the log `embedded`."""
+    """`[backup]`: the continuous backup of the log `embedded`.
+
+    In a handover under `auto_restore`, a running task gets a fifth of the new instance's wait to
+    end, about half a second by default, and otherwise runs again. A custom state machine also hands
+    over a snapshot; if that takes over 20 s, the new instance replays the commands, and warns. Its
+    trial start tests `load` only if the backup has a snapshot, so run `dengine-sm snapshot` before
+    the first deploy. If the new instance fails on the last commits or snapshot, start the earlier
+    release again.
+
+    To go back in time under `auto_restore`, stop the containers, and restore with `--until` and
+    `--take-over` on any host. Run the service there with its usual `backup=` until `shipped_index`
+    in its status is above 0, and stop it. The containers then restore that state.
+    """
 
     target: str = attrs.field(default="", repr=False, converter=_target)
     """A directory, or a URL such as `s3://bucket/shop`.

@@ -274,6 +274,14 @@ class ClientError(DEngineError):
 
     `code` is the name of the gRPC status or of d-engine's error code; `outcome_known` is False
     when a write may or may not have happened.
+
+    An overloaded service sheds calls with the code `RESOURCE_EXHAUSTED`; they never run. The node
+    first finishes the commands that it has accepted, which can take several times `timeout_s`. A
+    server sheds gRPC calls that have a deadline, except those of etcd's API.
+
+    A task's calls, the rows of `execute_many`, resent commands that may have run, watches and
+    blocking local queries are never shed, though they can time out at first. A task's own threads
+    count only if they have its context, as with `asyncio.to_thread`.
     """
 
     def __init__(

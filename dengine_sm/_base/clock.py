@@ -58,10 +58,13 @@ class SystemClock:
 class ManualClock:
     """A clock for tests that moves only by `advance`.
 
-    clock = ManualClock()
-    async with NodeBuilder(config).clock(clock).build() as node:
-        clock.advance(60)
-        await node.tick()
+        clock = ManualClock()
+        async with NodeBuilder(config).clock(clock).build() as node:
+            clock.advance(60)
+            await node.tick()
+
+    On a shared log, this clock reaches `call_at` and periodic commands, but not `call_later`, TTLs
+    or the back-off of tasks.
     """
 
     def __init__(self, wall_ms: int = 1_700_000_000_000) -> None:

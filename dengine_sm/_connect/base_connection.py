@@ -111,6 +111,14 @@ class BlockingBase(BaseConnection):
         When it returns, the deploy is in effect, with its unique indexes. On a shared log, a new
         version or a dropped field takes effect later, once the older nodes have stopped.
 
+        A `Machine`'s schedules and `history=` change with the deploy. Until the old workers stop,
+        the node keeps all the history that either release retains, and a removed schedule keeps
+        running. On a directory, that schedule stops at once if its command is removed too.
+
+        While a script serves a subclass as a one-off fix, the application's own connection in that
+        process sends its commands to the fix, provided that both have the same directory or URL. So
+        tasks record their results as usual.
+
         Raises:
             ConfigError: the connection is read-only, has `host=False`, or is to addresses.
             DEngineError: the cause of a failed start, such as `SchemaError`. The connection is
@@ -137,6 +145,9 @@ class BlockingBase(BaseConnection):
 
     def status(self) -> dict[str, Any]:
         """Return the node's status, as `Client.status` does; a health check tests its `ready`.
+
+        A host that has caught up with a shared log stays ready for up to a minute of one slow
+        command or `save`; one that is catching up does not.
 
         Raises:
             ClientError: no node has answered within 2 s.

@@ -61,6 +61,9 @@ def backup(file: Path, machine: str | None, ask: Ask, as_json: bool) -> None:
 
     The directory of a stopped node is only read. TMPDIR then needs room for its log, its state and
     one snapshot.
+
+    On a full etcd, this command fails, but `dengine-sm restore` from its URL still copies the
+    state.
     """
     with replacing(file) as aside:
         fetch_backup(aside, machine, ask)
@@ -177,6 +180,9 @@ def verify(
     A command that returns no answer does not count as compared, though a new rejection of it is
     found. A directory has the answers of its last 262,144 entries. A shared log has one checksum
     for about a second of commands, so --since leaves out the rest of that second.
+
+    If a continuous backup is damaged, run `dengine-sm snapshot` on the service after a later
+    commit. A restore then needs nothing older than that snapshot.
     """
     if replay:
         _verify_replay(target, branch, machine, since, as_json)
@@ -363,6 +369,13 @@ def restore(
 
     With --bump-revision, keys keep their own revisions. Without it, the restore of a key-value
     store logs a warning, which `--bump-revision 0` turns off.
+
+    If damage keeps the restore from reaching the newest state, the error names the object and the
+    last sound log index. Pass that index to --until to accept the loss of the later commits. Damage
+    before the newest snapshot only shortens the restored history, with a warning.
+
+    TMPDIR needs room for three times the state. A restore that fails leaves the directory empty. If
+    the command is killed, no node starts on what it has written; delete that, and repeat it.
     """
     from dengine_sm._admin.restore import restore as restore_from
 

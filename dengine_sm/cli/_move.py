@@ -88,8 +88,7 @@ def _to_log(
     facts = {"from": str(data_dir), "to": name, "position": position, "history_from": position}
     return facts, [
         f"the history did not come along; 'dengine-sm history --target {data_dir}' still reads it",
-        f"{data_dir} is kept, and refuses nodes while it has the file MOVED; releases before 0.4.0 "
-        "ignore that file",
+        f"{data_dir} is kept, and refuses nodes while it has the file MOVED",
     ]
 
 

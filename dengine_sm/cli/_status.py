@@ -28,6 +28,11 @@ def status(ask: Ask, as_json: bool) -> None:
     `web-1/script-3fa9c1` for a client. `history.position` and `history.since` say where the history
     begins. `shared_log.divergence` reports replicas that differ, and `replay_difference` a replay
     that gave another answer.
+
+    With a continuous backup, a restore reaches at least the log index `backup.shipped_index`, which
+    is 0 after a start until the target has answered. `backup.lag_s` and `backup.lag_entries` are
+    the most that a dead disk would lose now. `backup.error` says why the last upload failed, or why
+    the backup cannot be restored.
     """
     found = ask(lambda client: client.status()) if ask.target.kind is Kind.SERVERS else _status(ask)
     machine = found["machine"] or {}

@@ -373,7 +373,9 @@ class Client:
 
         Raises:
             Rejected, CommandFailed: as for `Node.execute`.
-            ClientError: no server has answered in time.
+            ClientError: no server has answered in time. If its `outcome_known` is False, the
+                command may have committed.
+            ProposalOutcomeUnknown: opening a session has timed out; the command was not sent.
         """
         from dengine_sm.application import Command, require, result_of
         from dengine_sm.application._internal import spans

@@ -129,6 +129,14 @@ class StateMachineTests(  # pytest runs the tests of the last base first
     A call that exceeds `--dengine-sm-timeout` ends the run, because Python cannot stop it. If
     native code hangs while it holds the GIL, the run ends with each thread's stack. Without that
     option, only calls in subprocesses have a limit, of 60 s.
+
+    Kills are random, or aimed at the calls that rename, shorten or delete a file, as a compaction
+    does. To test a compaction that needs more than 2,600 chunks or a few megabytes, lower its
+    threshold in a subclass. That history also ends at 300 files, or after about 6 s of work. A
+    compaction in a background thread is hit only by chance.
+
+    The kit holds up to six views of an engine in one thread, and one in each of 32 threads. In the
+    second case, a connection pool may block but must not raise.
     """
 
     earlier_versions: ClassVar[Sequence[EarlierVersion]] = ()

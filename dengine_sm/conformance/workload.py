@@ -39,11 +39,24 @@ class Model(Protocol):
 class Workload:
     """Commands for a machine that is not key-value, and how to read its state.
 
-    Workload(
-        name="counter",
-        commands=[b"1", b"20", b"-5", b"nonsense"],
-        queries=[b"total"],
-    )
+        Workload(
+            name="counter",
+            commands=[b"1", b"20", b"-5", b"nonsense"],
+            queries=[b"total"],
+        )
+
+    The kit shuffles the commands, varies their names, numbers and dates, and runs them on days such
+    as 29 February. Where a command needs an id or a token, write any value of that form: the kit
+    tries the values from earlier answers in its place.
+
+    A search then keeps each history that reaches a new branch of the machine's code, and varies it
+    further. The search tries the words and numbers in the source as values, lengths, waits and
+    counts of repetitions, so it also reaches a limit or a full batch. `standard` spends up to about
+    half a minute on it, and `quick` a few seconds. If commands are slow, the search ends with a
+    warning after 100 s of processor time, or 15 s in `quick`.
+
+    The search, and the list of lines that never ran, leave out installed libraries, and functions
+    whose bytecode is saved or compiled, as by cloudpickle or numba.
     """
 
     name: str

@@ -57,6 +57,15 @@ identity creates no log (STORE-8).
 class SharedLog:
     """A `SharedCommitLog` on a store; what the factory of a `LogBackend` returns.
 
+    A running node waits while the servers refuse its login, a permission or a connection, or answer
+    with an error of their own. Its calls fail meanwhile, at the latest after their timeout. The
+    bundled stores repeat a refused login at growing intervals, up to 5 s apart. A slow server, or a
+    proxy that refuses, gets about one login a second, which can add 1 s to a failover.
+
+    A log refuses a process with another application. A subclass counts as the same `Machine`, and
+    so does a class that was renamed with `data_name=`. A custom state machine is known by its
+    `snapshot_format` without the version, or by one of its `readable_formats`.
+
     Args:
         directory: keeps this node's name, and how far it has read.
         store: not open.

@@ -139,6 +139,10 @@ class LogStore(Protocol):
     `SharedLog` repeats a failed call every 50 ms, and cancels an attempt only at the log's timeout,
     30 s by default. It cancels `announce` after 2 s. Each `read` that it has to cancel doubles the
     limit for later reads, so that a slow link still gets through.
+
+    For a full disk or quota, raise a `StoreFullError` whose `is_of_records` is false, or the log
+    drops retained history. `connect` does not retry an error with `is_lasting=True`. If `tail`
+    writes, add `SupportsPeek`, so that `verify --replay` only reads.
     """
 
     @property

@@ -35,6 +35,10 @@ class Node(ProposalMethods, KeyValueMethods, StatusMethods):
 
     All methods belong to the event loop that started the node. Commands, queries, snapshots and
     `stop` raise `RuntimeError` elsewhere; `connect` works in any thread and process.
+
+    A `Node` deploys a `Machine`'s versions, drops and new indexes at its start, and other changes
+    with the first command. While a new version waits, `execute` and HTTP run the old class's
+    command if it has one.
     """
 
     def __init__(

@@ -58,6 +58,8 @@ _MOST_CHARS = 1000
 def from_json(type_: Type, value: Any) -> Any:
     """Return the value that JSON stands for; constructors and validators run once.
 
+        order = from_json(type_of(Order, {}), {"show": "2030-01-31", "seat": 2})
+
     Besides the forms that `json_of` writes, this accepts `2.0` for an `int`, a number for a
     `Decimal`, and an array for a `NamedTuple`. It ignores fields with `init=False`, and refuses an
     unknown field, except in a pydantic class.

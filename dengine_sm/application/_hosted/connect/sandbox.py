@@ -36,6 +36,11 @@ def sandbox(
     temporary directory has the default configuration and backend. The real directory and its backup
     are left alone, so their time cannot be moved. After the block, the `Sandbox`'s methods raise.
 
+    `self.now`, the back-off of tasks and the expiry of idempotency keys follow the clock;
+    `datetime.now()` and timeouts do not. Each due time costs a synced commit, so a month of a job
+    that runs every minute is slow. A job that crashes is logged as in production, and shows in
+    `status()`. A program that the test starts is outside the sandbox, and opens the real directory.
+
     Args:
         connection: to a directory; usually the one that the application has made at import.
         start: the first time of the clock, with a time zone; by default the present.
