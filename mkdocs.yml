@@ -59,6 +59,8 @@ plugins:
 
 nav:
   - Start: index.md
+  - applications/tutorial.md
+  - concepts.md
   - Plugins:
       - plugins/use-a-plugin.md
       - plugins/write-an-engine.md
@@ -69,13 +71,13 @@ nav:
       - plugins/test-a-plugin.md
       - plugins/logs-and-backup-targets.md
   - Applications:
-      - applications/tutorial.md
       - applications/web-service.md
       - applications/test-an-application.md
       - applications/machine.md
       - applications/values-and-tables.md
       - applications/tasks.md
       - applications/connect.md
+      - applications/import.md
       - applications/deploy.md
   - recipes.md
   - Server:
@@ -87,8 +89,8 @@ nav:
       - operate/back-up.md
       - operate/history.md
       - operate/cluster.md
+      - operate/partitions.md
   - Background:
-      - concepts.md
       - guarantees.md
       - benchmarks.md
   - Reference:

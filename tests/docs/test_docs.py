@@ -186,6 +186,16 @@ def test_the_manual_uses_the_standard_terms() -> None:
     assert found == []
 
 
+def test_only_the_compatibility_page_names_earlier_releases() -> None:
+    """The benchmarks name the versions that they have measured."""
+    earlier = "|".join(re.findall(r"### From (0\S+)", (ROOT / "docs/compatibility.md").read_text()))
+    pages = [page for page in ROOT.glob("docs/**/*.md") if page.stem != "benchmarks"]
+
+    found = [page.name for page in pages if re.search(rf"\b({earlier})\b", prose_of(page))]
+
+    assert found == ["compatibility.md"]
+
+
 def exports_of(module_name: str) -> dict[str, object]:
     """Return the names in `__all__`, or else the public classes that the module defines."""
     module = importlib.import_module(module_name)

@@ -23,10 +23,13 @@ from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.printed_files import named_files
 
-from dengine_sm import DataLossError, connect, sandbox
+from dengine_sm import DataLossError, IdempotencyKeyReused, connect, sandbox
 
 DOCS = Path(__file__).parents[2] / "docs"
 SHOP, WALLET = "applications/web-service.md", "plugins/run-in-production.md"
+CLUSTER = "### On a cluster"
+TIMEOUT_S = 10
+"""Shorter than the default of `connect`, because a test's slow start has to outlast it."""
 
 SUBSCRIPTION = """
     has_month_ended: bool = False
@@ -86,9 +89,8 @@ class Guide:
 
     def __init__(self, name, first_heading):
         self.page = (DOCS / name).read_text()
-        self.text = self.page.partition(first_heading)[2].partition("## Ship it")[0]
+        self.text = self.page.partition(first_heading)[2].partition(CLUSTER)[0]
         self.modules = {Path(name).stem: code for name, code in named_files(self.page).items()}
-        self.timeout_s = int(re.search(r"timeout_s=(\d+)", self.page)[1])
         self._lines = re.findall(
             r"(?:dengine-sm \w+|kill|mkdir|gunicorn main:app) [^`\n]+", self.text
         )
@@ -107,7 +109,7 @@ class Guide:
         if not (line := self.line(start)).startswith("dengine-sm"):
             return subprocess.check_output(["sh", "-c", line], text=True)
         line = re.sub(r'"\$(\w+)"', lambda one: shlex.quote(os.environ[one[1]]), line)
-        return cli(*shlex.split(line)[1:], *more, code=code).stdout
+        return cli(*shlex.split(line, comments=True)[1:], *more, code=code).stdout
 
 
 def edited(text, old, new):
@@ -217,13 +219,46 @@ def test_each_lifespan_shares_one_client_until_its_tasks_have_ended(mail):
     assert (len(mail.messages), len(mail.callers)) == (4, 2)
 
 
+@pytest.mark.slow
+def test_a_retry_across_a_purge_is_not_answered_as_a_refusal():
+    release_all(Guide(SHOP, "#").modules)
+    main = importlib.import_module("main")
+
+    def status_of_a_retry(message_id):
+        with pytest.raises(IdempotencyKeyReused) as raised:
+            shop.once("key").execute(main.Shop.record_receipt, 1, message_id)
+        return asyncio.run(main.refuse(None, raised.value)).status_code
+
+    with connect(main.Shop, "data/").serve() as shop:
+        shop.once("key").execute(main.Shop.record_receipt, 1, "first")
+        assert status_of_a_retry("another") == 422
+        cli("purge", "--target", "data/", "--yes")
+        assert status_of_a_retry("first") == 410
+
+
+@pytest.mark.slow
+def test_the_shop_on_a_cluster(tmp_path, monkeypatch, postgres_dsn):  # noqa: F811 - the fixture
+    guide = Guide(SHOP, CLUSTER)
+    monkeypatch.setenv("DATABASE_URL", f"{postgres_dsn}?schema=shop")
+    monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "cache"))
+    release_all(guide.modules)
+    machine = importlib.import_module("rules").Shop
+    with connect(machine, os.environ["DATABASE_URL"]).serve() as shop:
+        shop.execute(machine.record_receipt, 1, "sent")
+
+    guide.run("backup")
+    guide.run("plan")
+
+    with connect(machine, "./monday.tar", readonly=True) as copy:
+        assert (copy.query(machine.receipt, 1), guide.unused) == ("sent", set())
+
+
 def shop_releases(guide):
     """Return the page's service with a timer, and a release that adds a field and an index."""
     tuning = f"import gc; {guide.code('gc.freeze')}; {guide.code('gc.set_threshold')}"
     in_workers = f"if 'GUNICORN_CMD_ARGS' in os.environ: exec({SLOW_START + tuning!r})\n"
     rules = "from datetime import timedelta\n" + guide.modules["rules"] + SUBSCRIPTION
-    clients = edited(guide.modules["clients"], f"timeout_s={guide.timeout_s}", "timeout_s=10")
-    guide.timeout_s = 10  # the test's slow start has to outlast it
+    clients = edited(guide.modules["clients"], "history=", f"timeout_s={TIMEOUT_S}, history=")
     main = edited(guide.modules["main"], "yield\n", "yield\n    print('lifespan has ended')\n")
     main += "import os\n" + in_workers + SHOP_ROUTES.format(metrics=guide.code(".metrics()"))
     first = guide.modules | {"rules": rules, "clients": clients, "main": main}
@@ -305,7 +340,7 @@ def test_the_web_service(tmp_path, monkeypatch, mail):
             with pytest.raises(DataLossError, match="dengine-sm restore"):
                 connect(shop, data, backup=backup).serve()
             guide.run("restore")
-            with service.starting_slowly(guide.timeout_s):
+            with service.starting_slowly(TIMEOUT_S):
                 guide.run("verify")
                 cli("restore", backup, "--target", "spare/")
                 with connect(shop, "spare/", readonly=True) as copy:
@@ -340,8 +375,7 @@ def test_the_custom_state_machine(tmp_path, monkeypatch, postgres_dsn):  # noqa:
         monkeypatch.setenv(name, f"{postgres_dsn}?schema={name.lower()}")
     monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "cache"))
     settings = re.search(r"```py\n(.*?)```", guide.text, re.S)[1]
-    settings = edited(settings, f"timeout_s={guide.timeout_s}", "timeout_s=10")
-    guide.timeout_s = 10  # the slow start below has to outlast it
+    settings = edited(settings, "history=", f"timeout_s={TIMEOUT_S}, history=")
     calls = {"ready": guide.code(".status()"), "metrics": guide.code(".metrics()")}
     release("main", SLOW_START + WALLET_APP.format(settings=settings, **calls))
     first, second, third = wallet_releases()
@@ -374,7 +408,7 @@ def test_the_custom_state_machine(tmp_path, monkeypatch, postgres_dsn):  # noqa:
             guide.run("cluster seed")
             until(lambda: service.failed["restore"])
             paid = len(service.answers)
-            with service.starting_slowly(guide.timeout_s, DATABASE_URL=os.environ["REHEARSAL_URL"]):
+            with service.starting_slowly(TIMEOUT_S, DATABASE_URL=os.environ["REHEARSAL_URL"]):
                 total = int(guide.run("query"))
                 assert total - paid in (0, 1)  # the kill may have taken an answer
                 assert int(guide.run("call")) == total + 5
