@@ -491,6 +491,16 @@ def load_config(
 ) -> NodeConfig:
     """Merge defaults, a TOML file, the environment and overrides.
 
+    A value may have any of these spellings:
+
+    - A size: `4096`, `64MB`, `64MiB` or `64Mi`, with units from k to T.
+    - A duration: `500ms`, `1h30m`, `1.5h`, `2 hrs`, `1 hour and 30 minutes`, `1:30:00` or
+      `PT1H30M`. The ambiguous `1 month`, `1y`, `1:30` and `1,500s` are refused.
+    - A boolean: `true`, `yes`, `on` or `1`; `false`, `no`, `off` or `0`.
+    - An address: `HOST:PORT`, also after `http://` or `https://`.
+
+    Booleans, and units other than `M`, ignore letter case. The file may be UTF-8, UTF-16 or UTF-32.
+
     Args:
         path: the file; None reads none.
         environ: variables to look at; None takes those of the process.

@@ -64,6 +64,10 @@ class BatchError(DEngineError):
     run if `outcome_known` is true; otherwise it may have run, or may still run. The error's
     `__cause__` is the exception of the input if that has raised one, and otherwise the first
     exception in `outcomes`.
+
+    After an outage, send the input again from the first outcome that is neither a result nor a
+    rejection by your own code. The commands must be safe to repeat. Ctrl-C or a cancellation gives
+    you no outcomes, and the commands that were already sent may still run.
     """
 
     def __init__(self, message: str, outcomes: list[Any]) -> None:

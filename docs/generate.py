@@ -186,10 +186,11 @@ def _keys(cls: type) -> Iterator[str]:
 
 def _sections() -> Iterator[str]:
     for name, section in attrs.asdict(config.NodeConfig(), recurse=False).items():
-        summary = _prose(type(section).__doc__).removeprefix(f"`[{name}]`: ")
+        summary, *rest = _prose(type(section).__doc__).removeprefix(f"`[{name}]`: ").split("\n\n")
         yield f"## `[{name}]`"
         yield _filled(summary[0].upper() + summary[1:])
         yield from _keys(type(section))
+        yield from map(_filled, rest)
 
 
 def _clause(name: str, promise: str, check: Callable[..., Any]) -> str:

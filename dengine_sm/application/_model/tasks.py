@@ -463,6 +463,7 @@ def task(
         shutdown_grace: how long a stopping node waits for a running attempt; 2 s unless given. Like
             `timeout`, it is real time in a sandbox too. When `auto_restore` hands the service to
             a new instance, the wait ends in time for that handover.
+            A deploy waits as long for running attempts, and no task begins meanwhile.
     """
     make = partial(
         Task,

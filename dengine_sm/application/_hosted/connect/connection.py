@@ -210,6 +210,7 @@ class Connection(_Base[M], BlockingBase):
         them, and a rejection or a wrong row does not stop the later ones. Any iterable will do, and
         it is read at most 2,048 rows ahead. `timeout_s` limits the wait for the next result. A
         server at an address answers up to 1,024 commands at once, fewer if the previous were slow.
+        So if slow commands follow quick ones there, give `timeout_s` room for that many.
 
         After a command that the machine could not answer, such as one with an unknown outcome, no
         more are sent or read. `CodeNotDeployed` also stops the batch. A `close` or `serve` lets the
