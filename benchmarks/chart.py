@@ -23,10 +23,11 @@ DATA = ROOT / "benchmarks/ratios.csv"
 FIGURES = ROOT / "benchmarks/figures.json"
 _PAGES = ("README.md", "docs/benchmarks.md")
 _HEADLINE = {
-    "custom, 10000 keys: 1 x 32 writers": "A custom state machine on one host, with 32 threads",
-    "custom, 10000 keys: 1 x a batch": "The same machine, with one call of `execute_many`",
-    "custom, 10000 keys: 3 x 10 writers, etcd": "Three hosts on etcd, with 10 threads each",
-    "bookings, --workers 1": "A `Machine` in one FastAPI worker",
+    "custom, 10000 keys: 1 x 32 writers": "A custom state machine on a directory, with 32 threads",
+    "custom, 10000 keys: 1 x a batch": "The same class on a directory, with `execute_many`",
+    "custom, 10000 keys: 3 x 10 writers, etcd": "Three hosts on an etcd log, with 10 threads each",
+    "bookings, --workers 1": "A `Machine` on a directory, in one FastAPI worker",
+    "one write, first": "A `Machine` on a PostgreSQL log, with one caller",
 }
 """The README's list: the title of each row, and its name there."""
 _HEADINGS = {
@@ -210,10 +211,11 @@ def _overload_svg(table: dict[str, Row]) -> str:
 
 def _headline(rows: list[Row]) -> str:
     return "".join(
-        f"- {_HEADLINE[row['title']]}: {int(row['rate']):,} writes/s, "
+        f"- {name}: {int(row['rate']):,} writes/s, "
         f"{row['ratio']} times the rate of {row['peer']}.\n"
+        for title, name in _HEADLINE.items()
         for row in rows
-        if row["title"] in _HEADLINE
+        if row["title"] == title
     )
 
 

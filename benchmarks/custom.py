@@ -1,7 +1,7 @@
-"""A custom state machine through `connect`, against PySyncObj and against bare round trips.
+"""A custom state machine through `connect`, against PySyncObj, and each way to query it.
 
     python -m benchmarks custom
-    python -m benchmarks.custom [--parts one queries local stale three start] [--logs etcd]
+    python -m benchmarks.custom [--parts one queries local stale three] [--logs etcd]
 
 The machine is a dict, and a command sets one of its keys to 100 bytes. Every node has a process of
 its own. Needs the `bench` extra; `stale` and `three` need the programs of the logs' servers.
@@ -13,19 +13,13 @@ import argparse
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.custom_machine import (
-    KEYS,
-)
+from benchmarks.custom_machine import KEYS
 from benchmarks.custom_queries import compare_local, compare_processes, compare_stale
-from benchmarks.custom_start import report_start
 from benchmarks.custom_writes import compare_writes
-from benchmarks.measure import (
-    ROUNDS,
-    command_line,
-)
+from benchmarks.measure import command_line
 
-ROUND_S, STATE_MB = 1.0, 200
-_PARTS = ("one", "queries", "local", "stale", "three", "start")
+ROUND_S, ROUNDS = 1.0, 3
+_PARTS = ("one", "queries", "local", "stale", "three")
 _LOGS = ("etcd", "postgres", "nats")
 
 
@@ -33,7 +27,6 @@ def run(
     root: Path,
     parts: Sequence[str] = _PARTS,
     keys: int = KEYS,
-    size_mb: int = STATE_MB,
     logs: Sequence[str] = _LOGS,
     round_s: float = ROUND_S,
     rounds: int = ROUNDS,
@@ -50,18 +43,14 @@ def run(
         compare_stale(root, keys, round_s, rounds)
     if "three" in parts:
         compare_writes(root, logs, keys, round_s, rounds)
-    if "start" in parts:
-        report_start(root, size_mb, rounds)
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(prog="python -m benchmarks.custom", description=__doc__)
     parser.add_argument("--parts", nargs="+", choices=_PARTS, default=_PARTS)
     parser.add_argument("--keys", type=int, default=KEYS, help="of the dict")
-    parser.add_argument("--state-mb", type=int, default=STATE_MB, help="for the start")
     parser.add_argument("--logs", nargs="+", choices=_LOGS, default=_LOGS, help="of three hosts")
     parser.add_argument("--seconds", type=float, default=ROUND_S, help="of each round")
     parser.add_argument("--rounds", type=int, default=ROUNDS)
     with command_line(parser) as (scratch, asked):
-        sizes = asked.keys, asked.state_mb
-        run(scratch, asked.parts, *sizes, asked.logs, asked.seconds, asked.rounds)
+        run(scratch, asked.parts, asked.keys, asked.logs, asked.seconds, asked.rounds)

@@ -41,7 +41,6 @@ class Store(SimpleStateMachine):
 
     def __init__(self) -> None:
         self.rows: dict[bytes, bytes] = {}
-        self._load_s = 0.0
 
     def apply(self, command: bytes) -> None:
         key, _, value = command.partition(b"=")
@@ -51,15 +50,13 @@ class Store(SimpleStateMachine):
             self.rows = rows_of(int(value))
 
     def query(self, query: bytes) -> bytes:
-        return self.rows.get(query, b"") if query else b"%f" % self._load_s
+        return self.rows.get(query, b"")
 
     def save(self, path: Path) -> None:
         path.write_text(json.dumps({k.decode(): v.decode() for k, v in self.rows.items()}))
 
     def load(self, path: Path) -> None:
-        began_s = time.thread_time()
         self.rows = {k.encode(): v.encode() for k, v in json.loads(path.read_text()).items()}
-        self._load_s = time.thread_time() - began_s
 
 
 def in_threads(call: Callable[[int], object], callers: int, round_s: float) -> float:
@@ -95,7 +92,10 @@ def in_one_batch(store: CustomConnection, keys: int, round_s: float) -> float:
 
 
 def serve_ours(pipe: Pipe, where: str, keys: int, max_staleness_s: float = 0.0) -> None:
-    """Answer `(callers, seconds)` with a rate of writes, and `("query", seconds)` with queries."""
+    """Answer `(callers, seconds)` with a rate of writes, and `("query", seconds)` with queries.
+
+    The answer to `("cpu", 0)` is the CPU time of this process so far.
+    """
 
     def write(connection: Any, _: int) -> Any:
         return connection.execute(b"%b=%b" % (next_key(keys), VALUE))
@@ -107,6 +107,8 @@ def serve_ours(pipe: Pipe, where: str, keys: int, max_staleness_s: float = 0.0) 
             callers, round_s = request
             if callers == "query":
                 pipe.send(in_threads(lambda _: store.query(b"k7"), 1, round_s))
+            elif callers == "cpu":
+                pipe.send(time.process_time())
             elif callers == BATCH:
                 pipe.send(in_one_batch(store, keys, round_s))
             elif callers <= MOST_THREADS:

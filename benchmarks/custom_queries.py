@@ -1,16 +1,13 @@
-"""Queries of a custom state machine, and calls of a second process, against their limits."""
+"""Local and stale queries of a custom state machine, and the calls of a second process."""
 
 from __future__ import annotations
 
-import queue
-import threading
 from contextlib import ExitStack
 from functools import partial
 from multiprocessing.connection import Connection as Pipe
 from pathlib import Path
 
 from benchmarks.custom_machine import (
-    VALUE,
     Store,
     in_threads,
     serve_ours,
@@ -24,40 +21,13 @@ from benchmarks.measure import (
 from dengine_sm import connect
 
 
-def _serve_echo(pipe: Pipe) -> None:
-    pipe.send(None)
-    while (data := pipe.recv_bytes()) == VALUE:
-        pipe.send_bytes(data)
-
-
 def compare_processes(root: Path, keys: int, round_s: float, rounds: int) -> None:
-    def to_thread(_: int) -> None:
-        asked.put(VALUE)
-        answered.get()
-
-    def to_process(_: int) -> None:
-        echo.send_bytes(VALUE)
-        echo.recv_bytes()
-
-    asked, answered = queue.SimpleQueue[bytes](), queue.SimpleQueue[bytes]()
-    threading.Thread(target=lambda: [*map(answered.put, iter(asked.get, b""))], daemon=True).start()
-    worker, title = (
-        partial(process, root, serve_ours, f"{root}/one", keys),
-        f"custom, {keys} keys:",
-    )
-    with worker() as first, worker() as second, process(root, _serve_echo) as echo:
-        writes = partial(ask, [second], [(1, round_s)]), partial(ask, [first], [(1, round_s)])
-        compare(f"{title} second writer", *writes, "the first process", rounds)
-        for name, pipe, trip, other in (
-            ("query", first, to_thread, "thread"),
-            ("second query", second, to_process, "process"),
-        ):
-            rates = (
-                partial(ask, [pipe], [("query", round_s)]),
-                partial(in_threads, trip, 1, round_s),
-            )
-            compare(f"{title} {name}", *rates, f"a round trip to a {other}", rounds)
-    asked.put(b"")
+    """Compare the calls of a second process with those of the one that runs the node."""
+    worker = partial(process, root, serve_ours, f"{root}/one", keys)
+    with worker() as first, worker() as second:
+        for name, load in ("second writer", 1), ("second query", "query"):
+            ours, other = (partial(ask, [one], [(load, round_s)]) for one in (second, first))
+            compare(f"custom, {keys} keys: {name}", ours, other, "the first process", rounds)
 
 
 def compare_local(root: Path, keys: int, round_s: float, rounds: int) -> None:

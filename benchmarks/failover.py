@@ -2,7 +2,8 @@
 
     python -m benchmarks.failover [--logs etcd postgres nats] [--rounds 3] [--scratch DIR]
 
-Three nodes in this process write without a pause, and the leader is killed or frozen.
+Three nodes in this process write without a pause, and the leader is frozen. Like a dead host,
+and unlike a killed process, it then closes no connection.
 
 On PostgreSQL, the synchronous standby is promoted a second later, and then commits without a
 standby of its own.
@@ -41,7 +42,6 @@ from dengine_sm.rpc import Channel, RpcError
 
 _ROUNDS = 3
 _PORT = 19_181
-_FAULTS = {"killed": signal.SIGKILL, "frozen": signal.SIGSTOP}
 _PUT = encode_command(Put(b"key", b"value"))
 
 
@@ -75,15 +75,13 @@ async def _start_writers(
     return writers
 
 
-async def _fail_over(
-    directory: Path, primary: LocalServer, standby: LocalServer, fault: signal.Signals
-) -> float:
+async def _fail_over(directory: Path, primary: LocalServer, standby: LocalServer) -> float:
     """Return the seconds from the promote command until all nodes write."""
     async with AsyncExitStack() as stack:
         is_down, log = asyncio.Event(), LogSection("postgres", {"dsn": primary.dsn(standby)})
         writers = await _start_writers(stack, directory, log, is_down)
         await asyncio.sleep(1)
-        primary.send(fault)
+        primary.send(signal.SIGSTOP)
         await asyncio.sleep(random.uniform(1, 1.5))  # out of step with the nodes' retries
         is_down.set()
         commanded_s = time.monotonic()
@@ -91,7 +89,7 @@ async def _fail_over(
         return max(await asyncio.gather(*writers)) - commanded_s
 
 
-def _round(directory: Path, fault: signal.Signals) -> float:
+def _round(directory: Path) -> float:
     with ExitStack() as stack:
         primary = _start(stack)
         primary.sql("CREATE TABLE probe ()")
@@ -100,7 +98,7 @@ def _round(directory: Path, fault: signal.Signals) -> float:
         while primary.sql("SELECT sync_state FROM pg_stat_replication") != "sync":
             time.sleep(0.05)
         stack.callback(lambda: primary.process.poll() is None and primary.send(signal.SIGKILL))
-        return asyncio.run(_fail_over(directory, primary, standby, fault))
+        return asyncio.run(_fail_over(directory, primary, standby))
 
 
 async def _etcd_accepts_writes(channels: Sequence[Channel]) -> float:
@@ -120,7 +118,7 @@ async def _etcd_accepts_writes(channels: Sequence[Channel]) -> float:
     return times_s[0]
 
 
-async def _elect(directory: Path, fault: signal.Signals) -> tuple[float, float]:
+async def _elect(directory: Path) -> tuple[float, float]:
     """Return the seconds until all nodes write, and until etcd does."""
     async with AsyncExitStack() as stack:
         etcd, is_down = LocalCluster(directory, _PORT), asyncio.Event()
@@ -135,7 +133,7 @@ async def _elect(directory: Path, fault: signal.Signals) -> tuple[float, float]:
             for number, address in enumerate(etcd.options()["endpoints"])
             if number != leader
         ]
-        etcd.processes[leader].send_signal(fault)
+        etcd.processes[leader].send_signal(signal.SIGSTOP)
         began_s = time.monotonic()
         await asyncio.sleep(0.3)  # for the writes that were committed; no election is so quick
         is_down.set()
@@ -143,7 +141,7 @@ async def _elect(directory: Path, fault: signal.Signals) -> tuple[float, float]:
         return max(resumed_s) - began_s, own_s - began_s
 
 
-async def _elect_in_nats(directory: Path, fault: signal.Signals) -> float:
+async def _elect_in_nats(directory: Path) -> float:
     """Return the seconds until all nodes write."""
     async with AsyncExitStack() as stack:
         nats, is_down = ThreeServers(directory, _PORT), asyncio.Event()
@@ -155,7 +153,7 @@ async def _elect_in_nats(directory: Path, fault: signal.Signals) -> float:
         await asyncio.sleep(random.uniform(1, 1.5))
         [account] = monitor(nats.options()["monitoring"][0], "/jsz?streams=true")["account_details"]
         [stream] = [one for one in account["stream_detail"] if one["name"] == "dengine"]
-        (leader := servers[stream["cluster"]["leader"]]).send_signal(fault)
+        (leader := servers[stream["cluster"]["leader"]]).send_signal(signal.SIGSTOP)
         stack.callback(leader.kill)  # or the nodes' stop may wait for it
         began_s = time.monotonic()
         await asyncio.sleep(0.3)  # for the writes that were committed
@@ -164,32 +162,23 @@ async def _elect_in_nats(directory: Path, fault: signal.Signals) -> float:
 
 
 def _run_nats(directory: Path, rounds: int) -> None:
-    results = {
-        name: [asyncio.run(_elect_in_nats(directory / f"{name}-{n}", fault)) for n in range(rounds)]
-        for name, fault in _FAULTS.items()
-    }
-    _report("`nats`, from the fault", results)
+    times_s = [asyncio.run(_elect_in_nats(directory / str(one))) for one in range(rounds)]
+    _report("`nats`, from the fault", times_s)
 
 
 def _run_etcd(directory: Path, rounds: int) -> None:
-    results = {
-        name: [asyncio.run(_elect(directory / f"{name}-{n}", fault)) for n in range(rounds)]
-        for name, fault in _FAULTS.items()
-    }
-    for column, title in enumerate(("`etcd`, from the fault", "etcd itself, in the same election")):
-        _report(title, {name: [one[column] for one in pairs] for name, pairs in results.items()})
+    pairs = [asyncio.run(_elect(directory / str(one))) for one in range(rounds)]
+    _report("`etcd`, from the fault", [ours_s for ours_s, _ in pairs])
+    _report("etcd itself, in the same election", [own_s for _, own_s in pairs])
 
 
 def _run_postgres(directory: Path, rounds: int) -> None:
-    results = {
-        name: [_round(directory / f"{name}-{number}", fault) for number in range(rounds)]
-        for name, fault in _FAULTS.items()
-    }
-    _report("`postgres`, from the promote command", results)
+    times_s = [_round(directory / str(one)) for one in range(rounds)]
+    _report("`postgres`, from the promote command", times_s)
 
 
-def _report(title: str, times_s: dict[str, list[float]]) -> None:
-    report("failover", title, {f"Leader {name}": spread(times_s[name], " s") for name in _FAULTS})
+def _report(title: str, times_s: Sequence[float]) -> None:
+    report("failover", title, {"Writes pause for": spread(times_s, " s")})
 
 
 _LOGS = {"etcd": _run_etcd, "postgres": _run_postgres, "nats": _run_nats}
@@ -204,6 +193,6 @@ def run(directory: Path, logs: Sequence[str] = tuple(_LOGS), rounds: int = _ROUN
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(prog="python -m benchmarks.failover", description=__doc__)
     parser.add_argument("--logs", nargs="+", choices=_LOGS, default=tuple(_LOGS))
-    parser.add_argument("--rounds", type=int, default=_ROUNDS, help="of each fault")
+    parser.add_argument("--rounds", type=int, default=_ROUNDS, help="on each log")
     with command_line(parser) as (scratch, asked):
         run(scratch, asked.logs, asked.rounds)

@@ -42,7 +42,7 @@ class _Calls(Part):
 
     @command
     def leave_jobs(self, count: int) -> None:
-        """Leave tasks and timers for the lists to show."""
+        """Leave tasks and timers for `status` to count."""
         for number in range(count):
             after_commit(send_invoice, number)
             self.call_later(timedelta(days=30), _Calls.place, number)

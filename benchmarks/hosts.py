@@ -1,177 +1,215 @@
-"""Hosts that write at once to a distant PostgreSQL server, against one host and SQLAlchemy's ORM.
+"""A `Machine` at a distance from its PostgreSQL log, against SQLAlchemy's ORM on the same server.
 
     python -m benchmarks hosts
-    python -m benchmarks.hosts [--round-trips-ms 2 20] [--seconds 1] [--rounds 5] [--scratch DIR]
+    python -m benchmarks.hosts [--parts idle rates arrivals] [--seconds 1] [--rounds 5]
 
-All connections pass through a proxy on loopback that delays their bytes. Each of 24 threads stores
-one order of `orm.py` at a time. A host is a process with a cache of its own, and the ORM also runs
-in three processes. Needs the `bench` extra, and PostgreSQL's programs.
+All connections pass through `proxy.py`, and the server has no standby. A write stores one order of
+`orm.py`, and a query gets one by its key. A host is a process with a cache of its own, whereas
+workers share one. The ORM also runs in three processes, with a connection for each thread and a
+`Session` for each call. Needs the `bench` extra, and PostgreSQL's programs.
 
-The ORM has a connection for each thread. Each of our appends carries the calls of one host's eight
-threads, and takes a round trip and the time to evaluate and apply them. The ORM needs three round
-trips for each write, but all its writes overlap. The appends of a single host average twelve calls.
+- `idle` counts what one host asks of the server, for as long as five rounds.
+- `rates` has 24 threads that write without a pause. Each of our appends carries the calls of one
+  host. The ORM needs three round trips for each write, but all its writes overlap.
+- `arrivals` gives each process 60 calls a second, at the same random times on both sides, and 16
+  threads to run them. Its rounds last twice as long.
 """
 
 from __future__ import annotations
 
 import argparse
-import asyncio
 import os
-import selectors
+import random
 import socket
 import time
-from collections import deque
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from functools import partial
 from itertools import count
 from multiprocessing.connection import Connection as Pipe
 from pathlib import Path
+from typing import NamedTuple
+from urllib.parse import urlsplit
 
-from dengine_sm_postgres._local import LocalServer
-
-from benchmarks.measure import ROUNDS, Program, ask, command_line, compare, process
+from benchmarks.arrivals import Latencies, play, schedule, summary
+from benchmarks.measure import (
+    ROUNDS,
+    answers,
+    ask,
+    command_line,
+    in_turns,
+    print_ratio,
+    process,
+    report,
+)
 from benchmarks.orm import OrmStore, Shop, ShopStore
+from benchmarks.proxy import serve_proxy
+from benchmarks.replicas import postgres
 from dengine_sm import connect
 
-ROUND_TRIPS_MS, ROUND_S = (2, 20), 1.0
-_WRITERS, _HOSTS, _ORM_MS = 24, 3, 20
-_READY = b"Z\0\0\0\5"
-"""PostgreSQL's ReadyForQuery, which ends the answer to each statement."""
+ROUND_S = 1.0
+_PARTS = ("idle", "rates", "arrivals")
+_HOSTS, _WRITERS, _THREADS, _ARRIVALS_PER_S = 3, 24, 16, 60
+_NEAR, _FAR = (2, 2, 2), (20, 20, 20)
+"""The round trip of each host, in milliseconds."""
+_SIDES = {"one": (0,), "three": (0, 1, 2), "workers": (0, 0, 0), "orm": (0, 1, 2)}
+"""The host of each process. Each side has its own database, so no idle node follows another."""
 _numbers = count(os.getpid() << 32)
 
 
-class _Proxy:
-    """Delays each direction by half of a round trip, and counts what passes."""
-
-    def __init__(self, port: int, round_trip_ms: float) -> None:
-        self._port, self._delay_s = port, round_trip_ms / 2000
-        self._statements = self._connections = 0
-
-    async def serve(self, pipe: Pipe, listener: socket.socket) -> None:
-        """Answer each request of the pipe with the statements so far, and the open connections."""
-        async with await asyncio.start_server(self._connect, sock=listener):
-            pipe.send(None)
-            while await asyncio.to_thread(pipe.recv):
-                pipe.send((self._statements, self._connections))
-
-    async def _connect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        answers, to_server = await asyncio.open_connection("127.0.0.1", self._port)
-        self._connections += 1
-        with suppress(asyncio.CancelledError):
-            await asyncio.gather(self._carry(reader, to_server), self._carry(answers, writer))
-        self._connections -= 1
-
-    async def _carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        loop, delayed = asyncio.get_running_loop(), deque[bytes]()
-
-        def deliver() -> None:
-            if not writer.is_closing():
-                writer.write(delayed.popleft())
-
-        with closing(writer), suppress(OSError):
-            while data := await reader.read(1 << 16):
-                self._statements += data.count(_READY)
-                delayed.append(data)
-                loop.call_later(self._delay_s, deliver)
-            await asyncio.sleep(self._delay_s)
+class _Traffic(NamedTuple):
+    side: str
+    round_trips_ms: Sequence[int]
+    rows: dict[str, tuple[str, Sequence[int]]]
+    """By title: the kind of calls that a row shows, and of which processes."""
+    kinds: Sequence[str] = ("write",)
 
 
-def _serve_proxy(pipe: Pipe, listener: socket.socket, port: int, round_trip_ms: float) -> None:
-    # The timeouts of epoll are rounded up to milliseconds; those of select are not.
-    loop = partial(asyncio.SelectorEventLoop, selectors.SelectSelector())
-    with asyncio.Runner(loop_factory=loop) as runner:
-        runner.run(_Proxy(port, round_trip_ms).serve(pipe, listener))
+_TRAFFIC = (
+    _Traffic("three", _NEAR, {"writes of three hosts, 2 ms": ("write", range(_HOSTS))}),
+    _Traffic("three", _FAR, {"writes of three hosts, 20 ms": ("write", range(_HOSTS))}),
+    _Traffic(
+        "three",
+        (2, 2, 40),
+        {
+            "writes of two hosts at 2 ms, beside one at 40 ms": ("write", [0, 1]),
+            "writes of that distant host": ("write", [2]),
+        },
+    ),
+    _Traffic(
+        "workers",
+        _FAR,
+        {"queries among 20% writes, three workers of one host, 20 ms": ("query", range(_HOSTS))},
+        ["write", *["query"] * 4],
+    ),
+)
 
 
-def _serve_writers(pipe: Pipe, url: str, round_s: float) -> None:
-    """Measure the writes of as many threads as the pipe names."""
+def _serve_calls(pipe: Pipe, url: str, is_orm: bool) -> None:
+    """Answer `(writers, seconds)` with their rate, and a list of arrivals with their latencies."""
 
-    def write(end_s: float) -> float:
-        calls, began_s = 0, time.perf_counter()
-        while time.perf_counter() < end_s:
-            store.place(next(_numbers), 1)
-            calls += 1
-        return calls / (time.perf_counter() - began_s)
-
-    is_orm = url.startswith("postgresql+psycopg:")
-    store = OrmStore(url, pool_size=_WRITERS) if is_orm else ShopStore(connect(Shop, url))
-    with closing(store), ThreadPoolExecutor(_WRITERS) as threads:
+    def write() -> None:
         store.place(next(_numbers), 1)
+
+    def keep_writing(round_s: float) -> float:
+        writes, began_s = 0, time.perf_counter()
+        while (took_s := time.perf_counter() - began_s) < round_s:
+            write()
+            writes += 1
+        return writes / took_s
+
+    store = OrmStore(url, pool_size=_THREADS) if is_orm else ShopStore(connect(Shop, url))
+    with (
+        closing(store),
+        ThreadPoolExecutor(_WRITERS) as writers,
+        ThreadPoolExecutor(_THREADS) as threads,
+    ):
+        store.place(first := next(_numbers), 1)
         pipe.send(None)
-        while writers := pipe.recv():
-            pipe.send(sum(threads.map(write, [time.perf_counter() + round_s] * writers)))
+        for request in iter(pipe.recv, None):
+            if isinstance(request, list):
+                query = partial(store.get, first)
+                pipe.send(play(request, {"write": write, "query": query}, threads))
+            else:
+                number, round_s = request
+                pipe.send(sum(writers.map(keep_writing, [round_s] * number)))
 
 
-def _report_idle(proxy: Pipe, idle_s: float) -> None:
-    def counts_after_pause() -> tuple[int, int]:
-        time.sleep(idle_s)
-        proxy.send(True)
-        statements, connections = proxy.recv()
+class _Network:
+    """The server, the proxy and the processes of each side, which all end with a stack."""
+
+    def __init__(self, stack: ExitStack, root: Path) -> None:
+        self._stack, self._root, self._sides = stack, root, dict[str, list[Pipe]]()
+        self._server = urlsplit(stack.enter_context(postgres(root, *_SIDES))[0])
+        address = "127.0.0.1", 0
+        listeners = [stack.enter_context(socket.create_server(address)) for _ in range(_HOSTS)]
+        self._ports = [one.getsockname()[1] for one in listeners]
+        self._proxy = stack.enter_context(process(root, serve_proxy, listeners, self._server.port))
+
+    def delay(self, round_trips_ms: Sequence[int]) -> tuple[int, int]:
+        """Set the round trips; return the first host's statements so far, and its connections."""
+        self._proxy.send(round_trips_ms)
+        statements, connections = self._proxy.recv()[0]
         return statements, connections
 
-    (before, _), (after, connections) = counts_after_pause(), counts_after_pause()
+    def side(self, name: str) -> list[Pipe]:
+        """Return the pipes to the processes of a side, which start at the first call."""
+        if name not in self._sides:
+            self._sides[name] = [self._start(name, host) for host in _SIDES[name]]
+        return self._sides[name]
+
+    def _start(self, name: str, host: int) -> Pipe:
+        scheme = "postgresql+psycopg" if (is_orm := name == "orm") else "postgresql"
+        url = f"{scheme}://dengine:{self._server.password}@127.0.0.1:{self._ports[host]}/{name}"
+        cache = self._root / f"{name}-{host}"
+        return self._stack.enter_context(process(cache, _serve_calls, url, is_orm))
+
+
+def _report_idle(network: _Network, idle_s: float) -> None:
+    network.delay(_FAR)
+    network.side("one")
+    time.sleep(idle_s)
+    before, _ = network.delay(_FAR)
+    time.sleep(idle_s)
+    after, connections = network.delay(_FAR)
     print(f"{'an idle host: statements a second':44} count {(after - before) / idle_s:.1f}")
     print(f"{'an idle host: connections':44} count {connections}", flush=True)
 
 
-def _compare(root: Path, server: LocalServer, ms: int, round_s: float, rounds: int) -> None:
-    """Three hosts share one log; a single host has another, so that no idle node follows it."""
+def _compare_rates(network: _Network, round_s: float, rounds: int) -> None:
+    def rate(side: str) -> float:
+        pipes = network.side(side)
+        return ask(pipes, [(_WRITERS // len(pipes), round_s)] * len(pipes))
 
-    def start(name: str, hosts: int, scheme: str = "postgresql") -> Program:
-        server.sql(f"CREATE DATABASE {name}_{ms}")
-        url = f"{scheme}://dengine:{server.password}@127.0.0.1:{port}/{name}_{ms}"
-        pipes = [
-            stack.enter_context(process(root / f"{name}-{ms}-{one}", _serve_writers, url, round_s))
-            for one in range(hosts)
-        ]
-        return partial(ask, pipes, [_WRITERS // hosts] * hosts)
+    for round_trips_ms in _NEAR, _FAR:
+        network.delay(round_trips_ms)
+        programs = [partial(rate, side) for side in ("one", "three", "orm")]
+        one, three, orm = (rates[1:] for rates in in_turns(programs, rounds + 1))
+        peers = ("one", one, "one host"), ("the ORM", orm, "SQLAlchemy on PostgreSQL")
+        for name, rates, peer in peers:
+            title = f"three hosts and {name}, {round_trips_ms[0]} ms"
+            print_ratio(title, [*zip(three, rates, strict=True)], peer)
 
-    with ExitStack() as stack:
-        listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
-        port = listener.getsockname()[1]
-        proxy = stack.enter_context(process(root, _serve_proxy, listener, server.port, ms))
-        one = start("one", 1)
-        if ms == _ORM_MS:
-            _report_idle(proxy, 5 * round_s)
-        three = start("three", _HOSTS)
-        compare(f"three hosts and one, {ms} ms", three, one, "one host", rounds)
-        if ms == _ORM_MS:
-            orm, peer = start("orm", _HOSTS, "postgresql+psycopg"), "SQLAlchemy on PostgreSQL"
-            compare(f"three hosts and the ORM, {ms} ms", three, orm, peer, rounds)
+
+def _compare_arrivals(network: _Network, traffic: _Traffic, round_s: float, rounds: int) -> None:
+    def turn(pipes: Sequence[Pipe], rng: random.Random) -> list[Latencies]:
+        arrivals = [[*schedule(rng, _ARRIVALS_PER_S, traffic.kinds, round_s)] for _ in pipes]
+        return answers(pipes, arrivals)
+
+    network.delay(traffic.round_trips_ms)
+    sides = network.side(traffic.side), network.side("orm")
+    burst = [(0.0, kind) for kind in traffic.kinds] * _THREADS
+    for pipes in sides:  # starts the threads, and opens their connections
+        answers(pipes, [burst] * _HOSTS)
+    results = in_turns([partial(turn, pipes, random.Random(1)) for pipes in sides], rounds)
+    for title, (kind, shown) in traffic.rows.items():
+        ours, orm = (
+            [[took_s for at in shown for took_s in one[at][kind]] for one in turns]
+            for turns in results
+        )
+        report("arrivals", title, summary(ours, orm))
 
 
 def run(
-    directory: Path,
-    round_trips_ms: Sequence[int] = ROUND_TRIPS_MS,
-    round_s: float = ROUND_S,
-    rounds: int = ROUNDS,
+    directory: Path, parts: Sequence[str] = _PARTS, round_s: float = ROUND_S, rounds: int = ROUNDS
 ) -> None:
-    """Print every figure; the ORM and an idle host are measured at 20 ms."""
-    directory.chmod(0o711)  # under root, the server runs as another user
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
-    server = LocalServer(directory / "postgres", port)
-    server.create()
-    server.start()
-    try:
-        for ms in round_trips_ms:
-            _compare(directory, server, ms, round_s, rounds)
-    finally:
-        server.stop()
-
-
-def main() -> None:
-    """Run with the round trips that the command line names."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.hosts", description=__doc__)
-    parser.add_argument("--round-trips-ms", nargs="+", type=int, default=ROUND_TRIPS_MS)
-    parser.add_argument("--seconds", type=float, default=ROUND_S, help="of each round")
-    parser.add_argument("--rounds", type=int, default=ROUNDS)
-    with command_line(parser) as (directory, options):
-        run(directory, options.round_trips_ms, options.seconds, options.rounds)
+    """Print the figures of each part."""
+    with ExitStack() as stack:
+        network = _Network(stack, directory)
+        if "idle" in parts:  # first, while no other side uses the proxy
+            _report_idle(network, 5 * round_s)
+        if "rates" in parts:
+            _compare_rates(network, round_s, rounds)
+        if "arrivals" in parts:
+            for traffic in _TRAFFIC:
+                _compare_arrivals(network, traffic, 2 * round_s, rounds)
 
 
 if __name__ == "__main__":
-    main()
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.hosts", description=__doc__)
+    parser.add_argument("--parts", nargs="+", choices=_PARTS, default=_PARTS)
+    parser.add_argument("--seconds", type=float, default=ROUND_S, help="of each round")
+    parser.add_argument("--rounds", type=int, default=ROUNDS)
+    with command_line(parser) as (scratch, asked):
+        run(scratch, asked.parts, asked.seconds, asked.rounds)

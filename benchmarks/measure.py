@@ -14,26 +14,39 @@ from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
 from multiprocessing.connection import Connection as Pipe
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 ROUNDS = 5
+_T = TypeVar("_T")
 
 Program = Callable[[], float]
 """Runs once, and returns a rate per second."""
 
 
+def in_turns(programs: Sequence[Callable[[], _T]], rounds: int) -> list[list[_T]]:
+    """Return the results of each program. Every round reverses their order."""
+    results: list[list[_T]] = [[] for _ in programs]
+    order = [*zip(programs, results, strict=True)]
+    for _ in range(rounds):
+        order.reverse()
+        for program, own in order:
+            gc.collect()
+            own.append(program())
+    return results
+
+
 def compare(title: str, ours: Program, other: Program, other_is: str, rounds: int = ROUNDS) -> None:
     """Print both median rates and the median ratio, after a round that is not counted."""
-    rates: list[tuple[float, float]] = []
-    for number in range(rounds + 1):
-        programs = (ours, other) if number % 2 else (other, ours)
-        measured = {}
-        for program in programs:
-            gc.collect()
-            measured[program] = program()
-        if number:
-            rates.append((measured[ours], measured[other]))
-    print_ratio(title, rates, other_is)
+    compare_each({title: ours}, other, other_is, rounds)
+
+
+def compare_each(
+    ours: Mapping[str, Program], other: Program, other_is: str, rounds: int = ROUNDS
+) -> None:
+    """Like `compare`, for several programs by their titles, which share the other's turns."""
+    *rates, others = in_turns([*ours.values(), other], rounds + 1)
+    for title, own in zip(ours, rates, strict=True):
+        print_ratio(title, [*zip(own, others, strict=True)][1:], other_is)
 
 
 def print_ratio(title: str, rates: Sequence[tuple[float, float]], other_is: str) -> None:
@@ -106,11 +119,16 @@ def process(cache: Path, serve: Callable[..., None], *arguments: object) -> Iter
         yield pipe
 
 
-def ask(pipes: Sequence[Pipe], requests: Sequence[object]) -> float:
-    """Send each process its request, and return the sum of their rates."""
+def answers(pipes: Sequence[Pipe], requests: Sequence[object]) -> list[Any]:
+    """Send each process its request, and return their answers."""
     for pipe, request in zip(pipes, requests, strict=True):
         pipe.send(request)
-    return float(sum(pipe.recv() for pipe in pipes))
+    return [pipe.recv() for pipe in pipes]
+
+
+def ask(pipes: Sequence[Pipe], requests: Sequence[object]) -> float:
+    """Send each process its request, and return the sum of their rates."""
+    return float(sum(answers(pipes, requests)))
 
 
 @contextmanager

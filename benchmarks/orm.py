@@ -25,7 +25,7 @@ import sqlalchemy as sa
 from pydantic import BaseModel
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from benchmarks.measure import ROUNDS, Program, command_line, compare
+from benchmarks.measure import ROUNDS, Program, command_line, compare_each
 from dengine_sm import Connection, Machine, NodeConfig, Table, command, connect, query, table
 from dengine_sm.config import NodeSection, ServerSection, StateMachineSection
 
@@ -107,6 +107,10 @@ class ShopStore:
     def total(self, _: int) -> object:
         return self.shop.query(Shop.total)
 
+    def fill(self, rows: int) -> None:
+        for first in range(0, rows, _BATCH):
+            self.place(first, min(_BATCH, rows - first))
+
     def place(self, first: int, size: int) -> None:
         orders = [Order(**fields_of(number)) for number in range(first, first + size)]
         self.shop.execute(Shop.place, first, orders)
@@ -125,6 +129,11 @@ class OrmStore:
     @staticmethod
     def _set(pragma: str, connection: Any, _: object) -> None:
         connection.execute(f"PRAGMA {pragma}")
+
+    def fill(self, rows: int) -> None:
+        orders = [{"number": one, **fields_of(one)} for one in range(rows)]
+        with self._engine.begin() as connection:
+            connection.execute(sa.insert(_Row), orders)
 
     def analyze(self) -> None:
         with self._engine.begin() as connection:
@@ -221,11 +230,6 @@ def _rate_of(pipes: Sequence[Pipe], *work: object) -> float:
     return float(sum(pipe.recv() for pipe in pipes))
 
 
-def fill(store: ShopStore | OrmStore, start: int, stop: int) -> None:
-    for first in range(start, stop, _BATCH):
-        store.place(first, min(_BATCH, stop - first))
-
-
 def compare_calls(
     root: Path,
     backend: str,
@@ -242,20 +246,21 @@ def compare_calls(
     def there(pipes: Sequence[Pipe], kind: str) -> Program:
         return partial(_rate_of, pipes, kind, rows, round_s)
 
-    def report(title: str, one: Program, peer: Program) -> None:
-        compare(f"{backend}, {rows} rows: {title}", one, peer, _PEER, rounds)
+    def report(kind: str, programs: dict[str, Program], peer: Program) -> None:
+        titled = {f"{backend}, {rows} rows: {kind}, {name}": one for name, one in programs.items()}
+        compare_each(titled, peer, _PEER, rounds)
 
     ours, orm = _Caller(_ours(root, backend)), _Caller(_orm(root))
     for caller in (ours, orm):
-        fill(caller.store, 0, rows)
+        caller.store.fill(rows)
     number = 8 if "eight" in kinds else 1
     with _workers(number, _ours, root, backend) as own, _workers(number, _orm, root, "") as other:
         for kind in kinds:
             if kind == "eight":
-                report("write, 8 workers", there(own, "write"), there(other, "write"))
+                report("write", {"8 workers": there(own, "write")}, there(other, "write"))
             else:
-                report(f"{kind}, hosting", here(ours, kind), here(orm, kind))
-                report(f"{kind}, second", there(own[:1], kind), here(orm, kind))
+                programs = {"hosting": here(ours, kind), "second": there(own[:1], kind)}
+                report(kind, programs, here(orm, kind))
     for caller in (ours, orm):
         caller.store.close()
 

@@ -25,8 +25,8 @@ from urllib.parse import urlsplit
 
 from dengine_sm_postgres._local import LocalServer
 
-from benchmarks.measure import ask, command_line, compare, process
-from benchmarks.orm import OrmStore, Shop, ShopStore, fill
+from benchmarks.measure import ask, command_line, compare_each, process
+from benchmarks.orm import OrmStore, Shop, ShopStore
 from dengine_sm import connect
 
 ORDERS, ROUND_S = 20_000, 0.5
@@ -69,22 +69,18 @@ def _serve_worker(pipe: Pipe, url: str, orders: int, round_s: float) -> None:
 
 def _compare_calls(root: Path, url: str, orders: int, round_s: float) -> None:
     orm = OrmStore(url.replace("postgresql://", "postgresql+psycopg://"))
-    fill(orm, 0, orders)
+    orm.fill(orders)
     orm.analyze()
     os.environ["DENGINE_SM_CACHE_DIR"] = str(root / "loader")
     with connect(Shop, url) as shop:
-        fill(ShopStore(shop), 0, orders)
+        ShopStore(shop).fill(orders)
     worker = partial(process, root / "workers", _serve_worker, url, orders, round_s)
     with worker() as first, worker() as second:
         for kind, title in _ROWS.items():
             peer = partial(_rate, _calls(orm, orm)[kind], orders, round_s)
-            for name, pipe in ("first", first), ("second", second):
-                compare(
-                    f"{title}, {name}",
-                    partial(ask, [pipe], [kind]),
-                    peer,
-                    "SQLAlchemy on PostgreSQL",
-                )
+            pipes = {f"{title}, first": first, f"{title}, second": second}
+            ours = {name: partial(ask, [pipe], [kind]) for name, pipe in pipes.items()}
+            compare_each(ours, peer, "SQLAlchemy on PostgreSQL")
     orm.close()
 
 

@@ -1,7 +1,7 @@
 """A workload derived from TPC-C, on `connect` and on SQLAlchemy's ORM. It is no official result.
 
     python -m benchmarks tpcc
-    python -m benchmarks.tpcc [--places directory postgres] [--scale 0.1] [--hundreds 5]
+    python -m benchmarks.tpcc [--places directory postgres] [--scale 0.1] [--hundreds 3]
 
 A directory is compared with SQLite, and a log in PostgreSQL with tables in the same server. Each
 side is a process with one caller, and both get the same calls. The run fails if a result or a final
@@ -9,10 +9,10 @@ row differs. Needs the `bench` extra, and PostgreSQL's programs.
 
 One round of each workload is:
 
-- The mix: 500 transactions, of which 45% are new orders, 43% payments, and 4% each order status,
+- The mix: 300 transactions, of which 45% are new orders, 43% payments, and 4% each order status,
   delivery and stock level. The ORM has a `Session` for each transaction, locks what it changes, and
   flushes once. A new order reads its items and their stock in one statement each.
-- Stock level: 200 queries, each of which reads about 200 order lines and the stock of their items.
+- Stock level: 120 queries, each of which reads about 200 order lines and the stock of their items.
   Our query takes a row from a cache once it has read that row twice.
 - Loading: a sixth of each table, in commits of up to 1,000 rows. The rate counts rows. The ORM's
   bulk insert builds no mapped objects.
@@ -36,7 +36,7 @@ from benchmarks.tpcc_machine import MachineStore
 from benchmarks.tpcc_orm import OrmStore
 from benchmarks.tpcc_workload import MIX, TABLES, Call, Inputs, UnknownItem
 
-_SCALE, _HUNDREDS, _BATCH = 0.1, 5, 1000
+_SCALE, _HUNDREDS, _BATCH = 0.1, 3, 1000
 _PLACES = "directory", "postgres"
 
 Store = MachineStore | OrmStore

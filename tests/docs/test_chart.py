@@ -63,26 +63,26 @@ def test_a_count_is_entered():
 
 def test_a_reported_row_replaces_the_one_with_its_name(capsys):
     report = runpy.run_path(str(BENCHMARKS / "measure.py"))["report"]
-    figures = {"apply": {name: {"Chunks of 1": "1/s", "Release": "0.1"} for name in "ab"}}
-    report("apply", "a", {"Chunks of 1": "2,000/s"})
+    figures = {"backends": {name: {"Load": "1/s", "Release": "0.1"} for name in "ab"}}
+    report("backends", "a", {"Load": "2,000/s"})
 
     chart["enter"]([], figures, capsys.readouterr().out, "9.9")
 
     generated = chart["generated"](chart["read_rows"](), figures)
     page = {path.name: text for path, text in generated.items()}["benchmarks.md"]
-    head = "| Backend | Chunks of 1 | Release |\n|---|---:|---:|\n"
+    head = "| Backend | Load | Release |\n|---|---:|---:|\n"
     assert head + "| a | 2,000/s | 9.9 |\n| b | 1/s | 0.1 |\n" in page
-    assert chart["of_other_releases"]([], figures, "9.9") == ["apply"]
+    assert chart["of_other_releases"]([], figures, "9.9") == ["backends"]
 
 
 def test_the_figures_of_other_releases_are_dropped():
     rows, figures = chart["read_rows"](), chart["read_figures"]()
-    output = "an idle host: connections   count 7\n[start] 1 MB | Ratio: 2\n"
+    output = "an idle host: connections   count 7\n[watches] 300 | Ratio: 2\n"
     chart["enter"](rows, figures, output, "9.9")
 
     chart["drop_other_releases"](rows, figures, "9.9")
 
     page = chart["generated"](rows, figures)[BENCHMARKS.parent / "docs/benchmarks.md"]
     shown = re.findall(r"(?m)^\|.*\d.*", page)
-    assert shown == ["| 1 MB | 2 |", "| connections | 7 |"]
+    assert shown == ["| 300 | 2 |", "| connections | 7 |"]
     assert "release <!-- release -->9.9<" in page
