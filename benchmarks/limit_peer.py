@@ -47,14 +47,15 @@ Append = Callable[[bytes], Iterator[bytes]]
 
 
 def _postgres(url: str, host: int) -> Append:
+    seen = bytes(8)
+
     def append(record: bytes) -> Iterator[bytes]:
         nonlocal seen
         rows = connection.exec_prepared(b"append", [seen, record], [1, 1], 1)  # all binary
         assert rows.ntuples, rows.error_message
-        seen = rows.get_value(rows.ntuples - 1, 0)
+        seen = rows.get_value(rows.ntuples - 1, 0) or seen
         return (rows.get_value(one, 1) or b"" for one in range(rows.ntuples))
 
-    seen: bytes | None = bytes(8)
     connection = pq.PGconn.connect(url.encode())
     if host == 0:
         connection.exec_(_SCHEMA)
@@ -167,7 +168,7 @@ class _Host:
     def _commit(self, commands: list[bytes]) -> None:
         own = b"\n".join([b"%d" % next(self._record_ids), *commands])
         for record in self._append(own):
-            self._rows.update(one.split(b"=") for one in record.split(b"\n")[1:])
+            self._rows.update(one.partition(b"=")[::2] for one in record.split(b"\n")[1:])
             if record == own:
                 return
 
