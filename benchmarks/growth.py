@@ -1,6 +1,6 @@
 """What small jobs cost as a table grows, and how long commands wait while an index is built.
 
-    python -m benchmarks.growth [--rows 30000 300000] [--parts plan url] [--keep DIR]
+    python -m benchmarks.growth [--rows 100000 1000000] [--parts plan url] [--keep DIR]
 
 Each size is filled once, and each part works on a copy. Jobs run at every size, each time in a new
 process; indexes are built at the last size. Needs Linux and the `sqlite` plugin; `url` and
@@ -39,7 +39,7 @@ from benchmarks.growth_machine import Shop, ShopWithField, ShopWithIndex, refere
 from benchmarks.measure import command_line, in_new_process, peak_mib, report
 from dengine_sm import connect
 
-_ROWS, _ROUNDS = (30_000, 300_000), 3
+_ROWS, _ROUNDS = (100_000, 1_000_000), 3
 _BATCH, _RECENT_ROWS, _JOBS = 1000, 10_000, 10
 _TIMEOUT_S, _PAUSE_S = 900, 0.01
 _PARTS = ("plan", "index", "sqlite", "url", "url-index")
