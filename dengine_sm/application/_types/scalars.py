@@ -15,6 +15,7 @@ from zoneinfo import ZoneInfo
 import attrs
 
 from dengine_sm.application._types.frozen_dates import plain_class
+from dengine_sm.application._types.misfits import IS_REPLAYING
 from dengine_sm.application._types.zones import FIXED, in_zone, name_of
 
 EPOCH = plain_class(datetime).fromtimestamp(0, UTC)
@@ -28,9 +29,10 @@ _INTEGER_LIMIT = 10**_INTEGER_DIGITS
 def with_class(value: Any) -> str:
     """Show a refused value, and name its class unless the `repr` makes that plain."""
     text, cls = f"{value!r:.80}", type(value)
-    if cls.__module__ == "builtins" or re.match(rf"[\w.<>]*\b{re.escape(cls.__name__)}\b", text):
+    if cls.__module__ == "builtins" or IS_REPLAYING.get():
         return text
-    return f"{text} of the class {cls.__name__}"
+    is_named = re.match(rf"[\w.<>]*\b{re.escape(cls.__name__)}\b", text)
+    return text if is_named else f"{text} of the class {cls.__name__}"
 
 
 def identity(value: Any) -> Any:

@@ -3,6 +3,7 @@
 import dataclasses
 import re
 from collections.abc import Sequence
+from contextvars import Context
 from decimal import Decimal
 from typing import Annotated, Literal, NamedTuple
 
@@ -13,6 +14,7 @@ from support.applications import node_of
 from typing_extensions import TypedDict
 
 from dengine_sm import CommandFailed, Machine, Secret, command, query
+from dengine_sm.application._types.misfits import IS_REPLAYING
 from dengine_sm.application._types.values import call_codec, type_of
 
 WRONG = "expected Decimal, observed 1.5"
@@ -154,3 +156,9 @@ async def test_arguments_rows_and_results_name_the_field(tmp_path):
 def test_a_class_that_the_repr_hides_is_named(hint, value):
     with pytest.raises(TypeError, match=re.escape(f"observed {value!r} of the class Safe")):
         call_codec(type_of(hint, {})).encode(type("Safe", (type(value),), {})(value))
+
+
+def test_a_replayed_refusal_keeps_its_text():
+    (replay := Context()).run(IS_REPLAYING.set, True)
+    with pytest.raises(TypeError, match=r"observed 'a'$"):
+        replay.run(call_codec(type_of(str, {})).encode, type("Safe", (str,), {})("a"))
