@@ -25,6 +25,9 @@ _HEAD_LINES = 20
 """How many lines that are not blank are read to tell the format."""
 _GZIP = b"\x1f\x8b"
 _OF_APPLICATION = re.compile(rb'\s*{\s*"(machine|field)"\s*:(?!.*"op"\s*:)')
+_OBJECT = re.compile(r"""{\s*(["']|$)""")
+_INNER_ARRAY = re.compile(r"\A(.*[^}\n]\n)*.*\[\n{.*},\n")
+"""An array with an item on each line, before any line of JSON. Only its last item would load."""
 _IS_OF_APPLICATION = (
     "the file is the dump of an application, and load takes only keys and values. "
     "To copy an application, use backup and restore"
@@ -70,8 +73,10 @@ def examine(path: Path) -> LoadFile:
     with suppress(StorageError):
         if any(_OF_APPLICATION.match(text) for _, text in file.read(0, 1)):
             raise click.UsageError(_IS_OF_APPLICATION)
+        if file.items is None and _INNER_ARRAY.search("\n".join(head)):
+            raise click.UsageError("the file has text around its JSON array; keep only the array")
         may_be_csv = file.items is None and any(re.search("[,;\t|]", text) for text in head)
-        if may_be_csv and not any(text[0] == "{" for text in _texts(path)):
+        if may_be_csv and not any(map(_OBJECT.match, _texts(path))):
             raise click.UsageError(_IS_CSV)
     return file
 

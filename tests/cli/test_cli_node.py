@@ -203,6 +203,9 @@ def test_a_json_array_is_loaded_and_resumed_by_items(
     [
         ("key,value\na,1\nb,2\n", 2, "looks like CSV"),
         ("\ufeffTitle\n\nkey;value\r\na;1\r\n", 2, "looks like CSV"),
+        ("{3F25-04E0},1\n", 2, "looks like CSV"),
+        ('{"items": [\nPUT,\nPUT\n]}', 2, "text around its JSON array"),
+        ("// exported\n[\nPUT,\nPUT\n]", 2, "text around its JSON array"),
         ("[\nPUT,\nPUT\n", 2, "JSON array: Expecting ',' delimiter: line 4"),
         ("[\n" + "PUT,\n" * 30 + "PUT\n]", 2, "JSON array: it is larger than"),
         ('[{"field": "orders", "key": 1}]', 2, "dump of an application"),
