@@ -94,6 +94,7 @@ def test_nothing_is_guessed(books, file, capsys):
 def test_a_file_that_cannot_be_read_stops_the_import(books, file):
     for text, error, message in [
         ("", csv.Error, "a first row"),
+        ("id,customer,day,amount,note\n1,Ann,2030-01-31,12,50\n", csv.Error, "names only"),
         (f"day,{HEADER}", csv.Error, "a first row"),
         (f'{HEADER}1,"Ann,2030-01-31,5\n2,Ben,2030-01-31,5\n', csv.Error, "line 2: "),
         (f"{HEADER}1,Zoë,2030-01-31,5\n", UnicodeError, "utf-8"),

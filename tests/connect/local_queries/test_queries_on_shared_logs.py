@@ -230,12 +230,13 @@ def test_a_query_on_a_distant_log_does_not_wait_for_an_earlier_barrier(cluster, 
     monkeypatch.setattr(EtcdStore, "tail", first_is_slow)
     with ThreadPoolExecutor(2) as pool:
         try:
-            pool.submit(reader.query, Notes.count)
-            begun.wait()
+            first = pool.submit(reader.query, Notes.count)
+            until(lambda: begun.is_set() or first.done())
             other.execute(Notes.add)
             assert pool.submit(reader.query, Notes.count).result(20) == 1
         finally:
             gate.set()
+        assert first.result() == 1
 
 
 def test_the_late_answer_to_a_barrier_does_not_hide_a_later_command(cluster, monkeypatch):
