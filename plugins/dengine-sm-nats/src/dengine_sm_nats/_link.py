@@ -288,7 +288,9 @@ class Link(Client):
 
     async def _flush_pending(self, force_flush: bool = False) -> Any:
         """Never wait for a full buffer: that wait has no limit, and a request awaits its answer."""
-        return await super()._flush_pending()
+        if self._flush_queue is None or not self._flush_queue.full():  # else a flush is due anyway
+            return await super()._flush_pending()
+        return None
 
     async def request_slowly(self, subject: str) -> Msg:
         """Ask another client, which may be busy, and wait a second."""
