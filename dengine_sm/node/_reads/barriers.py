@@ -38,7 +38,7 @@ class ReadBarriers:
     def join_next(self) -> asyncio.Future[None]:
         """Return a future that is done when all commands acknowledged until now are applied."""
         self._readers.append(reader := asyncio.get_running_loop().create_future())
-        if len(self._readers) == 1:
+        if len(self._readers) == 1 or not self._running:
             self._schedule()
         return reader
 
@@ -54,10 +54,16 @@ class ReadBarriers:
             self._timer = asyncio.get_running_loop().call_at(due_s, self._begin)
 
     def _begin(self) -> None:
-        self._running.add(asyncio.create_task(self._run()))
+        self._running.add(task := asyncio.create_task(self._run()))
+        task.add_done_callback(self._end)
+
+    def _end(self, task: asyncio.Task[None]) -> None:
+        self._running.discard(task)
+        if not task.cancelled():
+            self._schedule()
 
     async def _run(self) -> None:
-        now, task = asyncio.get_running_loop().time, asyncio.current_task()
+        now = asyncio.get_running_loop().time
         readers, self._readers = self._readers, []
         self._began_s = began_s = now()
         try:
@@ -70,6 +76,3 @@ class ReadBarriers:
             settle(readers, exc)
         else:
             settle(readers, None)
-        finally:
-            self._running -= {task}
-        self._schedule()

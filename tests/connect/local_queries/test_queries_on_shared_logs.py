@@ -239,6 +239,17 @@ def test_a_query_on_a_distant_log_does_not_wait_for_an_earlier_barrier(cluster, 
         assert first.result() == 1
 
 
+def test_a_query_does_not_wait_out_the_timeout_of_a_later_one(cluster, monkeypatch):
+    (reader := cluster("a")).query(Notes.count)
+    link, began_s = reader._local()._barriers, time.monotonic()
+    monkeypatch.setattr(link, "_timeout_s", 0.2)
+
+    with ThreadPoolExecutor(1) as pool, (later := primary_link._Barrier()).lock:
+        link._barriers[later] = None
+        with pytest.raises(ClientError, match="no result within"):
+            pool.submit(link.refresh, began_s - 1e-6, began_s).result(20)
+
+
 def test_the_late_answer_to_a_barrier_does_not_hide_a_later_command(cluster, monkeypatch):
     other, _, reader = cluster("b"), cluster("a"), cluster("a")
     reader.query(Notes.count)

@@ -20,7 +20,7 @@ class HeldLog:
 
     async def advance(self, seconds):
         self.now_s += seconds
-        for _ in range(5):
+        for _ in range(8):
             await asyncio.sleep(0)
 
 
@@ -33,6 +33,7 @@ def run_with(round_trips_s, steps):
             await log.advance(seconds)
             log.barriers.pop().set_result(0)
             await reader
+            await log.advance(0)
         await steps(log, barriers)
 
     with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
@@ -76,3 +77,20 @@ def test_a_barrier_answers_only_the_reads_that_came_before_it():
         assert (last.done(), len(log.barriers)) == (False, 3)
 
     run_with([0.03] * 20, steps)
+
+
+def test_reads_go_on_after_a_cancelled_barrier():
+    async def steps(log, barriers):
+        barriers.join_next()
+        await log.advance(0)
+        waiting = barriers.join_next()
+        log.barriers.pop().cancel()
+        await log.advance(0)
+
+        later = barriers.join_next()
+        await log.advance(0)
+        log.barriers.pop().set_result(0)
+
+        assert await asyncio.gather(waiting, later) == [None, None]
+
+    run_with([], steps)

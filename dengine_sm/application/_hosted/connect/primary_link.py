@@ -30,6 +30,16 @@ class _Barrier:
         self.began_s, self.thread = time.monotonic(), threading.get_ident()
         self.lock = threading.RLock()
 
+    def wait(self, end_s: float) -> bool:
+        """Tell whether the barrier ends before a monotonic time."""
+        try:
+            return self.lock.acquire(timeout=max(0.0, end_s - time.monotonic()))
+        finally:
+            try:  # noqa: SIM105 - Ctrl-C may come just after `acquire`, or on entering `suppress`
+                self.lock.release()
+            except RuntimeError:
+                pass
+
 
 class PrimaryLink:
     """A connection's link to the primary worker's feed socket; any thread may use it.
@@ -46,6 +56,7 @@ class PrimaryLink:
         self._client, self._watching = self._new_client(), self._new_client()
         self._barriers: dict[_Barrier, None] = {}
         """The read barriers under way, the oldest first."""
+        self._choosing = threading.RLock()
         self._idle: list[CommandClient] = []
         """The connections that earlier read barriers have left."""
         self._lock = threading.RLock()
@@ -91,11 +102,11 @@ class PrimaryLink:
             began_s: when the query began; the timeout counts from that time.
         """
         while self._barrier_s <= since_s:
-            other = self._barrier_to_await(since_s) if self._barriers else None
-            if other is None or time.monotonic() > began_s + self._timeout_s:
-                self._make_barrier(began_s)
-                return
-            with other.lock:
+            with (own := _Barrier()).lock:
+                if (other := self._choose(own, since_s, began_s)) is own:
+                    self._make_barrier(own, began_s)
+                    return
+            if other is not None and other.wait(began_s + self._timeout_s):
                 self._barriers.pop(other, None)  # Ctrl-C may have kept its thread from that
         if self._wanted is not self._reached:
             with self._lock:
@@ -103,27 +114,35 @@ class PrimaryLink:
                     self._ask(Request.POSITION, 0, began_s)
                     self._reached = wanted
 
-    def _barrier_to_await(self, since_s: float) -> _Barrier | None:
-        """Return a barrier that began after `since_s`, or the oldest one if no more may begin."""
-        # A signal handler's query must not wait for the barrier that it has interrupted.
-        others = [one for one in self._barriers.copy() if one.thread != threading.get_ident()]
-        oldest = others[0] if len(others) >= _MOST_BARRIERS else None
-        return next((one for one in others if one.began_s > since_s), oldest)
+    def _choose(self, own: _Barrier, since_s: float, began_s: float) -> _Barrier | None:
+        """Return the barrier that a query waits for or makes; None if it needs none any more.
 
-    def _make_barrier(self, began_s: float) -> None:
-        with (barrier := _Barrier()).lock:
-            try:
-                client = self._idle.pop()
-            except IndexError:  # a check beforehand is no use, as other threads pop too
-                client = self._new_client()
-            try:
-                self._barriers[barrier] = None
-                self._ask_for_barrier(client, began_s)
-            finally:
-                self._barriers.pop(barrier, None)
-                self._idle.append(client)
-                if self._is_closed:
-                    client.close()
+        That is one which began after `since_s`, or the oldest if no more may begin, or else `own`.
+        """
+        with self._choosing:
+            # A signal handler's query must not wait for the barrier that it has interrupted.
+            others = [one for one in self._barriers.copy() if one.thread != own.thread]
+            if self._barrier_s > since_s:
+                return None
+            recent = [one for one in others if one.began_s > since_s]
+            has_time = own.began_s < began_s + self._timeout_s  # otherwise `_send` raises at once
+            if has_time and (recent or len(others) >= _MOST_BARRIERS):
+                return (recent or others)[0]
+            self._barriers[own] = None
+            return own
+
+    def _make_barrier(self, barrier: _Barrier, began_s: float) -> None:
+        try:
+            client = self._idle.pop()
+        except IndexError:  # a check beforehand is no use, as other threads pop too
+            client = self._new_client()
+        try:
+            self._ask_for_barrier(client, began_s)
+        finally:
+            self._idle.append(client)
+            self._barriers.pop(barrier, None)
+            if self._is_closed:
+                client.close()
 
     def _ask_for_barrier(self, client: CommandClient, began_s: float) -> None:
         """Wait for a read barrier without the link's lock, which other queries need meanwhile."""
