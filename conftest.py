@@ -7,9 +7,13 @@ import logging
 import os
 import signal
 import sys
+import sysconfig
 from collections.abc import Iterator
+from functools import cache
 from importlib.util import find_spec
+from itertools import filterfalse
 from pathlib import Path
+from types import SimpleNamespace
 
 import hypothesis
 import pytest
@@ -28,6 +32,7 @@ hypothesis.settings.register_profile(
 )
 hypothesis.settings.load_profile("untimed")
 
+_SITE_PACKAGES = sysconfig.get_path("purelib")
 _MISSING_BACKENDS = [name for name in ("lmdb", "rocksdb") if not find_spec(f"dengine_sm_{name}")]
 collect_ignore = [f"plugins/dengine-sm-{name}" for name in _MISSING_BACKENDS]
 
@@ -44,6 +49,12 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     for name in _MISSING_BACKENDS:
         if name in item.name:
             pytest.skip(f"needs dengine-sm-{name}")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection() -> None:
+    """Collect garbage rarely while the test modules load, because nearly all objects stay."""
+    gc.set_threshold(200_000)
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
@@ -90,28 +101,57 @@ def _private_caches(tmp_path_factory: pytest.TempPathFactory) -> None:
     os.environ["DENGINE_SM_CACHE_DIR"] = str(tmp_path_factory.mktemp("caches"))
 
 
-class _SysWithout:
-    """Stands for `sys`, but lists fewer modules."""
-
-    def __init__(self, hidden: set[str]) -> None:
-        self._hidden = hidden
+class _Sys(SimpleNamespace):
+    """Stands for `sys`, except for the attributes that it is given."""
 
     def __getattr__(self, name: str) -> object:
         return getattr(sys, name)
 
-    @property
-    def modules(self) -> dict[str, object]:
-        return {name: one for name, one in sys.modules.copy().items() if name not in self._hidden}
-
 
 @pytest.fixture(autouse=True, scope="module")
 def _without_other_tests(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Count no other test module as code of this module's application.
+    """Count no other test module as code of this module's application, and skip the libraries.
 
-    A connection or node hashes the file of each loaded module, and pytest loads hundreds of them.
+    Each new machine class and connection looks at all loaded modules, and hashes those that are no
+    libraries. pytest loads thousands of libraries' modules, and hundreds of test modules.
     """
-    tests = {name for name in [*sys.modules] if name.rpartition(".")[2].startswith("test_")}
+    loaded = sys.modules.copy()
+    tests = {name for name in loaded if name.rpartition(".")[2].startswith("test_")}
+    tests.discard(request.module.__name__)
+    unlisted = tests | {name for name in loaded if name.partition(".")[0] in _libraries()}
+
+    def copy() -> dict[str, object]:
+        modules = sys.modules.copy()
+        return {name: modules[name] for name in filterfalse(unlisted.__contains__, modules)}
+
+    def get(name: str) -> object:
+        return None if name in tests else sys.modules.get(name)
+
     with pytest.MonkeyPatch.context() as patch:
-        hidden = tests - {request.module.__name__}
-        patch.setattr("dengine_sm._base.module_digests.sys", _SysWithout(hidden))
+        modules = SimpleNamespace(copy=copy, get=get)
+        patch.setattr("dengine_sm._base.module_digests.sys", _Sys(modules=modules))
+        yield
+
+
+@cache
+def _libraries() -> set[str]:
+    """Return the top-level names of the standard library and of others' installed packages."""
+    installed = (one for one in os.listdir(_SITE_PACKAGES) if not one.startswith("dengine_sm"))
+    return {*sys.stdlib_module_names, *installed}
+
+
+class _SysWithoutSitePackages(_Sys):
+    @property
+    def path(self) -> list[str]:
+        return [one for one in sys.path if one != _SITE_PACKAGES]
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _unchanging_environment() -> Iterator[None]:
+    """Spare each search for a plugin its look at whether a package of this environment changed.
+
+    The tests install their plugins into other directories, which the loader still watches.
+    """
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("dengine_sm._base.installation.sys", _SysWithoutSitePackages())
         yield
