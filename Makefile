@@ -1,27 +1,37 @@
-# `make run` and `make test` are all that a fresh clone needs; both create .venv once.
+# `make run` and `make test` are all that a fresh clone needs; each installs what it needs into .venv.
 
 PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
+# Each of these files says that a step of the installation is complete.
+DEMO_INSTALLED := $(VENV)/installed-demo.txt
+LMDB_INSTALLED := $(VENV)/installed-lmdb.txt
 INSTALLED := $(VENV)/installed.txt
 UV := .venv-uv/bin/uv
 PLUGINS := $(wildcard plugins/*)
+LMDB := plugins/dengine-sm-lmdb
 ROCKSDB := plugins/dengine-sm-rocksdb
-FREE_THREADED = $(shell $(PYTHON) -c 'import sys; print("yes" * ("t" in sys.abiflags))')
+SQLITE := plugins/dengine-sm-sqlite
+FREE_THREADED = $(shell $(BIN)/python -c 'import sys; print("yes" * ("t" in sys.abiflags))')
 # The locked packages that have no wheels for free-threaded Python, or need one that has none.
 NEED_THE_GIL := btrees gevent grpcio lmdb persistent psycopg-binary zodb zope-deferredimport zope-proxy
-LEFT_OUT = [a-z-]*rocks $(if $(FREE_THREADED),$(NEED_THE_GIL))
-LEFT_OUT_PLUGINS = $(ROCKSDB) $(if $(FREE_THREADED),plugins/dengine-sm-lmdb)
+ROCKSDB_BINDINGS := [a-z-]*rocks
+LEFT_OUT = $(ROCKSDB_BINDINGS) $(if $(FREE_THREADED),$(NEED_THE_GIL))
+OTHER_PLUGINS = $(filter-out $(ROCKSDB) $(SQLITE) $(if $(FREE_THREADED),$(LMDB)),$(PLUGINS))
 PROJECTS := '.[dev]' $(PLUGINS:%='%[test]')
-PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check
-INSTALL_LOCKED = $(PIP_INSTALL) --require-hashes --no-build-isolation
+DEMO_PROJECTS := '.[conformance]' $(ROCKSDB) $(SQLITE)
+INSTALL := sh requirements/install.sh $(VENV) --no-deps --no-build-isolation
+INSTALL_LOCKED := $(INSTALL) --require-hashes
 # Type checkers cannot follow the import hook of the default editable mode.
-INSTALL_OURS = $(PIP_INSTALL) --no-deps --no-build-isolation --config-settings editable_mode=compat
+INSTALL_OURS := $(INSTALL) --config-settings editable_mode=compat
+# `$(call only,PACKAGES) LOCK` prints the entries of those packages, and `without` all others.
+only = sed -n $(1:%=-e '/^%/,/ via/p')
+without = sed $(1:%=-e '/^%/,/ via/d')
 
 # Half as many again as there are cores: many tests wait for other processes.
 WORKERS ?= $(shell $(PYTHON) -c 'import os; print(max(2, (os.cpu_count() or 1) * 3 // 2))')
 PYTEST_ARGS ?= -n $(WORKERS) --dist worksteal
-PYTEST = $(BIN)/python -m pytest $(PYTEST_ARGS)
+PYTEST = bash tests/in_memory.sh $(BIN)/python -m pytest $(PYTEST_ARGS)
 
 # Containers often set it. The tests start many processes, and each would compile everything.
 unexport PYTHONDONTWRITEBYTECODE
@@ -29,11 +39,12 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: run test test-kernel test-slow test-python test-threads bytecode test-all test-latest test-lowest docs reference bench mutants types lint format lock upgrade proto clean
 
 # `make run BACKEND=lmdb` for another backend.
-run: $(INSTALLED)
+run: $(DEMO_INSTALLED) $(if $(filter lmdb,$(BACKEND)),$(LMDB_INSTALLED))
 	$(BIN)/python examples/run_demo.py $(BACKEND:%=--backend %)
 
 # The fast tier touches every package and plugin. The slow tier has all other tests.
-test: lint
+test: $(INSTALLED)
+	@$(MAKE) --no-print-directory -j2 lint bytecode
 	$(PYTEST) -m 'not slow'
 
 # The fast tests of the kernel, which is the first tier of the packages in CONTRIBUTING.md.
@@ -44,14 +55,14 @@ test-kernel: $(INSTALLED)
 test-slow: $(INSTALLED)
 	$(PYTEST) -m slow
 
-# The fast tests that depend most on the interpreter, for a look at another Python:
+# The tests that depend most on the interpreter, for a look at another Python:
 # `make test-python PYTHON=python3.14 VENV=.venv-3.14`.
 test-python: $(INSTALLED)
-	$(PYTEST) -m 'not slow' tests/application tests/connect/test_connect.py \
+	$(PYTEST) -m 'not slow or every_python' tests/application tests/connect/test_connect.py \
 	  tests/simple/test_plain.py tests/simple/test_simple_names.py \
 	  $(patsubst %,--ignore-glob='*%*',_deploy _older_ _rolled_back _schema _http _ways_to_call)
 
-# The fast tests that depend most on threads and reference counts, for free-threaded Python:
+# The tests that depend most on threads and reference counts, for free-threaded Python:
 # `make test-threads PYTHON=python3.14t VENV=.venv-3.14t`.
 THREAD_TESTS := tests/test_free_threading.py tests/storage/test_memory.py tests/application/tasks \
   $(patsubst %,tests/application/containers/test_%.py,differential in_place row_cache row_shortcuts) \
@@ -62,11 +73,14 @@ THREAD_TESTS := tests/test_free_threading.py tests/storage/test_memory.py tests/
   tests/connect/calls/test_execute_many.py tests/connect/local_queries/test_local_queries.py \
   plugins/dengine-sm-sqlite/tests/test_sqlite.py
 test-threads: $(INSTALLED)
-	$(PYTEST) -m 'not slow' $(THREAD_TESTS)
+	$(PYTEST) -m 'not slow or every_python' $(THREAD_TESTS)
 
 # Compiles what the tests import; otherwise every worker does, at the same time.
-bytecode: $(INSTALLED)
-	-$(BIN)/python -m pytest --collect-only >/dev/null
+bytecode: $(VENV)/compiled.txt
+$(VENV)/compiled.txt: $(INSTALLED)
+	@echo "Compiling the tests"
+	-@$(BIN)/python -m pytest --collect-only -qq >/dev/null
+	@touch $@
 
 types: $(INSTALLED)
 	$(BIN)/mypy
@@ -93,7 +107,7 @@ test-all: test test-slow
 test-latest:
 	$(PYTHON) -m venv --clear .venv-latest
 	.venv-latest/bin/python -m pip install --quiet --disable-pip-version-check $(PROJECTS:%=-e %)
-	touch .venv-latest/installed.txt
+	touch .venv-latest/installed-demo.txt .venv-latest/installed.txt
 	$(MAKE) VENV=.venv-latest test test-slow
 
 # The oldest version of every direct dependency that the pyproject.toml files allow. Use Python 3.11:
@@ -120,7 +134,7 @@ mutants: $(INSTALLED)
 
 # `make lock` adds what a changed pyproject.toml needs, and keeps the other versions; `make upgrade`
 # takes the newest version of everything. setuptools has a file of its own: it must be there before
-# packages without wheels are built.
+# packages without wheels are built. demo.txt is the part of dev.txt that `make run` needs.
 upgrade: LOCK_ARGS := --upgrade
 UV_COMPILE = $(UV) pip compile --quiet --universal --python-version 3.11 \
   --generate-hashes --custom-compile-command 'make lock' $(LOCK_ARGS) \
@@ -128,6 +142,8 @@ UV_COMPILE = $(UV) pip compile --quiet --universal --python-version 3.11 \
 lock upgrade: $(UV)
 	printf -- '-e %s\n' $(PROJECTS) | $(UV_COMPILE) -o requirements/dev.txt -
 	echo setuptools | $(UV_COMPILE) -c requirements/dev.txt -o requirements/build.txt -
+	printf -- '-e %s\n' $(DEMO_PROJECTS) | $(UV_COMPILE) -c requirements/dev.txt -o requirements/demo.txt -
+	echo uv | $(UV_COMPILE) -o requirements/uv.txt -
 
 $(UV):
 	$(PYTHON) -m venv --clear .venv-uv
@@ -147,25 +163,56 @@ proto:
 	  --descriptor_set_out=dengine_sm/etcd/api.binpb \
 	  auth.proto kv.proto rpc.proto lock.proto election.proto
 
-$(INSTALLED): requirements/build.txt requirements/dev.txt pyproject.toml $(PLUGINS:%=%/pyproject.toml)
+$(DEMO_INSTALLED): $(wildcard requirements/*.txt) pyproject.toml $(PLUGINS:%=%/pyproject.toml)
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
 	  echo "$(PYTHON) is $$($(PYTHON) --version 2>&1); Python 3.11 or newer is needed:" \
 	    "make PYTHON=/path/to/python3.11" >&2; exit 1; }
-	$(PYTHON) -m venv --clear $(VENV)
-	$(PIP_INSTALL) --require-hashes -r requirements/build.txt
-	@# RocksDB's bindings have no wheels for the newest Python, so they come last, and may fail.
-	sed $(LEFT_OUT:%=-e '/^%/,/# via/d') requirements/dev.txt >$(VENV)/with-wheels.txt
-	$(INSTALL_LOCKED) -r $(VENV)/with-wheels.txt
-	$(INSTALL_OURS) -e . $(patsubst %,-e %,$(filter-out $(LEFT_OUT_PLUGINS),$(PLUGINS)))
-	@if [ -n "$(FREE_THREADED)" ]; then \
-	  echo "Free-threaded Python: continuing without LMDB and RocksDB"; \
-	elif $(INSTALL_LOCKED) -r requirements/dev.txt 2>$(VENV)/rocksdb.log; then \
-	  echo "Installing $(ROCKSDB)"; $(INSTALL_OURS) -e $(ROCKSDB); \
-	else \
+	@echo "Creating $(VENV)"
+	@rm -f $@
+	@$(PYTHON) -m venv --clear $(VENV)
+	@echo "Installing the dependencies of the core and the conformance kit, from requirements/demo.txt"
+	@$(INSTALL_LOCKED) -r requirements/build.txt
+	@$(call without,$(ROCKSDB_BINDINGS)) requirements/demo.txt >$(VENV)/selected.txt
+	@$(INSTALL_LOCKED) -r $(VENV)/selected.txt
+	@echo "Installing dengine-sm, with its plugins for RocksDB and SQLite"
+	@if $(call install_rocksdb_bindings,demo); then rocksdb='-e $(ROCKSDB)'; else rocksdb=; \
 	  echo "RocksDB's binding did not install (see $(VENV)/rocksdb.log); continuing without it"; \
-	fi
-	$(BIN)/python -m pip check
+	fi; \
+	$(INSTALL_OURS) -e . -e $(SQLITE) $$rocksdb
 	@touch $@
+
+# RocksDB's bindings have no wheels for the newest or a free-threaded Python, so this step may fail.
+install_rocksdb_bindings = $(call only,$(ROCKSDB_BINDINGS)) requirements/$(1).txt >$(VENV)/selected.txt && \
+  $(BIN)/python -c 'import sys; sys.exit("t" in sys.abiflags and "RocksDB needs the GIL")' 2>$(VENV)/rocksdb.log && \
+  $(INSTALL_LOCKED) -r $(VENV)/selected.txt 2>$(VENV)/rocksdb.log
+
+# An interrupted step can leave half of a package. So the later steps move the first step's file
+# away while they run, and after an interruption `make` starts again with an empty environment.
+BEGIN_STEP = mv $(DEMO_INSTALLED) $(VENV)/installing.txt
+END_STEP = mv $(VENV)/installing.txt $(DEMO_INSTALLED) && touch $@
+
+$(LMDB_INSTALLED): $(DEMO_INSTALLED)
+	@echo "Installing the plugin for LMDB"
+	@$(BEGIN_STEP)
+	@$(call only,lmdb) requirements/dev.txt >$(VENV)/selected.txt
+	@$(INSTALL_LOCKED) -r $(VENV)/selected.txt
+	@$(INSTALL_OURS) -e $(LMDB)
+	@$(END_STEP)
+
+$(INSTALLED): $(DEMO_INSTALLED)
+	@echo "Installing the packages for development, from requirements/dev.txt"
+	@$(BEGIN_STEP)
+	@$(call without,$(LEFT_OUT)) requirements/dev.txt >$(VENV)/selected.txt
+	@$(INSTALL_LOCKED) -r $(VENV)/selected.txt
+	@# The tests of the RocksDB plugin use both of its bindings.
+	@if $(BIN)/python -c 'import dengine_sm_rocksdb' 2>/dev/null; then \
+	  $(call install_rocksdb_bindings,dev) || \
+	  echo "RocksDB's second binding did not install (see $(VENV)/rocksdb.log); continuing without it"; \
+	fi
+	@echo "Installing the other plugins$(if $(FREE_THREADED), except LMDB (it needs the GIL))"
+	@$(INSTALL_OURS) $(OTHER_PLUGINS:%=-e %)
+	@$(BIN)/python -m pip check
+	@$(END_STEP)
 
 clean:
 	rm -rf .venv .venv-* build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
