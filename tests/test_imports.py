@@ -38,6 +38,7 @@ def test_a_package_gives_at_first_use_what_it_shows_to_type_checkers(package):
     assert {*module.__all__} <= {*dir(module)}
 
 
+@pytest.mark.slow
 def test_each_public_module_can_be_the_first_import():
     """A fork stands in for a new process, which would import the standard library each time."""
     code = """
@@ -52,6 +53,7 @@ for one in pkgutil.iter_modules(dengine_sm.__path__, "dengine_sm."):
     python(code)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "unwanted"),
     [
@@ -118,6 +120,7 @@ def test_an_old_path_gives_the_moved_module_itself():
         assert module.__spec__.name == new
 
 
+@pytest.mark.slow
 def test_a_moved_module_is_still_an_attribute_of_its_package():
     assert (
         python("import dengine_sm; print(dengine_sm.session.Session is dengine_sm.Session)")

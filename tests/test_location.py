@@ -75,6 +75,7 @@ def add(where, **options):
         return counter.execute(Counter.add)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["{{project}}", "$(project)"])
 def test_an_explicit_path_may_look_like_a_template(name, monkeypatch):
     assert add(f"./{name}/data") == 1
@@ -142,6 +143,7 @@ def test_a_variable_is_percent_encoded_in_the_login(authority, value, expected, 
     assert parse(text).text == text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["postgresql", "nats", "etcd"])
 def test_a_plugin_gets_each_character_of_a_password(scheme, monkeypatch):
     unchanged, encoded = "!$&'()*+,;=:-._~^|{}<>`\"ü€", "/?#@%[]\\ \t\u2100\uff1a"
@@ -174,6 +176,7 @@ def test_the_address_of_a_database_never_becomes_a_directory(address, caplog):
     assert os.listdir() == ["node.toml"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [URL, ADDRESSES[0], "db:5432"])
 def test_such_a_directory_with_data_opens_with_a_warning(name, caplog):
     add("data/")
@@ -292,6 +295,7 @@ def test_config_check_refuses_what_run_refuses(text, problem):
     assert cli("run", "--config", file, code=None).exit_code in (3, 4)
 
 
+@pytest.mark.slow
 def test_a_directory_takes_its_backend_from_connect_and_remembers_it():
     def backend(**options):
         with connect(Counter, "data/", **options) as counter:

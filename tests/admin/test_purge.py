@@ -128,6 +128,7 @@ def test_a_purge_that_was_killed_is_finished_by_the_next(tmp_path, backend, step
     assert holders(tmp_path) == []
 
 
+@pytest.mark.slow
 def test_a_purge_waits_for_a_drop_and_then_erases_its_values(tmp_path):
     before = site(User="fax: str = ''")
     with connect(before, tmp_path) as live:

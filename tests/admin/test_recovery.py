@@ -174,6 +174,7 @@ async def test_the_log_leaves_room_for_the_state(
         await node.take_snapshot()
 
 
+@pytest.mark.slow
 async def test_a_state_without_room_goes_on_when_there_is_some(tmp_path: Path) -> None:
     async with node_on(tmp_path, "journal") as node, asyncio.timeout(30):
         await put(node, 0)
@@ -277,6 +278,7 @@ async def test_a_vanished_row_does_not_vanish_from_snapshots(tmp_path: Path, kin
         [*complete_rows(without_catalog)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["sqlite", "lmdb"])
 async def test_a_damaged_key_is_not_absent_after_a_start(tmp_path: Path, backend: str) -> None:
     await fill(tmp_path, backend)
@@ -299,6 +301,7 @@ async def test_an_older_log_is_refused_though_the_state_is_not_used(tmp_path: Pa
         await node_on(directory, "file").start()
 
 
+@pytest.mark.slow
 async def test_damaged_snapshots_are_replaced_after_a_start(tmp_path: Path) -> None:
     await fill(tmp_path, "journal")
     for path in [*tmp_path.glob("snapshots/*/rows.cbor"), tmp_path / "snapshots" / ".stray"]:
@@ -312,6 +315,7 @@ async def test_damaged_snapshots_are_replaced_after_a_start(tmp_path: Path) -> N
         await check(node, 201, "from the new snapshot")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("from_state", [False, True])
 async def test_a_recovery_keeps_all_that_is_left(tmp_path: Path, from_state: bool) -> None:
     await fill(tmp_path, "sqlite")
@@ -325,6 +329,7 @@ async def test_a_recovery_keeps_all_that_is_left(tmp_path: Path, from_state: boo
         await check(node, 200, "after the recovery")
 
 
+@pytest.mark.slow
 async def test_a_state_that_was_touched_after_a_kill_is_recovered(tmp_path: Path) -> None:
     stamp = pytest.importorskip("dengine_sm_sqlite._stamp")
     await fill(tmp_path, "sqlite")

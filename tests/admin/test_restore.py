@@ -185,6 +185,7 @@ async def test_a_bump_raises_the_revision_and_ends_old_watches(tmp_path: Path, k
         await node.take_snapshot()
 
 
+@pytest.mark.slow
 def test_backups_go_through_pipes_and_a_plain_restore_warns(tmp_path: Path) -> None:
     restore(io.BytesIO(exported([KeyValue(b"a", b"1", 2, 2, 1, 0)], [], 2)), tmp_path / "first")
     os.mkfifo(pipe := tmp_path / "pipe")

@@ -92,6 +92,7 @@ def test_it_counts_what_it_compares_and_changes_nothing(where, tmp_path):
     assert "hunter2" not in str(found)
 
 
+@pytest.mark.slow
 def test_a_changed_rule_a_general_check_and_an_exception_fail_it(where):
     run(Till, where, b"101")
     refund = run(Till, where, b"-30")
@@ -105,6 +106,7 @@ def test_a_changed_rule_a_general_check_and_an_exception_fail_it(where):
     assert re.search(rf"AttributeError .*tills.py.* {entry}", mistyped["problem"])
 
 
+@pytest.mark.slow
 def test_since_skips_an_earlier_incident(where):
     run(Till, where, b"100")
     edited_at, when = run(Dearer, where, b"100"), datetime.now(UTC).isoformat()
@@ -127,6 +129,7 @@ def test_since_leaves_out_a_checksum_that_begins_before_it(url, monkeypatch):
     assert replay(Picky, url, "--since", last - 1, code=NOT_COMPARED)["replayed"] == 2
 
 
+@pytest.mark.slow
 def test_a_raised_version_compares_only_its_own_commands(where):
     run(Till, where, b"100")
     assert "'till/1'" in replay(Raised, where, code=NOT_COMPARED)["problem"]

@@ -179,6 +179,8 @@ def test_a_strict_machine_refuses_a_cron_expression_with_seconds():
         program(source)
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 async def test_a_strict_machine_refuses_a_deploy_with_a_warning(tmp_path):
     token = "token: uuid.UUID = dataclasses.field(default_factory=uuid.uuid4)"
     await run(small_site(), tmp_path, "self.users.add(User('ann'))")

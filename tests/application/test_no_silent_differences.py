@@ -3,6 +3,7 @@
 import decimal
 import json
 
+import pytest
 from support.cli import cli
 from support.site import site, small_site
 
@@ -21,6 +22,8 @@ def test_a_blocking_client_carries_its_callers_decimal_context(tmp_path):
     assert observed == "('0.67', 30)"
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 def test_a_dump_by_old_code_has_the_newer_fields(tmp_path):
     old, new = small_site(), small_site(User="nick: str = ''", Site="motto: str = 'hi'")
     for machine, code in (old, "pass"), (new, "self.users[1] = User('ann', nick='a')"):

@@ -110,6 +110,7 @@ async def test_a_rule_that_deletes_after_a_week_never_harms_the_newest_state(
     assert "is failing" not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["log", "parts", "snapshots", ""])
 async def test_a_loss_is_reported_and_healed_at_the_next_check(backup, restored, kind, caplog):
     await backup.ship(2)
@@ -163,6 +164,7 @@ async def test_a_writer_finds_its_place_without_listing_the_whole_log(backup, mo
     assert 0 < len(listed) <= 64 and not {"list ", "list log"} & {*requests}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("goes_back", [False, True])
 async def test_a_restored_directory_uploads_no_state(backup, restored, goes_back, tmp_path):
     await backup.snapshot()

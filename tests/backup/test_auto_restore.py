@@ -188,6 +188,7 @@ async def test_a_refused_restore_leaves_the_writer_alone_and_the_directory_empty
     assert [path.name for path in files_in("b")] == ["LOCK"]
 
 
+@pytest.mark.slow
 async def test_a_new_version_of_a_custom_machine_learns_which_one_wrote_the_log(caplog):
     async with node_on("a") as node:
         await count_up(node)

@@ -219,6 +219,7 @@ async def test_a_directory_with_data_begins_with_a_snapshot(data, target):
     assert verify_archive(stream).last_included == layout.read_branch(target, 1).start
 
 
+@pytest.mark.slow
 async def test_a_snapshot_that_reads_back_damaged_covers_nothing(data, target, faults):
     async with node_on(data) as node:
         await put(node)
@@ -282,6 +283,7 @@ async def test_an_outage_keeps_the_log_and_is_logged_once(data, target, faults, 
     assert len(errors_in(caplog)) == caplog.text.count("works again") == 1
 
 
+@pytest.mark.slow
 async def test_a_restart_in_an_outage_reports_an_upper_bound(data, target, faults, caplog):
     async with node_on(data, target) as node:
         await shipped(node)
@@ -347,6 +349,7 @@ async def test_too_long_an_outage_leaves_a_recorded_gap(data, target, faults, ca
     assert listing(target, 2).snapshots == [last]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("history", "count"),
     [(None, 2), (HistorySection("1d"), 5), (HistorySection(max_bytes=70_000), 3)],
@@ -364,6 +367,7 @@ async def test_the_backup_obeys_the_retention(data, target, history, count):
     assert entries_in(target)
 
 
+@pytest.mark.slow
 async def test_a_restored_directory_opens_a_branch_and_the_old_writer_notices(data, target):
     restored = data.with_name("restored")
     async with node_on(data, target) as old:
@@ -421,6 +425,7 @@ def test_abandoning_commits_needs_both_until_and_take_over(data, target, source)
     assert [*layout.list_branches(target)] == [1, 2]
 
 
+@pytest.mark.slow
 async def test_a_writer_that_was_idle_or_stopped_reports_a_takeover(data, target, caplog):
     second, third = data.with_name("second"), data.with_name("third")
     async with node_on(data, target) as first:
@@ -512,6 +517,7 @@ async def test_the_backup_goes_on_after_a_recovery_that_lost_nothing(data, targe
     assert [one.term for one in entries_in(target)][-1] == 2
 
 
+@pytest.mark.slow
 async def test_an_empty_directory_does_not_start_beside_a_backup(data, target, faults):
     faults.is_down = True
     with pytest.raises(DataLossError, match=r"cannot be checked.*it is down"):
@@ -558,6 +564,7 @@ async def test_a_directory_with_data_waits_for_an_unmounted_disk(data, tmp_path)
         await shipped(node, last)
 
 
+@pytest.mark.slow
 def test_a_new_service_beside_an_empty_target_is_logged_or_forbidden(data, target, caplog):
     with (
         pytest.raises(DataLossError, match="holds no data"),
@@ -584,6 +591,7 @@ async def test_a_lost_log_is_reported_as_without_a_backup(data, target):
             await node_on(data, given).start()
 
 
+@pytest.mark.slow
 async def test_a_backup_is_changed_ended_and_not_begun_again_silently(data, target):
     other = new_target(data.with_name("other"))
     for given in (target, other, "off", None):

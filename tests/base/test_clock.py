@@ -46,6 +46,7 @@ async def test_a_wall_clock_that_jumps_expires_and_keeps_nothing(
         assert (await node.scan()).entries == ((b"back", b"1"),)
 
 
+@pytest.mark.slow
 async def test_restarts_neither_expire_early_nor_keep_for_ever(tmp_path: Path) -> None:
     """The boot clock of each life begins anew, as after a reboot."""
     async with node_on(tmp_path, clock=ManualClock()) as node:

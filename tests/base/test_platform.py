@@ -31,6 +31,7 @@ def mac(tmp_path):
     )
 
 
+@pytest.mark.slow
 def test_only_one_module_makes_platform_calls():
     calls = re.compile(r"os\.f(data)?sync\b|[\"']/proc\b|prctl|import fcntl|CLOCK_BOOTTIME")
     sources = [*ROOT.glob("dengine_sm/**/*.py"), *ROOT.glob("plugins/*/src/**/*.py")]

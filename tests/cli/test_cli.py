@@ -213,6 +213,7 @@ def test_ctrl_c_is_exit_code_130() -> None:
     assert (process.returncode, stderr) == (_exit_codes.INTERRUPTED, "interrupted\n")
 
 
+@pytest.mark.slow
 def test_a_command_loads_what_it_needs_and_no_plugin() -> None:
     code = (
         "import sys; from dengine_sm.cli import main\n"

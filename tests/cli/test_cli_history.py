@@ -208,6 +208,7 @@ def edited(tmp_path_factory):
     return data
 
 
+@pytest.mark.slow
 def test_counts_items_and_not_pages_or_moves(edited):
     observed = [one["rows"] for one in commits(edited, "--command", "do")]
 
@@ -232,6 +233,7 @@ def test_finds_a_key_as_people_type_it(edited, field, key, expected):
     assert expected == [line[2:] for line in found if line.startswith("  ")]
 
 
+@pytest.mark.slow
 def test_shows_some_changes_of_a_large_commit_and_any_single_one(edited):
     cleared = commits(edited, "--field", "users")[-1]
     added, deleted = commits(edited, "--field", "users", "--key", 2500)
@@ -241,6 +243,7 @@ def test_shows_some_changes_of_a_large_commit_and_any_single_one(edited):
     assert len(commits(edited, "--field", "users", "--key", 7)) == 1
 
 
+@pytest.mark.slow
 def test_filters_by_position_and_time(edited):
     found = commits(edited)
     first, last = found[3], found[5]
@@ -273,6 +276,7 @@ def test_refuses_a_filter_that_cannot_match(edited, words, text):
     assert text in result.stderr
 
 
+@pytest.mark.slow
 def test_the_changes_lead_to_the_state_of_a_model(tmp_path):
     rng, model, expected = random.Random(36), {}, []
     with connect(machine := site(IMPORTS, Site=FIELDS), tmp_path) as service:

@@ -296,6 +296,7 @@ def test_the_help_shows_one_spelling_and_every_command_in_a_group():
     assert listed.index("Plugins:\n  backends") < listed.index("Run a node:")
 
 
+@pytest.mark.slow
 def test_the_shell_completes_commands_and_options():
     def completed(line):
         env = {"COMP_WORDS": line, "COMP_CWORD": str(line.count(" "))}
@@ -307,6 +308,7 @@ def test_the_shell_completes_commands_and_options():
     assert completed("dengine-sm dump --ta") == ["plain,--target"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "place", ["missing/", "empty/", "$UNSET", "", "host=db dbname=shop password=hunter2"]
 )
@@ -325,6 +327,7 @@ def test_one_cause_has_one_exit_code(place):
     assert sorted(Path().rglob("*")) == before
 
 
+@pytest.mark.slow
 def test_reading_a_stopped_directory_changes_nothing():
     fill_shop(backend="sqlite")
     before = files_in(Path("data"))
@@ -338,6 +341,7 @@ def test_reading_a_stopped_directory_changes_nothing():
     assert files_in(Path("data")) == before
 
 
+@pytest.mark.slow
 def test_writing_to_a_stopped_directory_keeps_its_backend_history_and_backup(monkeypatch):
     Path("safe").mkdir()
     fill_shop(backend="sqlite", backup="safe", history=HistorySection("30d"))
@@ -355,6 +359,7 @@ def test_writing_to_a_stopped_directory_keeps_its_backend_history_and_backup(mon
         assert (shop.query(Shop.count), shop.status()["backend"]) == (4, "Shop on sqlite")
 
 
+@pytest.mark.slow
 def test_a_variable_does_not_take_a_command_from_a_directory_to_a_log(monkeypatch):
     fill_shop()
     monkeypatch.setenv("DENGINE_SM__LOG__URL", "postgresql://127.0.0.1:1/shop")

@@ -230,6 +230,7 @@ def test_another_format_is_refused_as_a_whole_and_a_stray_line_alone(
     assert len(node.events("scan", key, "--json")) == result.stderr.count("left out") == 2 - code
 
 
+@pytest.mark.slow
 def test_a_running_node_is_backed_up(node: RunningNode, tmp_path: Path) -> None:
     node.call("put", "f/1", "1", "--ttl", "1000")
     node.call("put", "f/2", "2" * 3_000_000)
@@ -246,6 +247,7 @@ def test_a_running_node_is_backed_up(node: RunningNode, tmp_path: Path) -> None:
     assert [0 < line.get("ttl_ms", 0) <= 1_000_000 for line in lines] == [True, True, False]
 
 
+@pytest.mark.slow
 def test_a_damaged_file_ends_where_the_damage_is(node: RunningNode, tmp_path: Path) -> None:
     lines = "".join(
         f'{{"op": "put", "key": "e/{number}", "value": "{os.urandom(9).hex()}"}}\n'

@@ -130,6 +130,7 @@ def test_a_periodic_command_can_be_removed(tmp_path, plan):
     assert code == 0, output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", ["machine-killed", "machine-nosnapshot-killed"])
 def test_logged_calls_are_replayed_with_the_class(case, tmp_path):
     with tarfile.open(Path(__file__).parents[1] / "releases/data/6286cdb.tar.xz") as archive:

@@ -240,6 +240,7 @@ async def unreliable(address: str) -> AsyncIterator[str]:
     assert cuts > 5
 
 
+@pytest.mark.slow
 async def test_an_observer_goes_on_where_its_connection_broke(
     server: NodeServer, client: Client
 ) -> None:
@@ -371,6 +372,7 @@ async def test_a_watch_of_forgotten_changes_is_refused(client: Client) -> None:
         await changes(client, 3, b"k")
 
 
+@pytest.mark.slow
 async def test_compaction_does_not_overtake_an_idle_watch(
     node: Node, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -69,6 +69,7 @@ def imported(tmp_path, monkeypatch):
         del sys.modules[file.stem]
 
 
+@pytest.mark.slow
 def test_only_a_function_whose_bytecode_is_read_loses_its_probes(imported):
     machine = imported(reads_code=READER).Machine()
     probes, expected = Probes([type(machine)]), machine.codes()

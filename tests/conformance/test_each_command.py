@@ -110,6 +110,7 @@ def test_a_command_that_changes_a_shared_object_is_found(verb, commands, seed, t
     assert sum("generate_snapshot_data" in line for line in finding.history) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("machine", [InItsOwnPool, InItsOwnThread, InTheEventLoop])
 def test_every_way_to_work_in_the_background_is_delayed(machine, tmp_path):
     (finding,) = findings_of(machine, tmp_path, "take")

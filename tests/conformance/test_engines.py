@@ -186,6 +186,7 @@ def test_a_power_failure_may_not_break_a_flushed_store(trial_of):
         CHECKS["CRASH-3"](None, trial_of(NeverOpensAfterAPowerFailure))
 
 
+@pytest.mark.slow
 def test_a_slow_engine_gets_fewer_calls(trial_of):
     class Slow(engines.DictEngine):
         def get(self, key):

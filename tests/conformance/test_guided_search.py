@@ -94,6 +94,7 @@ def test_a_flag_without_a_name_and_a_bytearray_do_not_disturb_the_search(trial_o
     assert not first.warnings and set(first.tally.commands.values()) >= {None}
 
 
+@pytest.mark.slow
 def test_a_search_with_very_slow_steps_gives_up_with_a_warning(trial_of, monkeypatch):
     seconds = itertools.count()
     for module in "runs", "guided":
@@ -107,6 +108,7 @@ def test_a_search_with_very_slow_steps_gives_up_with_a_warning(trial_of, monkeyp
     assert "ended early" in first.warnings["APPLY-1"][0] and next(seconds) < 20
 
 
+@pytest.mark.slow
 def test_repeated_waits_lead_to_no_date_that_a_correct_machine_cannot_handle(trial_of):
     step = Step(0, next(readings(b"book ann")), wait_ms=10**13)
 

@@ -194,6 +194,7 @@ def test_probes_change_no_result_and_are_removed_again(forms):
     ]
 
 
+@pytest.mark.slow
 def test_the_trace_function_of_a_debugger_or_of_coverage_sees_the_same_lines(forms):
     def traced_lines():
         def trace(frame, event, _):

@@ -169,6 +169,8 @@ def test_a_long_path_gets_a_private_socket(data: Path) -> None:
     assert os.listdir(data / ".connect") == []
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 def test_the_server_of_a_config_moves_with_the_primary_worker(
     tmp_path: Path, data: Path, address: str
 ) -> None:
@@ -203,6 +205,8 @@ def test_the_command_line_reaches_the_primary_worker(data: Path) -> None:
 # Calls
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @pytest.mark.parametrize("is_primary", [True, False])
 def test_results_and_errors_are_the_same_in_the_primary_worker_and_elsewhere(
     data: Path, is_primary: bool
@@ -246,6 +250,8 @@ def test_a_call_without_a_server_times_out(address: str) -> None:
     tickets.close()
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 async def test_calls_and_watches_wait_for_a_server_that_restarts(data: Path, address: str) -> None:
     tickets = connect_async(Tickets, address)
     totals = tickets.watch(Tickets.total)
@@ -383,6 +389,8 @@ def test_a_child_of_a_killed_primary_worker_holds_nobody_up(start: Start, data: 
             assert tickets.execute(Tickets.sell, 1) == 3
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 def test_the_exit_of_a_child_leaves_the_primary_worker_running(start: Start, data: Path) -> None:
     reading, writing = os.pipe()
     with open(reading), open(writing, "w"):

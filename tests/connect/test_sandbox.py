@@ -140,6 +140,7 @@ async def test_a_key_expires_on_the_clock_also_across_a_close(data):
         assert await diary.once("a").execute(Diary.note, "first") == 3  # after the morning's
 
 
+@pytest.mark.slow
 def test_time_moves_while_another_connection_runs_the_node(data):
     diary, other = connect(Diary, data), connect(Diary, data)
 
@@ -151,6 +152,7 @@ def test_time_moves_while_another_connection_runs_the_node(data):
         assert [text for text, _ in diary.query(Diary.read)] == ["morning"]
 
 
+@pytest.mark.slow
 def test_the_real_directory_keeps_its_data_and_its_time(data):
     with connect(Diary, data) as diary:
         diary.execute(Diary.note, "real")

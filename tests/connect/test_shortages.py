@@ -110,6 +110,7 @@ def test_sqlite_takes_a_header_that_forbids_writes_for_damage(tmp_path):
         SQLiteEngine(tmp_path).open()
 
 
+@pytest.mark.slow
 def test_a_state_that_does_not_open_for_a_shortage_is_kept(tmp_path, monkeypatch):
     append(tmp_path, backend="sqlite")
     before, real = kept_in(tmp_path), SQLiteEngine.open
@@ -124,6 +125,7 @@ def test_a_state_that_does_not_open_for_a_shortage_is_kept(tmp_path, monkeypatch
     assert (append(tmp_path), kept_in(tmp_path)) == (2, before)
 
 
+@pytest.mark.slow
 def test_a_running_node_does_not_rebuild_for_damage_that_a_shortage_caused(tmp_path, monkeypatch):
     def write(*_):
         monkeypatch.undo()
@@ -139,6 +141,7 @@ def test_a_running_node_does_not_rebuild_for_damage_that_a_shortage_caused(tmp_p
         assert (journal.execute(Journal.append, "c"), kept_in(tmp_path)) == (3, before)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["STATE", "STATES", "CLUSTER_ID", "SNAPSHOT"])
 def test_a_file_that_cannot_be_opened_is_not_taken_for_lost(tmp_path, monkeypatch, name):
     with connect(Total, tmp_path).serve() as total:

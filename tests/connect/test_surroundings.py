@@ -177,6 +177,7 @@ def test_a_process_takes_over_while_it_exits(tmp_path):
     test_a_program_runs_without_a_message(tmp_path, COUNTER + AT_EXIT, "1 None\n")
 
 
+@pytest.mark.slow
 def test_a_cell_that_runs_again_has_its_edits(tmp_path):
     names, counts = {"__name__": "__main__"}, []
     field = "count: int = 0\n", "count: int = 0\n    more: int = 0\n"
@@ -237,6 +238,7 @@ async def test_slow_queries_hold_up_nothing_else(tmp_path):
 ADD = "self.queue.append(User(''))"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", ["", "log"])
 def test_no_write_is_acknowledged_into_a_replaced_directory(tmp_path, part):
     data, acknowledged = tmp_path / "data", 1
@@ -294,6 +296,7 @@ def test_a_directory_that_is_gone_is_not_begun_anew(tmp_path):
         assert not (tmp_path / "data").exists()
 
 
+@pytest.mark.slow
 def test_short_runs_take_snapshots(tmp_path):
     config = NodeConfig(
         node=NodeSection(data_dir=tmp_path),

@@ -46,6 +46,7 @@ def core(connection):
     return core_of(worker_state(connection).node)
 
 
+@pytest.mark.slow
 def test_hosts_and_workers_share_a_url_and_need_no_disk(on, tmp_path, caplog):
     caplog.set_level(logging.DEBUG, "dengine_sm")
     workers = [on("a"), on("a"), on("b"), on("b")]
@@ -124,6 +125,7 @@ def test_another_application_on_the_same_host_learns_the_remedy(on, url):
         pass
 
 
+@pytest.mark.slow
 def test_creating_a_log_can_be_forbidden(on, url, tmp_path):
     for options in ({"create": False}, {"host": False}):
         with pytest.raises(CommitLogError, match="does not exist, and creating a log is forbid"):
@@ -155,6 +157,7 @@ def test_a_log_that_vanishes_during_a_start_is_not_created_again(on, tmp_path, m
     assert not (tmp_path / "log.db").exists()
 
 
+@pytest.mark.slow
 def test_a_new_process_accepts_a_new_log_and_keeps_the_old_cache(on, tmp_path, caplog):
     with on("a") as first:
         first.execute(Counter.add)
@@ -258,6 +261,7 @@ def test_unused_caches_are_deleted_and_nothing_else(on, url):
     assert [(root / name).exists() for name in names] == [False, True, True]
 
 
+@pytest.mark.slow
 def test_every_option_selects_another_cache(url, tmp_path):
     urls = url, url.replace("hunter2", "other"), url + "2"
     assert len({resolve(one).path for one in urls}) == 3

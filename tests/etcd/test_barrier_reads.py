@@ -22,6 +22,7 @@ async def cluster(cluster_of):  # noqa: F811 - the imported fixture
         yield cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("needs_view", [False, True])
 async def test_a_read_sees_the_write_of_another_node(cluster, monkeypatch, needs_view):
     def over_http():

@@ -70,6 +70,7 @@ async def watching(client: Client) -> AsyncIterator[Watching]:
         yield Watching(call)
 
 
+@pytest.mark.slow
 async def test_each_watch_gets_every_change_once_and_in_order(
     server: NodeServer, client: Client, watching: Watching, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -139,6 +140,7 @@ async def test_requests_wait_while_the_client_reads_no_answers(
         assert (await watching.next()).canceled
 
 
+@pytest.mark.slow
 async def test_progress_is_told_after_the_changes_before_it(
     client: Client, watching: Watching
 ) -> None:

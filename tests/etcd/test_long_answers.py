@@ -83,6 +83,7 @@ def random_request(chance):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", [Client.__call__, as_json])
 async def test_oversized_answers_equal_those_of_the_usual_size(tmp_path, monkeypatch, call):
     chance = random.Random(1)

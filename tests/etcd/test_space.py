@@ -30,6 +30,7 @@ async def write_numbers(node: Node, written: list[bytes]) -> None:
         written.append(key)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 async def test_defragmenting_gives_space_back_while_writes_go_on(
     tmp_path: Path, backend: str

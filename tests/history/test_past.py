@@ -65,6 +65,7 @@ def test_what_is_no_moment_is_refused(given):
         moment(given)
 
 
+@pytest.mark.slow
 def test_a_script_puts_lost_rows_back_from_the_past(tmp_path):
     with connect(SITE, tmp_path) as live:
         live.execute(SITE.do, "self.users[1] = User('ada')")
@@ -83,6 +84,7 @@ def test_a_script_puts_lost_rows_back_from_the_past(tmp_path):
                 )
 
 
+@pytest.mark.slow
 def test_a_moment_outside_the_history_is_refused_with_its_range(tmp_path):
     data = tmp_path / "data"
     with connect(SITE, data) as live:
@@ -109,6 +111,7 @@ def test_a_setting_that_cannot_apply_is_refused(tmp_path, options):
         connect(SITE, tmp_path, **options)
 
 
+@pytest.mark.slow
 def test_a_restore_names_what_would_run_again_and_changes_nothing(tmp_path):
     data, new = tmp_path / "data", tmp_path / "new"
     with connect(Inventory, config_of(data, storage="sqlite")) as shop:
@@ -142,6 +145,7 @@ def test_a_restore_names_what_would_run_again_and_changes_nothing(tmp_path):
         assert shop.execute(Inventory.add, "chair") == 4
 
 
+@pytest.mark.slow
 def test_a_backup_has_no_time_and_so_no_past(tmp_path):
     with connect(SITE, tmp_path / "data") as live:
         live.execute(SITE.do, "pass")
@@ -151,6 +155,7 @@ def test_a_backup_has_no_time_and_so_no_past(tmp_path):
         connect(SITE, tmp_path / "backup.tar", readonly=True, at="1d ago").query(SITE.show, "0")
 
 
+@pytest.mark.slow
 def test_a_restore_names_the_tasks_that_were_pending(tmp_path):
     app = program("""
         from dengine_sm import after_commit, task
@@ -189,6 +194,7 @@ def test_a_restore_names_the_tasks_that_were_pending(tmp_path):
     } == {"mail"}
 
 
+@pytest.mark.slow
 async def test_keys_and_values_are_restored_to_a_time_also_with_a_higher_revision(tmp_path):
     clock, data = ManualClock(1_700_000_000_000), tmp_path / "data"
     async with NodeBuilder(config_of(data)).clock(clock).build() as node:
@@ -206,6 +212,7 @@ async def test_keys_and_values_are_restored_to_a_time_also_with_a_higher_revisio
             assert (await node.revisions())[0] == revision
 
 
+@pytest.mark.slow
 def test_retention_by_age_and_size_holds_for_every_process_of_a_directory(tmp_path):
     def snapshot(connection):
         connection.execute(SITE.do, "self.users.add(User('x' * 50_000))")

@@ -32,6 +32,7 @@ KEY_SIZES = st.sampled_from([0, 3, 23, 24, 255])
 VALUE_SIZES = st.sampled_from([0, 3, 23, 24, 255, 256, 65_535, 65_536])
 
 
+@pytest.mark.slow
 @settings(max_examples=40 * EFFORT)
 @given(st.lists(st.tuples(KEY_SIZES, VALUE_SIZES, st.integers(-1, 8), st.integers(0, 255))))
 def test_plain_puts_reads_what_decode_command_reads(puts):

@@ -48,6 +48,7 @@ async def compared(tmp_path):
         yield compared
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", [(1, 2), (1, 2, 3)])
 async def test_a_tie_raises_the_alarm_at_the_first_comparison(compared, steps, caplog):
     nodes, logs = await compared(*steps)

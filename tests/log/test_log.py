@@ -242,6 +242,7 @@ async def test_a_file_that_was_begun_in_vain_loses_no_later_entry(tmp_path, monk
     assert [*read_log(tmp_path / "log").values()] == [b"before", b"after"]
 
 
+@pytest.mark.slow
 @given(st.integers(0, 6), st.sets(st.integers(0, 5)), st.slices(6), st.slices(6))
 def test_blocks_and_results_are_sequences(
     size: int, marked: set[int], first: slice, second: slice

@@ -80,6 +80,7 @@ async def whole(node):
     return found
 
 
+@pytest.mark.slow
 async def test_a_node_warns_once_and_never_drops_retained_history(start, caplog):
     node = await with_snapshots(await start("a", history=MONTH))
     for Limited.percent in 69, 70, 90:
@@ -98,6 +99,7 @@ async def test_a_node_warns_once_and_never_drops_retained_history(start, caplog)
     assert (await whole(node), caplog.text.count("% full")) == (ALL, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fitting", "lags"), [(3, True), repeat(4, False), repeat(1, False)])
 async def test_full_records_drop_no_more_of_the_oldest_history_than_needed(
     start, caplog, fitting, lags
@@ -131,6 +133,7 @@ async def test_a_refused_snapshot_drops_no_records(start, history):
     assert await whole(node) == [2, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("stores", "starter", "expected"),
     [
@@ -156,6 +159,7 @@ async def test_a_start_deletes_only_what_is_given_up(start, stores, starter, exp
     assert await whole(node) == expected
 
 
+@pytest.mark.slow
 async def test_a_lower_retention_frees_a_nearly_full_store_without_a_snapshot(start):
     await crash(await with_snapshots(await start("a", history=MONTH)))
     Limited.percent = 80
@@ -166,6 +170,7 @@ async def test_a_lower_retention_frees_a_nearly_full_store_without_a_snapshot(st
     assert await whole(node) == [5, 4]
 
 
+@pytest.mark.slow
 async def test_a_stopped_host_returns_after_an_unfinished_purge(start):
     await crash(await with_snapshots(await start("stopped", history=MONTH), 1))
     node = await with_snapshots(await start("a", history=MONTH), 4)

@@ -203,6 +203,7 @@ async def test_a_copy_of_a_database_in_wal_mode_has_all_commands(tmp_path):
         assert await node.query_bytes(b"total") == b"1"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_purged", [False, True])
 async def test_a_simple_machine_refuses_the_commands_of_an_unlisted_version(tmp_path, is_purged):
     async with node_of(Sum, tmp_path) as node:

@@ -83,6 +83,7 @@ def test_a_partial_wrapper_that_hides_its_store_gets_a_warning(tmp_path, caplog)
     assert "Hiding keeps no history" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "names",
     [

@@ -196,6 +196,7 @@ async def test_a_damaged_row_is_rebuilt_while_the_node_serves(tmp_path: Path) ->
         assert len([key for key in entries if key.startswith(b"key")]) == 2000
 
 
+@pytest.mark.slow
 async def test_reads_of_a_row_that_is_being_mended_do_no_harm(tmp_path: Path) -> None:
     async with node_on(tmp_path, "journal") as node, asyncio.timeout(60):
         await node.propose_many([put(b"key %d" % n, b"%d" % n * 200) for n in range(2000)])
@@ -261,6 +262,7 @@ def open_files() -> set[tuple[str, str]]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", usually(["file", "journal"], "journal"))
 async def test_a_start_that_is_cancelled_or_stopped_leaves_nothing_open(
     tmp_path: Path, backend: str
@@ -296,6 +298,7 @@ async def test_stopping_ends_a_snapshot_without_a_failure(tmp_path: Path) -> Non
     assert not list(snapshots.glob("*.new"))
 
 
+@pytest.mark.slow
 async def test_stopping_waits_for_a_rebuild_and_what_waits_for_it(tmp_path: Path) -> None:
     async with node_on(tmp_path, "journal") as node, asyncio.timeout(30):
         await node.propose_many([put(b"%d" % number) for number in range(20_000)])

@@ -107,6 +107,7 @@ def let_time_pass(host):
     host.core.clock.observe(0, host.core.clock.elapsed_ms() + 2000 * ON_TIME_S)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_four_methods", [True, False])
 async def test_ready_during_a_slow_command_but_not_in_a_late_one(start, has_four_methods):
     writer, slow = await start(has_four_methods=has_four_methods)
@@ -195,6 +196,7 @@ async def test_unready_when_cut_off_during_a_slow_command(start):
     await until_async(slow.is_ready)
 
 
+@pytest.mark.slow
 async def test_unready_while_it_applies_what_it_has_missed_in_an_outage(start):
     writer, slow = await start()
     slow.hold(b"1")

@@ -141,6 +141,7 @@ def swap_states():
     Path("dengine-data/new").rename("dengine-data/state_machine")
 
 
+@pytest.mark.slow
 async def test_the_old_way_to_change_a_backend_works():
     copy = "copy --from file:dengine-data/state_machine --to sqlite:dengine-data/new --json"
     async with NodeBuilder().build() as node:

@@ -162,6 +162,7 @@ def with_field(line):
     return "    queue:", f"    {line}\n    queue:"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "edits"),
     [
@@ -196,6 +197,7 @@ async def test_an_older_caller_that_replaces_a_record_gets_the_warning(tmp_path,
     assert len(warnings_about("User.credit", caplog)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "credits"),
     [

@@ -415,6 +415,7 @@ async def test_who_reads_least_is_closed_when_too_much_is_not_read(service: Serv
             call.cancel()
 
 
+@pytest.mark.slow
 async def test_uploads_share_the_memory(service: Service) -> None:
     limits = Limits(message_bytes=4 << 20, connection_bytes=16 << 20, total_bytes=16 << 20)
     async with serve(service, limits=limits) as server:
@@ -653,6 +654,7 @@ async def test_h2spec(service: Service) -> None:
     assert found is not None and int(found[1]) >= 144, output[output.find("Failures") :]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "check",
     [

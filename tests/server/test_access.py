@@ -395,6 +395,7 @@ async def test_a_client_of_etcd_logs_in_with_a_password(
     assert "127.0.0.1: wrong name or password for 'ann'" in caplog.text
 
 
+@pytest.mark.slow
 async def test_a_watch_ends_with_the_right_to_it(node: Node, address: str) -> None:
     async with Client(address, token="shop") as client, asyncio.timeout(30):
         changes = client.watch(b"shop/1", start_revision=1)

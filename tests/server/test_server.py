@@ -128,6 +128,7 @@ async def test_a_watch_that_has_missed_a_change_is_cancelled(kv: Any, node: Node
     assert (ended.event_type, ended.error) == (pb.WATCH_EVENT_TYPE_CANCELED, 5001)
 
 
+@pytest.mark.slow
 async def test_idle_watches_report_and_end_with_the_node(
     kv: Any, node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -315,6 +316,7 @@ async def test_malformed_requests_write_nothing_to_the_log_output(
     assert (caplog.text, capfd.readouterr()) == ("", ("", ""))
 
 
+@pytest.mark.slow
 async def test_health_follows_the_node(channel: grpc.aio.Channel, node: Node) -> None:
     stub: Any = health_pb2_grpc.HealthStub(channel)
 

@@ -95,6 +95,8 @@ async def totals(machine, directory):
     return answers
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 def test_adding_or_dropping_the_base_class_keeps_the_data(tmp_path, caplog):
     for number, cls in enumerate([Based, Plain, Slotted, Model, Declared, Based], 1):
         with connect(cls, tmp_path) as wallet:

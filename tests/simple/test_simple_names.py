@@ -325,6 +325,8 @@ async def test_an_inherited_method_uses_the_contracts_names(tmp_path):
     machine.stop()
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy])
 async def test_a_copy_has_what_the_node_gives_its_original(tmp_path, duplicate):
     class Drafting(Notes):

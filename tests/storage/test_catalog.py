@@ -96,6 +96,7 @@ def applied(model, rows):
     return {key: value for key, value in (model | rows).items() if value is not None}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12 * EFFORT))
 def test_a_store_with_a_catalog_is_a_map_that_misses_every_lost_row(tmp_path, monkeypatch, seed):
     random = Random(seed)
@@ -141,6 +142,7 @@ def test_a_store_with_a_catalog_is_a_map_that_misses_every_lost_row(tmp_path, mo
     assert [key for key, _ in all_rows(engine)] == [b"\0\0\2", b"\0\0\3"]
 
 
+@pytest.mark.slow
 def test_random_inserts_write_few_pages(tmp_path, monkeypatch):
     monkeypatch.setattr(_journal, "_JOURNAL_ROWS", 20)
     engine, random, written = Unchecked(tmp_path), Random(0), []
@@ -253,6 +255,7 @@ def test_an_interrupted_build_is_repeated(tmp_path, monkeypatch):
         opened(engine, tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ON_DISK)
 def test_catalog_1_is_replaced_wherever_that_is_interrupted(tmp_path, monkeypatch, backend):
     monkeypatch.setattr(_catalog, "_BUILT_ROWS", 100)
@@ -287,6 +290,7 @@ def test_catalog_1_is_replaced_wherever_that_is_interrupted(tmp_path, monkeypatc
     assert last >= 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ON_DISK)
 def test_a_row_that_was_lost_under_catalog_1_is_missed(tmp_path, backend):
     directory, engine_type = stopped_release(tmp_path, backend)
@@ -298,6 +302,7 @@ def test_a_row_that_was_lost_under_catalog_1_is_missed(tmp_path, backend):
         KeyValueStateMachine(directory, engine_type(directory)).start()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ON_DISK)
 async def test_keys_that_flip_in_the_file_do_not_read_as_absent(tmp_path, backend):
     async with node_on(tmp_path, backend) as node:

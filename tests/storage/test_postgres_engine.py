@@ -116,6 +116,7 @@ async def test_a_failed_destroy_is_retried(
         assert await node.read(b"1") == b""
 
 
+@pytest.mark.slow
 async def test_another_backend_names_the_state_that_it_cannot_destroy(
     database: Database, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -165,6 +166,7 @@ async def test_a_migration_destroys_its_states_and_those_of_a_killed_one(
     assert database.tables() == tables_of(tmp_path / "a")
 
 
+@pytest.mark.slow
 async def test_reset_destroys_the_state_but_not_the_original_of_a_copy(
     database: Database, tmp_path: Path
 ) -> None:

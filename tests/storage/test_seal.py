@@ -41,6 +41,7 @@ def checks_before_serving(caplog: pytest.LogCaptureFixture) -> bool:
     return any(record.threadName != "dengine-sm-scrub" for record in checks)
 
 
+@pytest.mark.slow
 async def test_a_sealed_state_is_checked_in_the_background(
     tmp_path: Path, backend: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -57,6 +58,7 @@ async def test_a_sealed_state_is_checked_in_the_background(
     assert not checks_before_serving(caplog)
 
 
+@pytest.mark.slow
 async def test_an_application_is_sealed(
     tmp_path: Path, backend: str, caplog: pytest.LogCaptureFixture
 ) -> None:

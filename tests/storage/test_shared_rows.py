@@ -54,6 +54,7 @@ def has(rows, item):
     return any(item.encode() in key for key in all_rows(rows))
 
 
+@pytest.mark.slow
 async def test_a_reader_outlives_nodes_and_sees_what_they_see(tmp_path, backend):
     await add(tmp_path, backend, "chair")
 
@@ -83,6 +84,7 @@ async def test_a_defragmentation_ends_a_state(tmp_path, backend):
             assert has(new, "chair")
 
 
+@pytest.mark.slow
 async def test_another_directory_at_the_same_path_ends_a_state(tmp_path, backend):
     await add(data := tmp_path / "data", backend, "chair")
 
@@ -175,6 +177,7 @@ def own_locks(directory):
     return {tuple(line.split()[4:]) for line in lines if line.startswith("lock:")}
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/locks").exists(), reason="needs a kernel that lists locks")
 async def test_seal_and_sync_release_no_locks_and_readers_break_no_seal(
     tmp_path, backend, monkeypatch

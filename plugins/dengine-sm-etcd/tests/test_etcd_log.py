@@ -138,6 +138,7 @@ async def test_a_log_within_the_prefix_of_another_is_left_alone(etcd):
         assert written == await read_to(inner, 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("uses_leader", [True, False])
 async def test_a_call_does_not_wait_for_a_frozen_leader(etcd, monkeypatch, uses_leader):
     monkeypatch.setattr("dengine_sm_etcd._link._CALL_S", 3600)  # so only the probes can end it

@@ -214,6 +214,7 @@ print(calls)
 """
 
 
+@pytest.mark.slow
 def test_killed_at_any_call_one_whole_generation_is_in_force(tmp_path):
     program = [sys.executable, "-c", _KILLED, str(tmp_path)]
     calls = int(subprocess.run(program, capture_output=True, text=True, check=True).stdout)

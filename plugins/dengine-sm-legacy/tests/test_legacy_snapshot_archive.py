@@ -307,6 +307,7 @@ def test_refuses_metadata_that_outgrows_the_header(tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.iterdir()] == ["source"]
 
 
+@pytest.mark.slow
 def test_a_full_disk_leaves_the_old_archive(tmp_path: Path) -> None:
     pack_archive(make_source(tmp_path / "old"), tmp_path / "a", METADATA)
     before = (tmp_path / "a").read_bytes()

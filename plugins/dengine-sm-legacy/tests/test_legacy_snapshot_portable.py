@@ -306,6 +306,7 @@ def test_an_unwritable_place_is_a_storage_error(tmp_path: Path) -> None:
         write(tmp_path / "file" / "s", SMALL)
 
 
+@pytest.mark.slow
 def test_a_full_disk_is_a_storage_error_and_leaves_nothing(tmp_path: Path) -> None:
     child = """if True:
         import resource, signal, sys

@@ -191,6 +191,7 @@ async def test_a_command_that_outlasts_the_longest_turn_fails_alone(start, monke
     assert {*await quick.query(Notes.all)} == {"quick", "next"}
 
 
+@pytest.mark.slow
 async def test_an_effect_beyond_the_largest_message_commits_whole(start_with_small_payload):
     large, quick = await start_with_small_payload("large"), await start_with_small_payload("quick")
 
@@ -228,6 +229,7 @@ async def test_the_parts_of_a_node_that_died_change_nothing(start_with_small_pay
     assert len({(await node.take_snapshot()).checksum for node in nodes}) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("lands", "expected"), [("before", ("doubt", "next")), ("after", ("next",))]
 )
@@ -392,6 +394,7 @@ async def test_timers_that_outlast_a_turn_only_together_are_not_parked(start, mo
     assert len(await node.query(Notes.all)) == 50
 
 
+@pytest.mark.slow
 async def test_a_call_waits_for_the_timers_that_another_node_has_set(start):
     first, second = await start("first"), await start("second")
 

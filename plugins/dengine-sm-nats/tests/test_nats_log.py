@@ -112,6 +112,7 @@ async def test_all_nodes_take_the_same_snapshot_and_the_log_is_purged(
         assert len({one.checksum for one in snapshots}) == 1
 
 
+@pytest.mark.slow
 async def test_a_node_that_has_stopped_delays_snapshots_little(
     server: Servers, tmp_path: Path
 ) -> None:
@@ -122,6 +123,7 @@ async def test_a_node_that_has_stopped_delays_snapshots_little(
             await node.take_snapshot()
 
 
+@pytest.mark.slow
 async def test_damaged_snapshots_are_fetched_again(server: Servers, tmp_path: Path) -> None:
     node = server.node(tmp_path)
     async with node:
@@ -338,6 +340,7 @@ async def test_what_does_not_fit_is_refused_and_what_does_is_stored(
         assert len(many) == 5000 and await node.count() == 5001
 
 
+@pytest.mark.slow
 async def test_messages_of_others_are_ignored(server: Servers, tmp_path: Path) -> None:
     async with server.node(tmp_path, "a") as node, server.node(tmp_path, "b") as other:
         async with jetstream(server) as js:
@@ -350,6 +353,7 @@ async def test_messages_of_others_are_ignored(server: Servers, tmp_path: Path) -
         assert node.status().last_applied == other.status().last_applied
 
 
+@pytest.mark.slow
 async def test_a_log_that_was_purged_by_hand_is_refused(server: Servers, tmp_path: Path) -> None:
     node = server.node(tmp_path)
     async with node:
@@ -525,6 +529,7 @@ async def test_servers_must_sync_and_let_the_node_in(
         server.wait()
 
 
+@pytest.mark.slow
 async def test_a_lease_lasts_though_clocks_differ(server: Servers, tmp_path: Path) -> None:
     clocks = ManualClock(), ManualClock()
     ahead, behind = (
@@ -559,6 +564,7 @@ async def test_a_node_that_starts_takes_over_the_time(
         assert new.elapsed_ms() == 60_000
 
 
+@pytest.mark.slow
 async def test_all_nodes_have_one_cluster_id(server: Servers, tmp_path: Path) -> None:
     ids = set()
 

@@ -88,6 +88,7 @@ async def assert_refused_untouched(servers, js, match, name="dengine", **options
     assert before == (await streams(js), files(servers.directory / name))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", [FIRST, SECOND])
 @pytest.mark.parametrize(("stream", "parts"), [("dengine", 3), ("unpurged", 3), ("empty", 0)])
 async def test_a_stored_stream_opens_whole(release, stream, parts, tmp_path):
@@ -103,6 +104,7 @@ async def test_a_stored_stream_opens_whole(release, stream, parts, tmp_path):
                 await assert_whole(node, parts, {b"a": b"1"})
 
 
+@pytest.mark.slow
 async def test_streams_keep_the_configuration_that_the_second_release_requires(tmp_path):
     with stored_by(SECOND, tmp_path) as servers:
         async with jetstream(servers) as js:
@@ -119,6 +121,7 @@ async def test_streams_keep_the_configuration_that_the_second_release_requires(t
         )
 
 
+@pytest.mark.slow
 async def test_migrated_keys_keep_their_deadlines(old, tmp_path):
     hour_ms = 3_600_000
     async with jetstream(old) as js:
@@ -186,6 +189,7 @@ async def test_a_migration_resumes_after_every_change_to_the_servers(tmp_path, m
     assert steps[:3] == ["add_stream", "update_stream", "publish"]
 
 
+@pytest.mark.slow
 async def test_old_nodes_are_fenced_after_their_last_write(old, tmp_path, monkeypatch):
     fence = Migration._fence
 
@@ -207,6 +211,7 @@ async def test_old_nodes_are_fenced_after_their_last_write(old, tmp_path, monkey
     assert all(before[name] == after[name] for name in before)
 
 
+@pytest.mark.slow
 async def test_a_damaged_upload_is_not_published(old, tmp_path, monkeypatch):
     upload = SnapshotManifest.upload
 
@@ -233,6 +238,7 @@ def test_a_late_old_message_counts_as_one_rejected_command(stored_ns, expected):
     assert [expected] == commands_of(message)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("subject", "data", "match"),
     [
@@ -264,6 +270,7 @@ async def test_an_old_directory_is_refused_on_another_stream(old):
         await assert_refused_untouched(old, js, "does not exist", stream="typo")
 
 
+@pytest.mark.slow
 async def test_an_old_stream_with_edited_subjects_does_not_open_empty(old, tmp_path):
     async with jetstream(old) as js:
         await js.update_stream((await js.stream_info("unpurged")).config, subjects=["unpurged.>"])
@@ -287,6 +294,7 @@ async def test_a_newer_or_foreign_stream_is_refused_untouched(server, suffix, me
         await assert_refused_untouched(server, js, match)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("subject", "data", "match"),
     [
@@ -319,6 +327,7 @@ async def test_a_published_snapshot_of_a_newer_format_is_refused(tmp_path):
             assert before == await streams(js)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flag", ["--archive", "--from"])
 async def test_an_old_snapshot_seeds_a_stream(old, tmp_path, flag):
     origin = tmp_path / "dengine"

@@ -22,6 +22,7 @@ def put(key, value=b"v"):
     return encode_command(Put(key, value))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pgbouncer", [False, True])
 async def test_nodes_that_start_together_share_one_log(database, tmp_path, pgbouncer):
     nodes = [database.node(tmp_path, name, pgbouncer=pgbouncer) for name in "abc"]

@@ -39,6 +39,7 @@ async def test_a_read_only_default_is_refused_by_name(database, tmp_path):
         await database.node(tmp_path, timeout_s=0.1).start()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "cause"),
     [
@@ -55,6 +56,7 @@ async def test_a_table_that_loses_or_hides_rows_is_refused(database, tmp_path, c
         await node.start()
 
 
+@pytest.mark.slow
 async def test_a_published_log_is_trimmed(database, tmp_path):
     database.primary.sql("CREATE PUBLICATION changes FOR ALL TABLES")
     try:

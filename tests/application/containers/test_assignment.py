@@ -143,6 +143,8 @@ def test_an_assignment_gives_pythons_result(code):
     assert not any(key.startswith(ITEMS) for key in shop.__scope__.commit())
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 async def test_a_node_stores_what_was_assigned(tmp_path):
     async with node_of(Shop, tmp_path) as node:
         for code in LIKE_PYTHON:
@@ -239,6 +241,8 @@ def test_a_replayed_assignment_fails_as_it_did():
         shop.counts["a"] = "a"
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @pytest.mark.parametrize("place", ["users", "named", "queue"])
 async def test_older_code_keeps_newer_fields_or_is_refused(tmp_path, place):
     unused = [

@@ -123,6 +123,7 @@ async def test_older_code_moves_records_as_newer_code_does(tmp_path, tmp_path_fa
     assert await run(new, tmp_path, show=state) == await run(new, twin, change, state)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("edit", "value"),
     [
@@ -153,6 +154,7 @@ async def test_a_value_that_older_code_lacks_fails_only_the_calls_that_read_it(
     assert await run(new, tmp_path, show=keys) == "[[0, 1], [0, 1]]"
 
 
+@pytest.mark.slow
 async def test_older_code_maintains_an_index_on_a_field_that_it_lacks(tmp_path, monkeypatch):
     old, new = (
         small_site(),
@@ -187,6 +189,7 @@ async def test_only_a_class_that_was_in_force_may_lack_something(tmp_path):
         await run(small_site(more=version_2()), tmp_path)
 
 
+@pytest.mark.slow
 async def test_an_addition_is_stored_with_the_first_command(tmp_path):
     await run(site(), tmp_path, "self.owner = User('ann')")
     new = site(User="nick: str = 'none'")
@@ -260,6 +263,7 @@ async def test_a_rollback_repeats_no_drop(tmp_path):
     assert await run(again, tmp_path, show="self.a, self.owner.nick") == "('b', 7)"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("edits", [[], [MODEL]])
 async def test_a_rename_changes_no_row(tmp_path, edits):
     old = small_site(UNIQUE, *edits)
@@ -336,6 +340,7 @@ async def test_rows_and_cursors_outlast_a_field_in_their_key(tmp_path):
     assert await run(new, tmp_path, show=", ".join(pages)) == "(Seat(row=2, letter='M'), 3)"
 
 
+@pytest.mark.slow
 async def test_a_tuple_among_others_in_a_key_keeps_its_fields(tmp_path):
     union = "Table[Seat, int]", "Table[Seat | NamedTuple('Box', [('name', str)]), int]"
     for machine in (site(), site(union), site()):
@@ -397,6 +402,7 @@ async def test_an_index_has_the_values_that_were_stored_when_a_converter_varies(
     assert await run(new, tmp_path, show=found) == "True"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("new", "error", "problems"),
     [

@@ -64,6 +64,7 @@ async def send(node, caller, code, user="User(name='Ann', visited=[Address('x')]
     return result_of(caller.take, await node.propose(caller.take.to_bytes((code, argument), {})))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 async def test_an_older_callers_record_keeps_the_fields_of_the_one_it_overwrites(tmp_path, kind):
     old, new = await releases(tmp_path, kind)
@@ -173,6 +174,7 @@ LOSING_COPIES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 async def test_a_copy_by_older_code_loses_no_field(tmp_path, kind):
     old, new = await releases(tmp_path, kind)
@@ -187,6 +189,7 @@ async def test_a_copy_by_older_code_loses_no_field(tmp_path, kind):
     assert await run(new, tmp_path, show=STATE) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("runs_in", ["old", "new"])
 async def test_a_timer_that_would_lose_a_field_waits_only_in_older_code(tmp_path, caplog, runs_in):
     old, new = await releases(tmp_path)
@@ -239,6 +242,7 @@ async def test_a_task_sends_an_older_callers_record_back(tmp_path, kind, is_loca
         assert await shown("self.users[1].credit") == 0
 
 
+@pytest.mark.slow
 async def test_position_in_a_list_is_no_identity(tmp_path):
     old, new = await releases(tmp_path)
 
@@ -262,6 +266,7 @@ async def test_older_code_moves_one_record_and_inserts_another(tmp_path):
 OPEN = f"@{BODY}", "class User(pydantic.BaseModel, extra='allow'):"
 
 
+@pytest.mark.slow
 async def test_an_extra_key_that_becomes_a_field_has_one_place(tmp_path):
     old, new = site(OPEN), site(OPEN, User="born: date | None = None")
     await run(old, tmp_path, "self.owner = User(name='ann', born='2000-01-02')")
@@ -275,6 +280,7 @@ async def test_an_extra_key_that_becomes_a_field_has_one_place(tmp_path):
         await run(old, tmp_path, "self.owner.born = '1980-01-01'")
 
 
+@pytest.mark.slow
 async def test_a_renamed_field_does_not_hide_an_extra_key(tmp_path):
     await run(site(OPEN), tmp_path, "self.owner = User(name='ann', age=3, years=4)")
     new = site(OPEN, ("age: int", "years: Annotated[int, StoredAs('age')]"))
@@ -290,6 +296,7 @@ async def test_two_fields_of_a_rejection_cannot_share_a_stored_name(tmp_path):
         await run(small_site(more=more), tmp_path, "raise Full(a=1, b=2)")
 
 
+@pytest.mark.slow
 async def test_a_deploy_warns_of_a_shared_factory_value(tmp_path, caplog):
     token = "token: uuid.UUID = dataclasses.field(default_factory=uuid.uuid4)"
     tags = "tags: list[str] = dataclasses.field(default_factory=list)"
@@ -308,6 +315,7 @@ async def test_a_deploy_warns_of_a_shared_factory_value(tmp_path, caplog):
     assert await run(new, tmp_path, show="len([*self.users.index('token').range()])") == "2"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["Plan", "Tier"])
 async def test_a_rollback_restores_the_sort_order_beside_an_addition(tmp_path, name):
     edits = ("Plan(Enum)", "Plan(IntEnum)"), ("table()", "table(indexes=['plan', 'seat'])")
@@ -329,6 +337,7 @@ async def test_a_rollback_restores_the_sort_order_beside_an_addition(tmp_path, n
     assert await run(new, tmp_path, show="[*self.seats.values()]") == "[3, 2, 11]"
 
 
+@pytest.mark.slow
 async def test_a_value_that_may_come_from_an_older_callers_default_is_announced(tmp_path, caplog):
     old, new = await releases(tmp_path)
 
@@ -340,6 +349,7 @@ async def test_a_value_that_may_come_from_an_older_callers_default_is_announced(
     assert "take has changed User.credit for an older caller" in caplog.text
 
 
+@pytest.mark.slow
 async def test_a_deploy_warns_of_a_key_that_older_callers_omit(tmp_path, caplog):
     def with_keys(more):
         keys = f"class Tags(TypedDict, total=False):\n    a: int\n    {more}\n\nclass Seat"
@@ -353,6 +363,7 @@ async def test_a_deploy_warns_of_a_key_that_older_callers_omit(tmp_path, caplog)
     assert "tags.b: an older caller omits this optional key" in caplog.text
 
 
+@pytest.mark.slow
 async def test_an_older_client_keeps_a_newer_field(tmp_path):
     old, new = await releases(tmp_path)
     user = old.take.function.__globals__["User"](

@@ -111,6 +111,7 @@ async def test_records_that_become_equal_to_others_are_no_copies(tmp_path, kind,
             await node.execute(new.do, FILL % name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 async def test_a_copy_is_recognized_among_equal_names(tmp_path, kind):
     old, new = shop(kind, NAME), shop(kind, NAME, TAG)
@@ -135,6 +136,7 @@ async def test_rows_that_share_the_default_of_an_added_field_are_no_copies(tmp_p
     assert await shown(new, tmp_path, "rows") == [(2, ""), (2, "")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "code", "is_warned"),
     [

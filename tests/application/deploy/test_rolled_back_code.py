@@ -35,6 +35,7 @@ KINDS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "credits"),
     [
@@ -133,6 +134,7 @@ async def test_a_callers_copy_of_a_removed_record_is_refused(tmp_path):
             await send(node, old, "del self.users[1]; self.users[3] = user", user)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "runs_in"), spread(KINDS, ["old", "new", "newer"]))
 async def test_a_timer_carries_the_newer_fields(tmp_path, kind, runs_in):
     old, new = await releases(tmp_path, STRICT, *KINDS[kind])
@@ -201,6 +203,7 @@ def mail(users: list[User]) -> None:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_marked", [True, False])
 async def test_a_task_with_newer_fields_waits_beside_those_of_old_code(
     tmp_path, monkeypatch, is_marked
@@ -239,6 +242,7 @@ async def test_a_task_with_newer_fields_waits_beside_those_of_old_code(
         assert (oldest, newest) == ([], [("u0", 0, 0), ("u1", 100, 1), ("u3", 300, 3)])
 
 
+@pytest.mark.slow
 async def test_a_timer_with_newer_fields_waits_beside_one_of_old_code(tmp_path):
     (old, new), clock = await releases(tmp_path), ManualClock()
     code = "later(self, 'self.users[%d] = user', self.users[%d])"

@@ -151,6 +151,8 @@ def test_two_meanings_are_a_warning(hint, sent, expected, members, caplog):
     assert f"a JSON value matches both {members}, and is read as the first" in warning
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 def test_the_json_of_a_record_is_read_back_or_is_a_warning(caplog):
     gift = Gift(1)
     values = [Deposit(1), Withdrawal(1), gift, Fee(1, "a"), Box(gift), Bag(Deposit(1)), Point(1, 2)]

@@ -123,6 +123,8 @@ async def crash(node, *accounts):
     await node.execute(Billing.billed)
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @pytest.mark.parametrize("is_running", [True, False])
 def test_one_command_retries_all_failed_timers(tmp_path, is_running):
     accounts, target = [f"account {n}" for n in range(50)], ("--target", tmp_path)
@@ -297,6 +299,8 @@ def test_the_arguments_follow_edits_of_their_types(tmp_path):
     assert look(edited, tmp_path) == ["(Order(name='chair', rush=False), 2.0)"]
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @pytest.mark.parametrize(
     ("edit", "reason"),
     [

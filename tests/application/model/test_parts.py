@@ -272,6 +272,8 @@ def test_a_subclass_keeps_the_node_when_its_base_connects_later(tmp_path):
             assert more.execute(More.count) == 2
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @pytest.mark.parametrize("overridden", ["@command\n    def who", "def name"])
 def test_the_override_of_a_script_runs_beside_the_service(tmp_path, monkeypatch, overridden):
     (tmp_path / "greeter.py").write_text(

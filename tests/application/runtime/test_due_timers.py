@@ -122,6 +122,8 @@ async def test_a_timer_that_is_always_due_holds_up_nothing(start, clock, since):
         assert application_of(node).machine.spins > 64
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @pytest.mark.parametrize("hosts", [0, 1, 2], ids=["directory", "one host", "two hosts"])
 async def test_queued_commands_share_the_wait_for_a_chain_of_timers(start, clock, tmp_path, hosts):
     async def spins_before(node):

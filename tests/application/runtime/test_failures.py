@@ -151,6 +151,8 @@ class Deep(Machine):
         return f"{self.total} {self.items} {self.queue} {len(self.timers)} {self.timer_count}"
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @pytest.mark.parametrize("backend", ["file", "sqlite", "lmdb", "rocksdb"])
 async def test_a_caught_recursion_error_leaves_no_half_of_a_change(
     tmp_path: Path, backend: str, caplog: pytest.LogCaptureFixture
@@ -185,6 +187,8 @@ class Careless(Machine):
             return 0
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @pytest.mark.parametrize("is_query", [False, True])
 async def test_a_storage_error_that_user_code_swallows_is_repaired(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_query: bool

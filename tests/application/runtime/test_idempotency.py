@@ -61,6 +61,8 @@ class Counter(Machine, key_retention=timedelta(minutes=10)):
         return self.count
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 async def test_keys_are_kept_for_the_retention_and_then_deleted(tmp_path):
     clock = ManualClock()
     async with builder(Counter, tmp_path).clock(clock).build() as node:

@@ -525,6 +525,7 @@ async def all_items(shop: Served, path: str, cursor: str | None = "") -> list[An
     return items
 
 
+@pytest.mark.slow
 async def test_pages_have_each_item_once(shop: Served) -> None:
     await shop.ask("commands/fill", {"count": 45})
 
@@ -566,6 +567,7 @@ async def test_pages_have_each_task_once(tmp_path: Path) -> None:
     assert [one["error"] for one in tasks] == ["refused"] * 25 + [""] * 45
 
 
+@pytest.mark.slow
 async def test_a_page_reads_few_rows(shop: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     await shop.ask("commands/fill", {"count": 2000})
     await shop.ask("commands/drop", {"start": 5, "stop": 1000})
@@ -579,6 +581,7 @@ async def test_a_page_reads_few_rows(shop: Served, monkeypatch: pytest.MonkeyPat
     assert len(reads) < 300
 
 
+@pytest.mark.slow
 async def test_recent_calls_are_few_and_short_and_only_calls(shop: Served) -> None:
     for _ in range(60):
         await shop.node.execute(shop.module.Shop.divide, 1)

@@ -63,6 +63,8 @@ def billing(taken="error: str, invoice: Invoice", field="", parameter="", more="
     return program(BILLING.format(taken=taken, field=field, parameter=parameter), more)
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 def test_the_command_runs_when_the_task_has_failed_for_good(tmp_path):
     cls = billing().Billing
     with sandbox(service := connect(cls, tmp_path)) as clock:

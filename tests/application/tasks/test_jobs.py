@@ -151,6 +151,8 @@ def test_operators_list_retry_and_cancel_tasks(tmp_path):
     assert 'send(text="hopeless")' in table
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 def test_all_failed_tasks_are_retried_at_once(tmp_path):
     with connect(Office, tmp_path) as office:
         ids = [office.execute(Office.post, "hopeless") for _ in range(3)]
@@ -178,6 +180,8 @@ class Patient(Machine):
         return [one.state for one in pending_tasks(self)]
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @pytest.mark.parametrize("action", ["retry", "cancel"])
 def test_the_flag_failed_tells_of_the_failing_tasks_that_it_leaves_out(tmp_path, action):
     with connect(Patient, tmp_path) as office:

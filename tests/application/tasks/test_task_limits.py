@@ -107,6 +107,8 @@ async def until_counts(node, **counts):
     await until_result(lambda: functions_of(node), lambda one: (one or {}) == expected)
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @both_kinds
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_an_urgent_task_takes_the_next_slot(app_of, tmp_path, monkeypatch, kind, restarts):
@@ -131,6 +133,8 @@ async def test_an_urgent_task_takes_the_next_slot(app_of, tmp_path, monkeypatch,
     assert sorted(app.begun) == sorted([*range(50)] * 2)
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @both_kinds
 @pytest.mark.parametrize("most", [1, 40])
 def test_a_function_has_its_own_slots_and_shows_its_backlog(app_of, tmp_path, kind, most):
@@ -174,6 +178,8 @@ async def test_a_restart_finds_the_newest_tasks_in_its_first_step(app_of, tmp_pa
         assert state_of(node).backlog.counts() == {"bulk": 3, "urgent": 1}
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 async def test_a_function_that_has_moved_keeps_its_limit(app_of, tmp_path):
     async with idle_node(old := app_of(), tmp_path) as node:
         await node.execute(old.App.add, 9)
@@ -292,6 +298,8 @@ def test_a_wrong_value_is_refused_where_it_is_written(make, error, text):
         make(send)
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @both_kinds
 async def test_a_task_that_another_node_has_cancelled_does_not_begin(app_of, cluster, kind):  # noqa: F811
     app, clock = app_of(kind), ManualClock()
@@ -349,6 +357,8 @@ def test_an_attempt_sees_no_context_variable_of_another(app_of, tmp_path, kind, 
     assert seen == ["en"] * 3
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @both_kinds
 async def test_a_stop_begins_no_task_and_keeps_the_lease_during_the_grace(
     app_of,

@@ -86,6 +86,8 @@ async def until(node, is_done):
     return tasks
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 async def test_each_committed_task_runs_and_no_other(tmp_path):
     texts = [str(number) for number in range(600)]
     async with node_of(Mail, tmp_path) as node:

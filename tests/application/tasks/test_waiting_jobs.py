@@ -56,6 +56,8 @@ async def test_tasks_count_until_they_are_cancelled_or_their_code_is_back(tmp_pa
         await until_result(lambda: counts(node, "tasks"), lambda one: not one)
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @pytest.mark.parametrize("is_restarted", [True, False])
 async def test_timers_count_after_a_rollback(tmp_path, is_restarted):
     old, new = program(OLD).App, program(NEW).App

@@ -186,6 +186,8 @@ async def test_an_edit_of_the_annotations_changes_no_schema(tmp_path):
     assert schemas[0] == schemas[1]
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 def test_the_kit_draws_arguments():
     stops, prices = (find(one, lambda a: all(a.values())) for one in parts_of(Trips.add, {}))
 

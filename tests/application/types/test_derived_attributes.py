@@ -43,6 +43,8 @@ def site(kind, field=""):
     return program(SITE.format(head=head, method=method, field=field)).Site
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @pytest.mark.parametrize("kind", KINDS)
 async def test_earlier_code_finds_its_attribute_and_keeps_the_field(tmp_path, kind):
     old, new = site(kind), site(kind, FIELD)

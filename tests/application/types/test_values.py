@@ -340,6 +340,8 @@ assert codec.decode(codec.encode([1, [2]])) == [1, [2]]
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 def test_pydantic_is_not_imported() -> None:
     program = "import sys, dengine_sm.application.text; assert 'pydantic' not in sys.modules"
     subprocess.run([sys.executable, "-c", program], check=True)

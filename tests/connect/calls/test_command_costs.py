@@ -55,6 +55,7 @@ def test_a_loop_with_work_still_serves_its_sockets(monkeypatch, skips_polls, wal
     assert found == [turn % turns == 0 for turn in range(18)]
 
 
+@pytest.mark.slow
 def test_a_command_wakes_the_event_loop_once(data, opened, monkeypatch):
     still_time(monkeypatch, selector)
     monkeypatch.setattr(thread, "_BRIEF_S", 60)
@@ -92,6 +93,7 @@ def test_a_wait_for_the_gil_is_no_slow_disk(data, opened, monkeypatch, wall_s, c
     assert [name.startswith("dengine-sm-log") for name in threads[-4:]] == [uses_worker] * 4
 
 
+@pytest.mark.slow
 def test_the_commands_of_several_connections_share_a_sync(data, opened, monkeypatch):
     first, *others = connections = [opened(Sum, data) for _ in range(4)]
     for one in connections:

@@ -62,6 +62,7 @@ async def as_one_batch(worker, *amounts):
     return calls
 
 
+@pytest.mark.slow
 def test_no_worker_of_a_directory_sends_a_command_over_grpc(workers, monkeypatch):
     with monkeypatch.context() as patch, ThreadPoolExecutor(8) as threads:
         patch.setattr(Client, "_call", None)
@@ -70,6 +71,7 @@ def test_no_worker_of_a_directory_sends_a_command_over_grpc(workers, monkeypatch
     assert totals == [*range(1, 41)]
 
 
+@pytest.mark.slow
 @only_async
 @in_both_places
 def test_concurrent_commands_keep_their_order_and_share_appends(workers, place):
@@ -124,6 +126,7 @@ def test_a_command_is_sent_to_a_server_while_another_waits_there(workers, new_wo
     assert asyncio.run(calls()) == (HOLD, HOLD + 1)
 
 
+@pytest.mark.slow
 @only_async
 @pytest.mark.parametrize("machine", [Counter])
 @in_both_places
@@ -148,6 +151,7 @@ def test_commands_reach_a_waiting_node_of_a_shared_log_in_order(
     assert asyncio.run(calls()) == [*range(HOLD, HOLD + 53)]
 
 
+@pytest.mark.slow
 @only_async
 @pytest.mark.parametrize("machine", [Counter])
 def test_a_batch_commits_once_if_the_answer_to_its_handover_is_lost(new_worker, url, monkeypatch):
@@ -158,6 +162,7 @@ def test_a_batch_commits_once_if_the_answer_to_its_handover_is_lost(new_worker, 
     assert (other.add(5), other.add(0), len(sent)) == (5, 5, 1)
 
 
+@pytest.mark.slow
 @only_async
 def test_concurrent_commands_outlast_a_frozen_clock(workers, monkeypatch):
     async def calls():
@@ -264,6 +269,7 @@ def test_a_lost_answer_that_a_purge_has_erased_is_no_reason_to_repeat(
     assert other.add(1) == 6
 
 
+@pytest.mark.slow
 def test_a_lost_answer_without_a_node_ends_as_unknown(new_worker, monkeypatch):
     monkeypatch.setattr("dengine_sm._base.loop_thread._GRACE_S", 30)
     primary, client = new_worker().serve(), new_worker(timeout_s=0.2)

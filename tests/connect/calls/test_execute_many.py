@@ -208,6 +208,8 @@ def spoil_attempt(monkeypatch, writer, spoil, least=5):
     return spoiled
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @in_both_places
 @pytest.mark.usefixtures("steady_sizes")
 def test_commands_run_in_order_and_share_appends(writers, place):
@@ -219,6 +221,8 @@ def test_commands_run_in_order_and_share_appends(writers, place):
     assert writers[place].read() == [*range(1200)]
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @only_blocking
 def test_commands_keep_their_order_on_the_way_to_a_server(
     writers, new_writer, tmp_path, monkeypatch
@@ -237,6 +241,8 @@ def test_commands_keep_their_order_on_the_way_to_a_server(
     assert (outcomes, client.read()) == (counting(61), [*range(61)])
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @only_blocking
 @pytest.mark.parametrize("machine", [Journal])
 @pytest.mark.usefixtures("steady_sizes")
@@ -247,6 +253,8 @@ def test_a_server_with_a_small_limit_for_requests_takes_a_batch(new_writer, tmp_
     assert new_writer(server.listen).note(range(120)) == counting(120)
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @only_blocking
 def test_concurrent_batches_each_keep_their_order(writers):
     ranges = [range(start, start + 150) for start in range(0, 600, 150)]

@@ -64,6 +64,8 @@ def queue_of(connection):
     return connection._opener.dispatcher().router.queue
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @pytest.mark.parametrize("caller", [0, 1], ids=["primary", "standby"])
 def test_a_blocking_query_times_out(data, gated, opened, monkeypatch, caller):
     monkeypatch.setattr("dengine_sm._base.loop_thread._GRACE_S", 0)

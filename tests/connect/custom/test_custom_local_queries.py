@@ -300,6 +300,8 @@ def test_the_timeout_limits_only_the_wait_for_a_turn(data, hooked, opened, block
     assert one.query(b"hook") == here(0)
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @pytest.mark.parametrize("patience_s", [60, 0])
 def test_closing_waits_for_a_query(data, hooked, opened, monkeypatch, patience_s):
     monkeypatch.setattr("dengine_sm._connect.calls.dispatcher.FINISH_S", patience_s)
@@ -385,6 +387,8 @@ def test_half_a_command_is_never_read(data, hooked, opened):
         machine.call_as_guest(bytes, b"", time.monotonic() + 60)
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @pytest.mark.parametrize("outer", ["query", "execute"])
 @pytest.mark.parametrize("inner", ["query", "execute"])
 def test_a_machine_cannot_call_its_own_connection(data, hooked, opened, outer, inner):
@@ -399,6 +403,8 @@ def test_a_machine_cannot_call_its_own_connection(data, hooked, opened, outer, i
     assert one.execute(b"add 1") == one.query(b"total")
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 def test_a_query_may_ask_another_machine(tmp_path, hooked, opened):
     def ask(_):
         answer = other.query(b"total")
@@ -415,6 +421,8 @@ def test_a_query_may_ask_another_machine(tmp_path, hooked, opened):
 # Signals, forks and greenlets
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @pytest.mark.parametrize("error", [KeyboardInterrupt, TimeoutError, SystemExit])
 def test_a_signal_handlers_exception_reaches_the_caller(data, hooked, opened, error):
     one, hooked.hook = opened(hooked, data, **LOCAL), interrupt
@@ -425,6 +433,8 @@ def test_a_signal_handlers_exception_reaches_the_caller(data, hooked, opened, er
     assert (one.execute(b"add 1"), one.query(b"here")) == (b"1", here(1))
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 def test_ctrl_c_at_any_point_leaves_no_lock_held(data, opened):
     def profile(frame, event, argument):
         nonlocal countdown
@@ -447,6 +457,8 @@ def test_ctrl_c_at_any_point_leaves_no_lock_held(data, opened):
     assert point > 20
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 def test_a_signal_handler_may_close_the_connection(data, hooked, opened):
     one, hooked.hook = opened(hooked, data, **LOCAL), interrupt
     one.execute(b"add 1")
@@ -574,6 +586,8 @@ def refused(name):
     return pytest.raises(ConfigError, match=f"local_queries: {name} uses a sqlite3 .*; {remedy}")
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 def test_a_connection_that_is_bound_to_its_thread_is_refused_at_the_start(data, opened):
     one = connect(Slotted, data, **LOCAL)
 
@@ -585,6 +599,8 @@ def test_a_connection_that_is_bound_to_its_thread_is_refused_at_the_start(data, 
     assert opened(Slotted, data).execute(b"a") == b"applied"
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @pytest.mark.parametrize(
     ("wrap", "name"),
     [(lambda db: db, "later"), (sqlite3.Connection.cursor, "later"), (lambda db: [db], "query")],
@@ -612,6 +628,8 @@ def test_a_connection_that_a_command_opens_is_refused_by_queries(data, hooked, o
     assert one.execute(b"add 1") == opened(Later, data).query(b"total")
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @pytest.mark.parametrize("name", ["cached", "_db"])
 def test_a_connection_that_a_query_opens_does_not_stop_the_node(data, opened, name):
     class Lazy(Sum):
@@ -683,6 +701,8 @@ def test_a_query_does_not_begin_beside_a_bound_connection(data, opened):
     assert b"mine" not in begun
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 def test_a_connection_for_any_thread_is_rolled_back_after_a_query(data, opened):
     class Shared(Sum):
         def __init__(self):

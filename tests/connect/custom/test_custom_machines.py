@@ -56,6 +56,7 @@ def installed(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(info.parent)
 
 
+@pytest.mark.slow
 def test_the_primary_worker_and_another_worker_get_the_same_answers(where, opened):
     for total, one in enumerate([opened(Sum, where), opened(Sum, where)], 1):
         assert one.execute(b"add 1") == one.query(b"total") == b"%d" % total
@@ -74,6 +75,7 @@ def test_the_primary_worker_and_another_worker_get_the_same_answers(where, opene
         assert "dengine_sm_up 1" in one.metrics()
 
 
+@pytest.mark.slow
 async def test_concurrent_async_callers_of_two_workers_commit_once_each(where):
     async with connect_async(Sum, where) as first, connect_async(Sum, where) as second:
         totals = await asyncio.gather(*(one.execute(b"add 1") for one in [first, second] * 50))
@@ -82,6 +84,7 @@ async def test_concurrent_async_callers_of_two_workers_commit_once_each(where):
         assert await second.query(b"total") == b"100"
 
 
+@pytest.mark.slow
 def test_threads_that_arrive_during_a_commit_share_the_next_sync(data, opened):
     entered, release, chunks = threading.Event(), threading.Event(), []
 
@@ -104,6 +107,7 @@ def test_threads_that_arrive_during_a_commit_share_the_next_sync(data, opened):
     assert chunks == [1, 9]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("machine", "backend"), [("sum", "file"), ("SUM", "sum"), (Sum, "sum")])
 def test_a_backend_gets_the_options_of_a_configuration(installed, data, opened, machine, backend):
     opened(machine, configured(data, backend=backend, options={"start": 40}))
@@ -142,6 +146,7 @@ def test_refuses_by_name_what_only_a_machine_has(data):
     assert not data.exists()
 
 
+@pytest.mark.slow
 def test_refuses_an_empty_directory_or_another_machine(data, opened):
     class Other(Sum):
         snapshot_format = "other/7"
@@ -188,6 +193,7 @@ def test_a_command_whose_primary_worker_is_killed_commits_once(where, opened):
     assert workers[0].query(b"total") == b"200"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_kept", [True, False])
 def test_a_lost_answer_is_looked_up_after_a_takeover(data, opened, monkeypatch, is_kept):
     first, second = opened(Sum, data), opened(Sum, data)
@@ -240,6 +246,7 @@ def test_an_older_worker_that_could_roll_back_waits_for_a_slow_newer_one(data, o
     assert old.query(b"code") == b"sum/2"
 
 
+@pytest.mark.slow
 def test_an_older_worker_leaves_a_newer_one_that_has_only_queried(data, opened):
     node = worker_state(new := opened(Hundreds, data)).node
 
@@ -247,6 +254,7 @@ def test_an_older_worker_leaves_a_newer_one_that_has_only_queried(data, opened):
     assert worker_state(new).node is node
 
 
+@pytest.mark.slow
 def test_a_newer_script_with_host_false_sends_old_code_no_command(where, opened):
     service = opened(Sum, where)
     assert opened(Sum, where, host=False).execute(b"add 1") == b"1"
@@ -320,6 +328,7 @@ def test_a_command_that_raises_ends_the_takeovers_until_it_is_fixed(where, opene
     assert workers[caller].execute(b"add 1") == b"9"
 
 
+@pytest.mark.slow
 def test_a_later_call_retries_a_start_whose_failure_has_passed(data, opened, monkeypatch):
     step(one := opened(Hundreds, data))
     with monkeypatch.context() as patch:

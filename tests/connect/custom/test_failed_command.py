@@ -35,6 +35,7 @@ def assert_one_short_report(text):
     assert "hunter2" not in text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["deep", "chained", "group", "wordy", "secret", "storage"])
 def test_all_starts_of_a_process_log_one_short_report(tmp_path, caplog, kind):
     caplog.set_level(logging.WARNING if kind == "storage" else logging.INFO, "dengine_sm")

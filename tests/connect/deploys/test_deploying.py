@@ -74,6 +74,7 @@ def test_code_that_would_drop_a_field_gives_way_until_its_first_command(data, mo
         assert show(service, "len(self.users)") == "2"
 
 
+@pytest.mark.slow
 def test_a_script_gives_way_when_anothers_call_needs_its_addition(data):
     edited = site(("exec(code", "self.calls += 1; exec(code"), Site="calls: int = 0")
 
@@ -245,6 +246,7 @@ def till(*edits):
     return program(text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("edits", COMPATIBLE)
 def test_an_old_caller_and_its_retry_understand_a_new_primary_worker(tmp_path, edits):
     old, new = till(), till(*edits)
@@ -275,6 +277,7 @@ def test_a_result_that_does_not_fit_says_that_the_command_has_committed(tmp_path
         assert caller.query(old.Till.paid) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "edits",
     [
@@ -302,6 +305,7 @@ def test_an_old_caller_catches_the_rejections_of_a_new_primary_worker(tmp_path, 
     assert raised.value.cents == 1
 
 
+@pytest.mark.slow
 def test_a_query_that_the_validators_of_the_primary_worker_refuse_causes_no_takeover(data):
     def with_limit(most):
         find = "@query\n    def find(self, page: Size) -> int:\n        return page.limit"

@@ -111,6 +111,7 @@ class Rollback:
             return shop.query(self.new.newer)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "way"), spread(HEADS, ["primary", "worker", "newer primary", "node"])
 )
@@ -134,6 +135,7 @@ def test_rows_of_the_past_keep_their_newer_fields(tmp_path, kind, way):
     assert rollback.newer() == BEFORE
 
 
+@pytest.mark.slow
 def test_only_the_lost_rows_are_put_back_on_a_shared_log(url):
     rollback = Rollback(url)
 
@@ -142,6 +144,7 @@ def test_only_the_lost_rows_are_put_back_on_a_shared_log(url):
     assert rollback.newer() == BEFORE | {3: ("wrong", 9), 4: (None, 0)}
 
 
+@pytest.mark.slow
 def test_rows_of_a_backup_are_put_back_and_the_history_shows_no_newer_secret(tmp_path):
     data, backup = tmp_path / "data", tmp_path / "backup.tar"
     rollback = Rollback(data, before_mistake=lambda: cli("backup", backup, "--target", data))
@@ -155,6 +158,7 @@ def test_rows_of_a_backup_are_put_back_and_the_history_shows_no_newer_secret(tmp
     assert ("edited@example.org" in shown, "V1" in shown) == (True, False)
 
 
+@pytest.mark.slow
 def test_rows_of_a_restored_directory_keep_their_newer_fields(tmp_path):
     data, backup, restored = tmp_path / "data", tmp_path / "backup.tar", tmp_path / "restored"
     rollback = Rollback(data, before_mistake=lambda: cli("backup", backup, "--target", data))
@@ -218,6 +222,7 @@ def test_a_new_row_that_equals_one_of_the_past_only_warns(tmp_path, kind, caplog
     assert "because they are equal" in caplog.text
 
 
+@pytest.mark.slow
 def test_such_a_copy_is_stored_with_a_warning_otherwise(tmp_path, caplog):
     rollback = Rollback(tmp_path, is_strict=False)
 

@@ -59,6 +59,8 @@ def is_local(connection):
     return show(connection, THREAD) == str(threading.get_ident())
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @pytest.mark.parametrize("backend", ["file", "sqlite", "lmdb", "rocksdb"])
 def test_a_query_runs_in_its_callers_thread_where_the_state_can_be_read(tmp_path, backend):
     config = config_of(tmp_path, backend)
@@ -146,6 +148,8 @@ async def test_a_slow_query_leaves_the_event_loop_and_other_queries_alone(tmp_pa
         assert await asyncio.gather(*slow) == ["True"] * 6
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 def test_a_process_that_only_queries_leaves_the_node_where_it_is(tmp_path, caplog):
     mine = "@query\n    def mine(self) -> int:\n        return 7"
     edited = site(("exec(code", "self.queue.append(User('')); exec(code"), Site=mine)
@@ -163,6 +167,8 @@ def test_a_process_that_only_queries_leaves_the_node_where_it_is(tmp_path, caplo
     assert caplog.text.count("the host runs this process's queries, and has other code") == 1
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 def test_a_primary_worker_that_has_only_queried_runs_no_command_of_other_code(tmp_path):
     edited = site(("exec(code", "self.queue.append(User('')); exec(code"))
     service = connect(SITE, tmp_path)  # made first, so that it does not count as newer
@@ -198,6 +204,8 @@ def test_a_new_version_converts_only_the_rows_that_change_until_it_deploys(tmp_p
             assert show(old, "self.users[1].name") == "'C'"
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 def test_a_result_that_only_newer_code_can_give_is_a_reason_to_take_over(tmp_path):
     edited = site(("code: str) -> str", "code: str) -> list[str]"), ("repr(eval", "list(eval"))
 
@@ -205,6 +213,8 @@ def test_a_result_that_only_newer_code_can_give_is_a_reason_to_take_over(tmp_pat
         assert show(worker, "'ab'") == ["a", "b"]
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 async def test_closing_finishes_the_queries_under_way(tmp_path):
     async with connect_async(SITE, tmp_path) as connection:
         slow = "threading.Event().wait(0.02)"
@@ -214,6 +224,8 @@ async def test_closing_finishes_the_queries_under_way(tmp_path):
     assert await asyncio.gather(*queries) == ["False"] * 20
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 def test_a_signal_handler_may_close_the_primary_worker_during_a_query(tmp_path):
     with connect(SITE, config_of(tmp_path, "sqlite")) as primary:
         NAMES["handler"] = primary.close
@@ -247,6 +259,8 @@ def test_a_child_shares_no_storage_that_was_open_at_the_fork(tmp_path, is_busy):
 RUNS = "runs.append(1) or (self.users.get(1), self.named.get('a'), self.owner)"
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @pytest.mark.parametrize("door", ["connect", "node", "client"])
 async def test_a_watch_runs_again_only_when_what_it_has_read_changes(tmp_path, door):
     NAMES["runs"] = runs = []
@@ -367,6 +381,8 @@ def test_an_interrupted_command_leaves_its_answer_to_nobody(tmp_path):
         do(other, "pass")
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 def test_a_command_outlasts_the_loss_of_its_session(tmp_path):
     config = config_of(tmp_path, max_sessions=1)
     with (
@@ -380,6 +396,8 @@ def test_a_command_outlasts_the_loss_of_its_session(tmp_path):
         assert show(primary, "len(self.queue)") == "8"
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 async def test_a_restored_directory_gives_no_session_to_two_callers(tmp_path):
     data, copy, sessions = tmp_path / "data", tmp_path / "copy", set()
     with connect(SITE, data) as primary:
@@ -394,6 +412,8 @@ async def test_a_restored_directory_gives_no_session_to_two_callers(tmp_path):
     assert len(sessions) == 2
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 def test_a_stuck_command_times_out_as_unknown_and_many_callers_leak_no_socket(tmp_path):
     NAMES["released"] = released = threading.Event()
     before = psutil.Process().num_fds()

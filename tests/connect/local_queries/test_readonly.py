@@ -44,6 +44,7 @@ def data(tmp_path):
     return tmp_path / "data"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", usually(["file", "sqlite"], "file"))
 def test_sees_each_command_across_segments_snapshots_and_purges(tmp_path, backend):
     with service_in(tmp_path, backend) as service, connect(SITE, tmp_path, readonly=True) as reader:
@@ -60,6 +61,7 @@ def test_sees_each_command_across_segments_snapshots_and_purges(tmp_path, backen
         assert behind.query(SITE.show, COUNT) == "9"
 
 
+@pytest.mark.slow
 def test_threads_never_see_less_than_was_acknowledged(data):
     acknowledged = [1]
 
@@ -83,6 +85,7 @@ def test_threads_never_see_less_than_was_acknowledged(data):
             one.result()
 
 
+@pytest.mark.slow
 def test_runs_its_own_code_in_the_callers_thread_and_changes_no_file(data):
     edited = site(
         more="import threading"
@@ -101,6 +104,7 @@ def test_runs_its_own_code_in_the_callers_thread_and_changes_no_file(data):
     assert before == {path: path.is_file() and path.read_bytes() for path in data.rglob("*")}
 
 
+@pytest.mark.slow
 def test_reads_a_backup_and_follows_a_restored_directory(data, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with service_in(data) as service, connect(SITE, data, readonly=True) as reader:
@@ -115,6 +119,7 @@ def test_reads_a_backup_and_follows_a_restored_directory(data, tmp_path, monkeyp
     assert connect(SITE, "monday.tar", readonly=True).query(SITE.show, COUNT) == "1"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 5000])
 def test_reads_past_the_noted_end_only_after_a_power_failure(data, tmp_path, size):
     def count(directory):
@@ -136,6 +141,7 @@ def test_reads_past_the_noted_end_only_after_a_power_failure(data, tmp_path, siz
     assert (during_the_sync, during_the_recovery, count(copy)) == ("1", "3", "3")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["file", "sqlite"])
 def test_no_reader_sees_what_a_killed_node_has_not_acknowledged(tmp_path, monkeypatch, backend):
     def counts(directory):
@@ -171,6 +177,7 @@ def test_no_reader_sees_what_a_killed_node_has_not_acknowledged(tmp_path, monkey
     assert counts(tmp_path / "restored") == {"2"}  # SYNCED may be stale, so a restore takes all
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["file", "sqlite"])
 def test_queries_need_no_temporary_directory(tmp_path, monkeypatch, backend):
     data = tmp_path / ("long" * 30)
@@ -183,6 +190,7 @@ def test_queries_need_no_temporary_directory(tmp_path, monkeypatch, backend):
                 assert reader.query(SITE.show, COUNT) == "1"
 
 
+@pytest.mark.slow
 def test_a_worker_joins_and_reads_on_a_full_disk(data, monkeypatch):
     def write(*_):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -207,6 +215,7 @@ def test_a_damaged_log_is_no_shorter_state(data):
         connect(SITE, data, readonly=True).query(SITE.show, COUNT)
 
 
+@pytest.mark.slow
 def test_refuses_what_it_cannot_read(data, tmp_path):
     for machine, where, error, message in [
         (SITE, "127.0.0.1:1", ConfigError, "expected a directory or a backup"),
@@ -220,6 +229,7 @@ def test_refuses_what_it_cannot_read(data, tmp_path):
     assert not (tmp_path / "typo").exists()
 
 
+@pytest.mark.slow
 async def test_watches_yield_each_change(data):
     blocking = connect(SITE, data, readonly=True)
     async with (

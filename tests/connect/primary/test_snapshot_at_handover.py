@@ -82,6 +82,7 @@ def test_a_primary_worker_leaves_its_snapshot_to_a_waiting_worker(
     assert calls[2:] == ["save", "load", "save"]
 
 
+@pytest.mark.slow
 def test_before_a_long_replay_the_primary_worker_saves_and_serves_during_the_trial(
     data, opened, machine, calls
 ):
@@ -101,6 +102,7 @@ def test_before_a_long_replay_the_primary_worker_saves_and_serves_during_the_tri
     assert calls == ["apply sum/1", "save", "load", "save", "load"]
 
 
+@pytest.mark.slow
 def test_a_primary_worker_saves_after_all_if_the_worker_stops_too(
     data, opened, machine, upgraded, calls, monkeypatch
 ):
@@ -119,6 +121,7 @@ def test_a_primary_worker_saves_after_all_if_the_worker_stops_too(
     assert "apply sum/2" not in calls
 
 
+@pytest.mark.slow
 def test_workers_that_stop_at_once_leave_a_snapshot(data, opened, machine, upgraded, calls):
     workers = [opened(machine, data) for _ in range(3)]
     for worker in workers:
@@ -131,6 +134,7 @@ def test_workers_that_stop_at_once_leave_a_snapshot(data, opened, machine, upgra
     assert "apply sum/2" not in calls
 
 
+@pytest.mark.slow
 def test_a_next_version_that_starts_during_a_handover_lets_the_old_one_save(
     data, opened, machine, upgraded, calls, monkeypatch
 ):
@@ -151,6 +155,7 @@ def test_a_next_version_that_starts_during_a_handover_lets_the_old_one_save(
     assert calls.count("apply sum/2") == 1
 
 
+@pytest.mark.slow
 def test_a_client_or_edited_code_is_no_reason_to_skip_the_snapshot(data, opened, machine, calls):
     class Edited(machine):
         snapshot_format = "sum/1"
@@ -170,6 +175,7 @@ def test_a_client_or_edited_code_is_no_reason_to_skip_the_snapshot(data, opened,
         waiting.close()
 
 
+@pytest.mark.slow
 def test_a_worker_of_a_pool_is_no_reason_either(data, opened, machine, calls, monkeypatch):
     (primary := opened(machine, data)).execute(b"add 1")
     with monkeypatch.context() as patch:  # a pool terminates its workers

@@ -76,6 +76,7 @@ def app(monkeypatch):
     module.released.set()
 
 
+@pytest.mark.slow
 def test_a_blocking_task_leaves_the_node_free_to_renew_its_lease(app, url):
     with connect(app.Jobs, url, host=True) as jobs:
         jobs.execute(app.Jobs.start, ["block"])
@@ -88,6 +89,7 @@ def test_a_blocking_task_leaves_the_node_free_to_renew_its_lease(app, url):
     assert app.events == ["block"]
 
 
+@pytest.mark.slow
 def test_a_task_that_waits_for_the_loop_has_not_failed_and_runs_once(app, tmp_path):
     with connect(app.Jobs, tmp_path, host=True) as jobs:
         jobs.execute(app.Jobs.start, ["block"])
@@ -117,6 +119,7 @@ def test_a_task_ends_although_the_next_one_blocks_the_loop(app, tmp_path):
         app.released.set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "error", "events"),
     [
@@ -136,6 +139,7 @@ def test_a_task_that_times_out_or_exits_fails_alone(app, tmp_path, name, error, 
         until(lambda: app.events == [*events, "next"])
 
 
+@pytest.mark.slow
 def test_a_task_calls_both_kinds_of_connection_in_a_sandbox(app, tmp_path):
     app.blocking, app.awaited = connect(app.Jobs, tmp_path), connect_async(app.Jobs, tmp_path)
     with sandbox(app.blocking) as box:
@@ -167,6 +171,7 @@ def test_a_stop_leaves_a_blocking_task_behind_and_begins_no_other(app, tmp_path,
     assert app.events == ["block"]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
 def test_a_forked_child_has_its_own_loop_and_leaves_the_parents_task_alone(app, tmp_path):
     def work():

@@ -90,6 +90,8 @@ def amounts_of_timers(app, billing):
     return [billing.query(app.Billing.amount, name) for name in ("first", "second", "caller")]
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 def test_timers_and_tasks_use_the_context_at_serve(app, tmp_path):
     with connect(app.Billing, tmp_path) as billing:
         with decimal.localcontext(prec=3) as context:
@@ -103,6 +105,8 @@ def test_timers_and_tasks_use_the_context_at_serve(app, tmp_path):
     assert app.seen == ["0.667", "0.667"]
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 async def test_a_worker_that_takes_over_uses_its_own_context(app, tmp_path):
     first, second = (connect_async(app.Billing, tmp_path) for _ in range(2))
     await first.serve()
@@ -117,6 +121,8 @@ async def test_a_worker_that_takes_over_uses_its_own_context(app, tmp_path):
     assert amount == "0.667"
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 def test_without_serve_the_context_is_that_of_the_code_that_connected(app, tmp_path):
     with decimal.localcontext() as context:
         billing = connect(app.Billing, tmp_path)
@@ -141,6 +147,8 @@ async def test_a_node_of_a_cluster_uses_the_context_at_its_start(app, tmp_path):
         assert await node.query(app.Billing.amount, "second") == "0.667"
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 async def test_a_conversion_uses_the_context_at_serve(app, tmp_path):
     async with node_of(app.Billing, tmp_path) as node:
         await node.execute(app.Billing.note, "old")
@@ -153,6 +161,8 @@ async def test_a_conversion_uses_the_context_at_serve(app, tmp_path):
     assert {*app.seen} == {"0.667"}
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 def test_a_custom_machine_keeps_its_context_and_gets_one_warning(app, tmp_path, caplog):
     till = connect(app.Till, tmp_path)
     with decimal.localcontext() as context:

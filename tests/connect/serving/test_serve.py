@@ -75,6 +75,7 @@ def is_serving(connection):
     return worker_state(connection).directory.is_served
 
 
+@pytest.mark.slow
 def test_a_connection_serves_for_its_block_and_can_serve_again(opened, where):
     shop = opened(Shop, where)
 
@@ -86,6 +87,7 @@ def test_a_connection_serves_for_its_block_and_can_serve_again(opened, where):
         assert not is_serving(shop)
 
 
+@pytest.mark.slow
 def test_the_block_of_a_connection_does_not_wait_for_the_service_that_it_starts(opened, where):
     with opened(Shop, where, timeout_s=600) as shop:
         shop.serve()
@@ -109,6 +111,7 @@ def test_only_the_outermost_call_or_a_close_ends_the_service(opened, tmp_path):
     assert not is_serving(shop)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("machine", [Shop, Declared])
 def test_the_errors_of_a_client_name_serve_and_it_creates_nothing(opened, where, machine):
     client = opened(machine, where, timeout_s=0.1)
@@ -122,6 +125,7 @@ def test_the_errors_of_a_client_name_serve_and_it_creates_nothing(opened, where,
     assert isinstance(where, str) or not where.exists()
 
 
+@pytest.mark.slow
 def test_a_client_on_a_shared_log_in_a_configured_directory_names_serve(opened, url, tmp_path):  # noqa: F811
     node, server = NodeSection(data_dir=tmp_path / "data"), ServerSection(enabled=False)
     shop = opened(Shop, NodeConfig(node, log=LogSection(url=url), server=server), timeout_s=0.5)
@@ -133,6 +137,7 @@ def test_a_client_on_a_shared_log_in_a_configured_directory_names_serve(opened, 
             call()
 
 
+@pytest.mark.slow
 def test_a_client_on_a_url_leaves_the_jobs_to_the_service_and_shows_them(opened, url):  # noqa: F811
     ran = threading.Event()
     STEPS["note"] = ran.set
@@ -154,6 +159,7 @@ def test_a_client_on_a_url_leaves_the_jobs_to_the_service_and_shows_them(opened,
         assert shop.query(Shop.read) == 1
 
 
+@pytest.mark.slow
 def test_the_settings_of_the_service_take_effect_only_while_it_serves(opened, tmp_path):
     data, backup = tmp_path / "data", tmp_path / "backup"
     backup.mkdir()
@@ -169,6 +175,7 @@ def test_the_settings_of_the_service_take_effect_only_while_it_serves(opened, tm
         until(lambda: [*backup.iterdir()])
 
 
+@pytest.mark.slow
 def test_without_tasks_the_service_still_runs_timers(opened, where):
     with opened(Shop, where, run_tasks=False).serve() as shop:
         shop.execute(Shop.begin, "undefined")
@@ -178,6 +185,7 @@ def test_without_tasks_the_service_still_runs_timers(opened, where):
         assert shop.status()["machine"]["tasks"]["states"]["pending"] == 1
 
 
+@pytest.mark.slow
 def test_a_unique_index_holds_for_older_code_when_serve_returns(opened, where):
     with opened(Shop, where).serve() as old:
         old.execute(Shop.sign_up)
@@ -188,6 +196,7 @@ def test_a_unique_index_holds_for_older_code_when_serve_returns(opened, where):
                 old.execute(Shop.sign_up)
 
 
+@pytest.mark.slow
 def test_serve_deploys_although_older_code_has_started_since_the_connect(opened, tmp_path):
     new = opened(Unique, tmp_path)
 
@@ -197,6 +206,7 @@ def test_serve_deploys_although_older_code_has_started_since_the_connect(opened,
             old.execute(Shop.sign_up)
 
 
+@pytest.mark.slow
 def test_a_rollback_has_its_unique_index_although_the_newer_code_keeps_the_node(opened, where):
     class Newer(Machine, strict=True, needs_serve=True, data_name="Shop"):
         count: int = 0
@@ -212,6 +222,7 @@ def test_a_rollback_has_its_unique_index_although_the_newer_code_keeps_the_node(
             newer.execute(Newer.sign_up)
 
 
+@pytest.mark.slow
 def test_host_true_deploys_no_other_index_without_a_command(opened, where):
     class Indexed(Machine, data_name="Shop"):
         count: int = 0
@@ -224,6 +235,7 @@ def test_host_true_deploys_no_other_index_without_a_command(opened, where):
         assert notebook.status()["machine"]["pending"]
 
 
+@pytest.mark.slow
 def test_clients_of_one_computer_run_their_own_code(opened, url):  # noqa: F811
     class Edited(Declared):
         def apply(self, command):
@@ -237,6 +249,7 @@ def test_clients_of_one_computer_run_their_own_code(opened, url):  # noqa: F811
     assert answers == [b"a", b"edited", b"a"]
 
 
+@pytest.mark.slow
 def test_a_strict_client_without_the_overrides_of_the_service_is_rejected(opened, url):  # noqa: F811
     class Production(Shop):
         @command
@@ -247,6 +260,7 @@ def test_a_strict_client_without_the_overrides_of_the_service_is_rejected(opened
         opened(Shop, url).execute(Shop.add)
 
 
+@pytest.mark.slow
 def test_a_serve_that_ends_during_its_check_deploys_nothing(opened, tmp_path):
     is_checking, may_go_on = threading.Event(), threading.Event()
 
@@ -275,6 +289,7 @@ def test_a_serve_that_ends_during_its_check_deploys_nothing(opened, tmp_path):
         assert old.execute(Shop.add) == 2
 
 
+@pytest.mark.slow
 def test_host_true_builds_its_unique_index_before_it_opens_on_a_url(opened, url):  # noqa: F811
     class Undeclared(Unique, needs_serve=False):
         pass
@@ -286,6 +301,7 @@ def test_host_true_builds_its_unique_index_before_it_opens_on_a_url(opened, url)
             old.execute(Plain.sign_up)
 
 
+@pytest.mark.slow
 def test_a_failed_deploy_raises_and_leaves_a_client_beside_the_old_service(opened, where):
     with opened(Shop, where).serve() as old:
         old.execute(Shop.sign_up)
@@ -299,6 +315,7 @@ def test_a_failed_deploy_raises_and_leaves_a_client_beside_the_old_service(opene
         assert old.execute(Shop.add) == 1
 
 
+@pytest.mark.slow
 def test_a_new_version_and_a_schedule_take_effect_without_a_command(opened, where):
     with opened(Ticking, where).serve() as shop:
         assert shop.status()["machine"]["timers"]["states"]["pending"] == 1
@@ -309,6 +326,7 @@ def test_a_new_version_and_a_schedule_take_effect_without_a_command(opened, wher
         assert "timers" not in machine
 
 
+@pytest.mark.slow
 def test_on_a_url_a_new_version_takes_effect_when_the_old_node_has_stopped(opened, url):  # noqa: F811
     old = opened(Shop, url)
     with old.serve():
@@ -320,6 +338,7 @@ def test_on_a_url_a_new_version_takes_effect_when_the_old_node_has_stopped(opene
     assert opened(Second, url).execute(Second.halve) == 0.5
 
 
+@pytest.mark.slow
 def test_a_client_of_a_later_custom_machine_upgrades_nothing(opened, where):
     with opened(Declared, where).serve() as service:
         assert service.execute(b"add 1") == b"1"
@@ -333,6 +352,7 @@ def test_a_client_of_a_later_custom_machine_upgrades_nothing(opened, where):
             assert client.execute(b"add 1") == b"102"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ends_by", ["the block", "a deploy"])
 def test_a_task_that_runs_at_the_end_can_send_its_command_and_runs_once(opened, where, ends_by):
     shop, runs, is_ending = opened(Shop, where), [], threading.Event()
@@ -384,6 +404,7 @@ def test_a_sandbox_serves_and_serve_does_not_outlast_it(opened, tmp_path):
     assert not (tmp_path / "data").exists()
 
 
+@pytest.mark.slow
 def test_a_class_without_needs_serve_can_serve_too(opened, where):
     shop = opened(Plain, where)
     assert shop.execute(Plain.add) == 1
@@ -459,6 +480,7 @@ def test_needs_serve_is_a_keyword_of_a_machine(opened, tmp_path, caplog):
         type("Wrong", (Machine,), {}, needs_serve="yes")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("machine", [Shop, Declared])
 async def test_an_async_connection_serves_in_a_block_or_until_it_closes(opened, where, machine):
     shop = opened(machine, where, connect_async)

@@ -64,6 +64,7 @@ async def test_a_task_uses_an_object_of_the_loop_or_gets_advice(
     assert ("Call serve(share_loop=True)" in caplog.text) != share_loop
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_shared", [False, True])
 async def test_a_task_sends_its_command_within_its_grace(tmp_path, url, monkeypatch, is_shared):
     async def step():
@@ -106,6 +107,7 @@ async def test_a_task_that_is_cut_off_cleans_up_before_serving_ends(
     assert events == ["begun", "cleaned up"]
 
 
+@pytest.mark.slow
 @decorators
 def test_the_end_of_the_loop_fails_and_begins_no_task(tmp_path, caplog, monkeypatch, decorator):
     async def step():

@@ -149,6 +149,7 @@ def test_a_waiting_worker_takes_over_from_a_killed_one(workers, tmp_path):
         assert worker_state(worker).node is not None
 
 
+@pytest.mark.slow
 def test_serve_waits_while_the_earlier_release_saves(workers):
     class Saving(Declared):
         def save(self, path):

@@ -85,6 +85,8 @@ def attempt(request, tmp_path, monkeypatch, caplog):
         yield attempt
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 def test_a_dropped_command_fails_a_strict_task_for_good(attempt, monkeypatch):
     monkeypatch.setattr(failure_log, "_BURST", 100)
     drops = [
@@ -116,6 +118,8 @@ def test_a_dropped_command_fails_a_strict_task_for_good(attempt, monkeypatch):
         assert "secret" not in errors[-1]
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @pytest.mark.parametrize(
     ("attempt", "call", "name"),
     [
@@ -167,6 +171,8 @@ def test_a_command_may_begin_after_its_task_has_ended(attempt, end, tasks):
     assert (payments, len(errors)) == (1, len(tasks))
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 @pytest.mark.parametrize(
     "body",
     [
@@ -183,6 +189,8 @@ def test_a_task_that_was_kept_from_awaiting_is_retried(attempt, body):
     assert state != "failed"
 
 
+@pytest.mark.slow
+@pytest.mark.every_python
 def test_a_call_that_is_dropped_after_its_task_has_ended_is_logged(attempt):
     assert attempt("def", f"kept.append({RECORD})") == (0, [], [])
 

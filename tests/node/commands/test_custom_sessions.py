@@ -173,6 +173,7 @@ async def test_large_results_are_not_kept_and_a_purge_erases_the_others(tmp_path
             await secret.settle()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["backup", "until", "from log", "from state", "seed"])
 async def test_sessions_travel_with_the_data(tmp_path, way):
     old, new, store = tmp_path / "old", tmp_path / "new", None
@@ -218,6 +219,7 @@ async def test_only_data_with_sessions_gets_new_versions(tmp_path):
         assert versions() == (4, True, True)
 
 
+@pytest.mark.slow
 async def test_machines_with_sessions_of_their_own_keep_them(tmp_path):
     class Wrapper:
         survives, snapshot_format, upgrade_commands = InMemory.survives, "wrapper/1", None

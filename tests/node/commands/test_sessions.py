@@ -15,6 +15,7 @@ from dengine_sm.kv import CompareAndSwap, Put
 from dengine_sm.node._session import Session, open_session
 
 
+@pytest.mark.slow
 async def test_lost_answers_and_refusals_double_nothing(tmp_path: Path) -> None:
     rng = random.Random(4)
     async with node_on(tmp_path) as node:

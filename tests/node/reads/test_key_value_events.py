@@ -52,6 +52,7 @@ async def collect(
     raise AssertionError("the events have ended")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["file", "sqlite"])
 async def test_every_reader_gets_each_change_once_and_in_order(
     tmp_path: Path, backend: str, monkeypatch: pytest.MonkeyPatch

@@ -55,6 +55,7 @@ def test_a_snapshot_of_one_file_arrives_and_is_deleted_whole(tmp_path):
         assert list((tmp_path / "sent").iterdir()) == []
 
 
+@pytest.mark.slow
 def test_random_names_arrive_without_the_files_that_others_have_added(tmp_path):
     for seed in range(40):
         random = Random(seed)

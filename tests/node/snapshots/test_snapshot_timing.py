@@ -175,6 +175,7 @@ async def test_under_a_retention_hosts_keep_their_interim_snapshots_local(start,
     assert sorted(applied_by(machine)) == ["a", "b"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_compared", [False, True])
 async def test_work_publishes_once_in_five_minutes_whichever_host_does_it(
     start, machine, is_compared
@@ -195,6 +196,7 @@ async def test_work_publishes_once_in_five_minutes_whichever_host_does_it(
         assert await published(second) == expected
 
 
+@pytest.mark.slow
 async def test_a_local_snapshot_keeps_the_history_of_stops_and_a_stop_publishes_it(start, machine):
     for _ in range(3):
         node = await start("a", machine)
@@ -214,6 +216,7 @@ async def test_a_local_snapshot_keeps_the_history_of_stops_and_a_stop_publishes_
 # Periodic snapshots of several hosts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["work", "bytes"])
 async def test_one_host_takes_a_periodic_snapshot_while_the_others_answer(start, machine, cause):
     snapshot = SnapshotSection(min_log_bytes=20_000)
@@ -251,6 +254,7 @@ async def test_a_silent_host_keeps_its_turn_only_for_a_while(start, machine, mon
     await settled(other, index)
 
 
+@pytest.mark.slow
 async def test_replicas_that_are_compared_all_take_a_periodic_snapshot(start, machine):
     machine.has_reproducible_snapshots = True
     nodes = [await start(name, machine) for name in "ab"]
@@ -264,6 +268,7 @@ async def test_replicas_that_are_compared_all_take_a_periodic_snapshot(start, ma
 # Stops
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_compared", [False, True])
 async def test_a_host_saves_at_its_stop_while_the_others_answer(start, machine, is_compared):
     machine.has_reproducible_snapshots = is_compared
@@ -282,6 +287,7 @@ async def test_a_host_saves_at_its_stop_while_the_others_answer(start, machine, 
     assert (saved_by(machine), await published(temporary)) == (["a", "b"], [2, 1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_compared", [False, True])
 async def test_a_temporary_node_saves_only_what_it_has_asked_for(start, machine, is_compared):
     machine.has_reproducible_snapshots = is_compared
@@ -359,6 +365,7 @@ async def test_a_stop_beside_another_layout_takes_a_snapshot_alone(start, machin
     assert saved_by(machine) == ["old"]
 
 
+@pytest.mark.slow
 async def test_hosts_that_stop_at_once_leave_a_snapshot(start, machine):
     nodes = [await start(name, machine) for name in "abc"]
     await asyncio.gather(*(one.propose(b"add 1") for one in nodes))

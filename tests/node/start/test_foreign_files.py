@@ -88,6 +88,7 @@ def test_a_foreign_record_is_refused_with_any_log(tmp_path: Path) -> None:
         stored_formats(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_restored", [False, True])
 def test_log_and_snapshots_may_be_on_other_volumes(tmp_path: Path, is_restored: bool) -> None:
     data = tmp_path / "node"
@@ -134,6 +135,7 @@ def test_a_mount_point_is_not_emptied(tmp_path: Path, monkeypatch: pytest.Monkey
     assert (tmp_path / "state/volume/a").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["file", "sqlite"])
 def test_commands_that_read_change_nothing(tmp_path: Path, backend: str) -> None:
     asyncio.run(fill(tmp_path, backend))

@@ -63,6 +63,7 @@ def node(request, tmp_path):
     return node
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("node", "name"), spread(LOGS, NAMES), indirect=["node"])
 async def test_a_new_version_keeps_what_was_acknowledged(node, name):
     async with node(tally(name, 2)) as old:
@@ -95,6 +96,7 @@ def test_it_can_be_connected_to(tmp_path, name):
             assert connection.query(b"") == total
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [1, 4])
 @pytest.mark.parametrize(("node", "is_killed"), spread(LOGS, [True, False]), indirect=["node"])
 async def test_the_data_that_0_5_0_took_for_the_store_opens(node, number, is_killed):
@@ -119,6 +121,7 @@ async def test_the_store_does_not_open_the_data_of_a_machine_with_its_name(node)
         await node("file").start()
 
 
+@pytest.mark.slow
 async def test_it_does_not_open_the_data_of_the_store(node, request):
     async with node("file") as store:
         await store.propose(encode_command(Put(b"key", b"value")))
@@ -177,6 +180,7 @@ def what_the_tools_say(root, format):
     return said
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "format", usually(["kv/3", "kv/4", "machine Shop/2"], "kv/3", "machine Shop/2")
 )

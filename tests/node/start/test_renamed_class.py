@@ -57,12 +57,14 @@ def assert_refused_until_mended(where, **options):
             assert mended.query(b"") == b"10"
 
 
+@pytest.mark.slow
 def test_a_directory(tmp_path):
     write(tmp_path)
 
     assert_refused_until_mended(tmp_path)
 
 
+@pytest.mark.slow
 def test_a_restored_directory(tmp_path):
     write(tmp_path / "old")
     cli("backup", tmp_path / "copy.tar", "--target", tmp_path / "old", "--machine", name_of(Purse))

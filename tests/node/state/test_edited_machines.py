@@ -35,6 +35,7 @@ def start(request, tmp_path):
     return start
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("version", "error"), [("", KeyError), ("wallet/1", FileNotFoundError)])
 async def test_each_edit_replays_the_whole_log(start, caplog, version, error):
     for amount, field in enumerate(("first", "second", "third"), 1):
@@ -79,6 +80,7 @@ async def test_the_commands_of_an_earlier_version_are_not_replayed(start):
         assert await total(node) == 5001
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("start", ["shared"], indirect=True)
 async def test_an_edited_node_does_not_join_replicas_that_are_compared(start):
     async with start(edition("first", has_reproducible_snapshots=True), history="1d") as live:

@@ -104,6 +104,7 @@ async def metric_of(node):
     return float(text.partition("\ndengine_sm_diverged ")[2].split()[0])
 
 
+@pytest.mark.slow
 async def test_each_host_logs_one_error_and_keeps_serving(hosts, caplog):
     old, new = await hosts.start("old"), await hosts.start("new", Dearer)
 
@@ -120,6 +121,7 @@ async def test_each_host_logs_one_error_and_keeps_serving(hosts, caplog):
     assert [(await one.propose(b"1")).value for one in (old, new)] == [b"396", b"342"]
 
 
+@pytest.mark.slow
 async def test_equal_answers_are_told_once_and_an_idle_host_appends_nothing(hosts):
     nodes = [await hosts.start(name) for name in "abc"]
 
@@ -141,6 +143,7 @@ async def test_a_host_tells_its_answers_by_itself(hosts, monkeypatch):
     await until_async(lambda: all(differing(old, new)))
 
 
+@pytest.mark.slow
 async def test_a_command_that_is_sent_one_deploy_early_raises_the_alarm(hosts):
     old, new = await hosts.start("old"), await hosts.start("new", WithReset)
     await new.propose(b"100")
@@ -206,6 +209,7 @@ async def test_a_replay_that_raises_finds_the_answer_that_it_has_read_ahead(host
     assert advises_going_back(caplog) == (True, False)
 
 
+@pytest.mark.slow
 async def test_a_host_that_raises_waits_for_the_answer_of_a_live_one(hosts, caplog, monkeypatch):
     old, new = await hosts.start("old"), await hosts.start("new", Mistyped)
     monkeypatch.setattr(_remedy, "_SEARCH_S", 100)
@@ -219,6 +223,7 @@ async def test_a_host_that_raises_waits_for_the_answer_of_a_live_one(hosts, capl
     assert advises_going_back(caplog) == (True, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("vanishes", [False, True])
 async def test_no_lines_are_printed_while_a_host_is_silent(hosts, caplog, monkeypatch, vanishes):
     async def members():
@@ -238,6 +243,7 @@ async def test_no_lines_are_printed_while_a_host_is_silent(hosts, caplog, monkey
     assert ("general check" in caplog.text, advises_going_back(caplog)) == (True, (False, False))
 
 
+@pytest.mark.slow
 async def test_hosts_that_all_raise_print_the_lines(hosts, caplog, monkeypatch):
     nodes = [await hosts.start(name) for name in "ab"]
     monkeypatch.setattr(_remedy, "_SEARCH_S", 100)
@@ -266,6 +272,7 @@ async def test_the_last_host_to_stop_publishes_its_state_after_a_difference(host
     assert "could not publish" not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cls", "step", "error"),
     [(SharedLog, "tell_duty", StoreFullError("full")), (NodeCore, "_finish", TimeoutError())],
@@ -286,6 +293,7 @@ async def test_a_host_that_cannot_publish_its_differing_state_keeps_it(
     assert await (await hosts.start("right")).query_bytes(b"") == b"99"
 
 
+@pytest.mark.slow
 async def test_a_client_compares_but_tells_nothing(hosts):
     host = await hosts.start("host")
     client = await hosts.start("client", Dearer, Role(is_temporary=True))
@@ -298,6 +306,7 @@ async def test_a_client_compares_but_tells_nothing(hosts):
     assert (differing(host, client), hosts.told()) == ([False, True], [(1, 1)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("refusal", [StoreFullError("full"), StoreUnavailableError("away")])
 async def test_a_full_store_or_an_outage_only_delays_the_comparison(hosts, monkeypatch, refusal):
     old, new = await hosts.start("old"), await hosts.start("new", Dearer)
@@ -315,6 +324,7 @@ async def test_a_full_store_or_an_outage_only_delays_the_comparison(hosts, monke
     assert differing(old, new) == [True, True]
 
 
+@pytest.mark.slow
 async def test_answers_bring_a_snapshot_forward_only_for_the_limit_of_the_store(hosts, monkeypatch):
     node = await hosts.start("a", snapshot=SnapshotSection(min_log_bytes=1 << 20))
     core = core_of(node)

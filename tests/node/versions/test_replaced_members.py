@@ -63,6 +63,7 @@ async def replace(old, is_killed):
     await (crash(old) if is_killed else old.stop())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("version", "is_killed"), [(2, False), (2, True), (1, False)])
 async def test_an_upgrade_does_not_wait_for_a_replaced_host(host, version, is_killed):
     old, new = await silent(host("b", machine(1))), host("a", machine(2))
@@ -77,6 +78,7 @@ async def test_an_upgrade_does_not_wait_for_a_replaced_host(host, version, is_ki
     assert await total(new) == 1
 
 
+@pytest.mark.slow
 async def test_it_says_whom_it_waits_for_until_that_host_is_gone(host, monkeypatch, caplog):
     monkeypatch.setattr("dengine_sm._base.progress._LONG_WAIT_S", 0)
     old, new = await silent(host("b", machine(1))), host("a", machine(2))
@@ -102,6 +104,7 @@ async def test_the_first_session_does_not_wait_for_a_replaced_host(host, monkeyp
     await calling
 
 
+@pytest.mark.slow
 async def test_a_successor_whose_state_is_past_the_mark_is_asked_again(host):
     on_disk = machine(1, Survives.KILL)
     await (old := host("b", on_disk)).start()

@@ -131,6 +131,7 @@ def test_a_machine_that_depends_on_the_hash_seed_is_reported_after_a_kill(tmp_pa
     assert ("at position 1 " in difference, count) == (True, 1)
 
 
+@pytest.mark.slow
 async def test_each_start_warns_once_of_the_first_difference(start, caplog):
     _, first, _ = await killed_after(start(counter()), b"add", b"luck", b"luck")
 
@@ -152,6 +153,7 @@ async def test_a_rebuild_is_compared_too(tmp_path):
         assert "at position 1 " in node.status().replay_difference
 
 
+@pytest.mark.slow
 async def test_connect_the_command_line_and_the_page_show_it(tmp_path):
     await killed_after(node_of(counter(), tmp_path), b"luck")
     shutil.copytree(tmp_path, copy := tmp_path / "copy")
@@ -167,6 +169,7 @@ async def test_connect_the_command_line_and_the_page_show_it(tmp_path):
     assert expected in printed.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("field", ["readable_formats", "same_commands_as"])
 async def test_another_version_may_answer_differently(start, caplog, field):
     await killed_after(start(counter()), b"luck")
@@ -230,6 +233,7 @@ async def test_an_emptied_directory_forgets_the_notes(tmp_path):
     assert noted(tmp_path) == [1]
 
 
+@pytest.mark.slow
 async def test_a_purge_erases_the_checksums(start, tmp_path):
     async with start(counter()) as node:
         secret = await node.propose(b"secret")

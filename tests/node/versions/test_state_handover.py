@@ -34,6 +34,7 @@ def broken(survives=Survives.NOTHING):
 # Stops
 
 
+@pytest.mark.slow
 @in_memory_and_on_disk
 async def test_an_edited_host_loads_what_was_saved_after_its_own_stop(start, survives):
     for node in [await start(name, wallet(1, survives)) for name in "ab"]:
@@ -43,6 +44,7 @@ async def test_an_edited_host_loads_what_was_saved_after_its_own_stop(start, sur
     assert await total(await start("a", edited(survives))) == 10_000
 
 
+@pytest.mark.slow
 @in_memory_and_on_disk
 async def test_a_withdrawn_canary_publishes_nothing_even_after_a_restart(start, survives):
     service = await start("service", wallet(1, survives))
@@ -67,6 +69,7 @@ async def test_a_host_saves_once_a_snapshot_covers_its_replay(start):
     assert await published(service) == [2, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sign", [None, "declared", "runs long", "follows commands"])
 async def test_a_node_that_joins_saves_unless_it_is_a_script(start, monkeypatch, sign):
     if sign == "runs long":
@@ -103,6 +106,7 @@ async def test_a_failed_load_leaves_the_old_version_serving_and_startable(start,
     assert await total(await start("c", wallet(2, survives))) == 5002
 
 
+@pytest.mark.slow
 @in_memory_and_on_disk
 async def test_so_it_does_if_all_old_hosts_have_stopped(start, survives):
     first, last = [await start(name, wallet(1, survives)) for name in "ab"]
