@@ -36,7 +36,7 @@ PYTEST = bash tests/in_memory.sh $(BIN)/python -m pytest $(PYTEST_ARGS)
 # Containers often set it. The tests start many processes, and each would compile everything.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run test test-kernel test-slow test-python test-threads bytecode test-all test-latest test-lowest docs reference bench mutants types lint format lock upgrade proto clean
+.PHONY: run test test-kernel test-slow test-python test-threads bytecode test-all test-latest test-lowest docs reference bench mutants types lint linters format lock upgrade proto clean
 
 # `make run BACKEND=lmdb` for another backend.
 run: $(DEMO_INSTALLED) $(if $(filter lmdb,$(BACKEND)),$(LMDB_INSTALLED))
@@ -44,7 +44,7 @@ run: $(DEMO_INSTALLED) $(if $(filter lmdb,$(BACKEND)),$(LMDB_INSTALLED))
 
 # The fast tier touches every package and plugin. The slow tier has all other tests.
 test: $(INSTALLED)
-	@$(MAKE) --no-print-directory -j2 lint bytecode
+	@$(MAKE) --no-print-directory -j3 lint bytecode
 	$(PYTEST) -m 'not slow'
 
 # The fast tests of the kernel, which is the first tier of the packages in CONTRIBUTING.md.
@@ -85,7 +85,9 @@ $(VENV)/compiled.txt: $(INSTALLED)
 types: $(INSTALLED)
 	$(BIN)/mypy
 
-lint: types
+lint: types linters
+
+linters: $(INSTALLED)
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	PYTHONPATH=tests $(BIN)/lint-imports --no-cache

@@ -101,6 +101,15 @@ def _private_caches(tmp_path_factory: pytest.TempPathFactory) -> None:
     os.environ["DENGINE_SM_CACHE_DIR"] = str(tmp_path_factory.mktemp("caches"))
 
 
+@pytest.fixture(autouse=True, scope="session")
+def _shared_directory(
+    pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    """Name the directory that all workers of this run share, for the code of earlier releases."""
+    own = tmp_path_factory.getbasetemp()
+    os.environ["SHARED_BY_TESTS"] = str(own.parent if hasattr(pytestconfig, "workerinput") else own)
+
+
 class _Sys(SimpleNamespace):
     """Stands for `sys`, except for the attributes that it is given."""
 

@@ -54,7 +54,10 @@ class DictEngine(Engine):
         return self.View(self)
 
     def write(self, rows):
-        self.rows = {key: row for key, row in (self.rows | rows).items() if row is not None}
+        merged = self.rows | rows
+        for key in [key for key, row in rows.items() if row is None]:
+            del merged[key]
+        self.rows = merged
 
 
 class OnDisk(SQLiteEngine):

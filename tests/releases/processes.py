@@ -9,6 +9,8 @@ import re
 import subprocess
 import sys
 import tarfile
+import tempfile
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
@@ -34,14 +36,19 @@ def toml_of_1602308(config: NodeConfig) -> str:
 
 @cache
 def _unpacked(commit: str) -> Path:
-    """Tests share these files, so that they are compiled once."""
+    """All workers of a run share these files, so that they are compiled once."""
+    parent = Path(os.environ.get("SHARED_BY_TESTS") or lasting_directory())
+    if (directory := parent / f"source-{commit}").is_dir():
+        return directory
     archive = ["git", "archive", commit, "dengine_sm", "plugins"]
     try:
         tar = subprocess.run(archive, cwd=_ROOT, capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError):
         pytest.skip(f"needs a git clone with the commit {commit}")
     with tarfile.open(fileobj=io.BytesIO(tar)) as files:
-        files.extractall(directory := lasting_directory(), filter="data")
+        files.extractall(own := tempfile.mkdtemp(dir=parent), filter="data")
+    with suppress(OSError):  # another worker was first
+        os.rename(own, directory)
     return directory
 
 

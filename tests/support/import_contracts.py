@@ -83,18 +83,18 @@ def _run_time_nodes(module):
 
 def private_uses(package):
     """Yield each use of another package's private member."""
-    nodes = [
-        (path.relative_to(package).parts[0].removesuffix(".py"), path, node)
-        for path in package.rglob("*.py")
-        if "_pb2" not in path.name and "_compat" not in path.parts
-        for node in _run_time_nodes(ast.parse(path.read_text()))
-    ]
-    owners = defaultdict(set)
-    for part, _, node in nodes:
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-            owners[node.name].add(part)
-        elif isinstance(getattr(node, "ctx", None), ast.Store):
-            owners[getattr(node, "attr", None) or getattr(node, "id", None)].add(part)
+    owners, nodes = defaultdict(set), []
+    for path in package.rglob("*.py"):
+        if "_pb2" in path.name or "_compat" in path.parts:
+            continue
+        part = path.relative_to(package).parts[0].removesuffix(".py")
+        for node in _run_time_nodes(ast.parse(path.read_text())):
+            if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)):
+                owners[node.name].add(part)
+            elif isinstance(getattr(node, "ctx", None), ast.Store):
+                owners[getattr(node, "attr", None) or getattr(node, "id", None)].add(part)
+            if isinstance(node, (ast.ImportFrom, ast.Attribute)):
+                nodes.append((part, path, node))
     for part, path, node in nodes:
         used = []
         if isinstance(node, ast.ImportFrom) and (node.module or "").startswith(f"{package.name}."):
