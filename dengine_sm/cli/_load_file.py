@@ -26,8 +26,8 @@ _HEAD_LINES = 20
 _GZIP = b"\x1f\x8b"
 _OF_APPLICATION = re.compile(rb'\s*{\s*"(machine|field)"\s*:(?!.*"op"\s*:)')
 _OBJECT = re.compile(r"""{\s*(["']|$)""")
-_INNER_ARRAY = re.compile(r"\A(.*[^}\n]\n)*.*\[\n{.*},\n")
-"""An array with an item on each line, before any line of JSON. Only its last item would load."""
+_INNER_ARRAY = re.compile(r'\A(.*[^}\n]\n)*.*\[\n(?=.*"op"){.*},\n')
+"""An array with an operation on each line, before any line of JSON; only the last would load."""
 _IS_OF_APPLICATION = (
     "the file is the dump of an application, and load takes only keys and values. "
     "To copy an application, use backup and restore"

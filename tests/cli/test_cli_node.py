@@ -231,6 +231,15 @@ def test_another_format_is_refused_as_a_whole_and_a_stray_line_alone(
 
 
 @pytest.mark.slow
+def test_lines_after_an_array_of_something_else_are_loaded(
+    node: RunningNode, tmp_path: Path
+) -> None:
+    put = json.dumps({"op": "put", "key": "banner/1", "value": ""})
+    (tmp_path / "file").write_text(f'config: [\n{{"a": 1}},\n{{"a": 2}}\n]\n{put}\n')
+
+    assert node.call("load", tmp_path / "file").stdout == "5 lines done, 4 of them refused\n"
+
+
 def test_a_running_node_is_backed_up(node: RunningNode, tmp_path: Path) -> None:
     node.call("put", "f/1", "1", "--ttl", "1000")
     node.call("put", "f/2", "2" * 3_000_000)
