@@ -74,7 +74,9 @@ def examine(path: Path) -> LoadFile:
         if any(_OF_APPLICATION.match(text) for _, text in file.read(0, 1)):
             raise click.UsageError(_IS_OF_APPLICATION)
         if file.items is None and _INNER_ARRAY.search("\n".join(head)):
-            raise click.UsageError("the file has text around its JSON array; keep only the array")
+            lines = (text for text in _texts(path) if text[0] + text[-1] == "{}")
+            if len([*islice(lines, 2)]) < 2:  # otherwise lines of JSON follow the array's last item
+                raise click.UsageError("the file has text around its JSON array; remove that text")
         may_be_csv = file.items is None and any(re.search("[,;\t|]", text) for text in head)
         if may_be_csv and not any(map(_OBJECT.match, _texts(path))):
             raise click.UsageError(_IS_CSV)

@@ -239,6 +239,9 @@ def test_lines_after_an_array_of_something_else_are_loaded(
 
     assert node.call("load", tmp_path / "file").stdout == "5 lines done, 4 of them refused\n"
 
+    (tmp_path / "file").write_text(f"examples: [\n{put},\n{put}\n]\n{put}\n")
+    assert node.call("load", tmp_path / "file").stdout == "5 lines done, 3 of them refused\n"
+
 
 def test_a_running_node_is_backed_up(node: RunningNode, tmp_path: Path) -> None:
     node.call("put", "f/1", "1", "--ttl", "1000")
