@@ -1,4 +1,4 @@
-"""No task is lost through kills or beside release 0.8.0, and each failure has one command."""
+"""No task is lost through kills or beside an earlier release, and each failure has one command."""
 
 import sys
 
@@ -66,7 +66,8 @@ class App(Machine, strict=True, needs_serve=True):
     usually(["directory", "postgres", "etcd", "nats"], "directory", "postgres"),
     indirect=True,
 )
-def test_kills_and_a_rollback_lose_no_task_and_repeat_no_command(programs, tmp_path):  # noqa: F811
+@pytest.mark.parametrize("commit", usually(["ddf9d21", "68a0a07"], "68a0a07"))
+def test_kills_and_a_rollback_lose_no_task_and_repeat_no_command(programs, tmp_path, commit):  # noqa: F811
     def start(name, python=(sys.executable,)):
         (host := programs.start("service", APP, host=name, python=python))("db.serve()")
         return host
@@ -76,7 +77,7 @@ def test_kills_and_a_rollback_lose_no_task_and_repeat_no_command(programs, tmp_p
         host(f"gate.release({count + 20})")  # the further ones are under way at the kill
         until(lambda: host("db.query(App.left)") <= max(0, before - count))
 
-    earlier = Release.from_history(tmp_path / "earlier", "ddf9d21").python
+    earlier = Release.from_history(tmp_path / "earlier", commit).python
     first = start("first")
     first("db.execute(App.bill)")
     work_off(first, 30)
@@ -86,6 +87,8 @@ def test_kills_and_a_rollback_lose_no_task_and_repeat_no_command(programs, tmp_p
     work_off(second, 10)
     second.kill()
     work_off(old, 200)
+    if old("is_new"):  # the last `on_failure` commands run after their tasks have failed
+        until(lambda: len(old("db.execute(App.result)")[1]) >= 100)
 
     paid, given_up, errors = old("db.execute(App.result)")
     assert paid == [*range(0, 200, 2)]

@@ -113,7 +113,9 @@ def final_rows(programs, hosts):  # noqa: F811
     return rows
 
 
-@pytest.fixture(scope="module", params=usually(["637d940", "5b34d7f", "ddf9d21"], "ddf9d21"))
+@pytest.fixture(
+    scope="module", params=usually(["637d940", "5b34d7f", "ddf9d21", "68a0a07"], "68a0a07")
+)
 def commit(request):
     return request.param
 

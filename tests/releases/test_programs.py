@@ -18,8 +18,10 @@ COSTLY |= {"f783c63/backup_target.py"}  # the target of 0.4.0 runs the same kit
 COSTLY |= {f"637d940/{name}.py" for name in ("handover", "kit_earlier", "kit_upgrades")}
 COSTLY |= {"5b34d7f/kit_examples.py"}
 COSTLY |= {f"ddf9d21/{name}.py" for name in ("answers", "kit_lines", "refusals")}
+COSTLY |= {f"68a0a07/{name}.py" for name in ("arrays", "kit_lines", "kit_verdict", "recipes")}
+COSTLY |= {"68a0a07/shedding.py", "68a0a07/task_loops.py"}
 REPEATS = {"117e0d6/by_url.py", "f783c63/custom_connections.py", "f783c63/custom_http.py"}
-REPEATS |= {"5b34d7f/plain_classes.py", "637d940/serving.py"}
+REPEATS |= {"5b34d7f/plain_classes.py", "637d940/serving.py", "ddf9d21/batches.py"}
 """The tests of later releases make the same calls."""
 
 

@@ -10,12 +10,14 @@ from support.variants import usually
 pytestmark = pytest.mark.slow
 
 ARCHIVE = archive_of("ddf9d21")
-CASES = ["words-killed", "files-archive", "lookalike-archive", "parcels-killed"]
+CASES = ["words-killed", "lookalike-archive"]
 VARIANTS = [
     "words-stopped",
+    "files-archive",
     "files-stopped",
     "files-backup",
     "parcels-file-stopped",
+    "parcels-killed",
     "parcels-backup",
 ]
 """Other cases have the same formats."""

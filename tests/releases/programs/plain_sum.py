@@ -1,4 +1,4 @@
-"""The machine of the programs of 0.8.0."""
+"""The machines of the programs since 0.8.0."""
 
 from dengine_sm import Rejected
 
@@ -27,3 +27,8 @@ class Sum:
 
     def load(self, path):
         self.total = int(path.read_text())
+
+
+class Forgetful(Sum):
+    def load(self, path):
+        pass
