@@ -419,8 +419,8 @@ def task(
     slot goes to the function with the fewest running tasks.
 
     Each attempt begins with no context variables but its trace and the service's `decimal` context.
-    Django's database connections are renewed around each `def` task, as around a request, and after
-    an async task has raised Django's `OperationalError` or `InterfaceError`.
+    Django's database connections are renewed around each attempt, as around a request. Each running
+    task has connections of its own, also an async one.
 
     Under `connect`, async tasks share an event loop of their own, so one that blocks delays only
     other async tasks. Their timeouts count from when they begin. Under `serve(share_loop=True)`,

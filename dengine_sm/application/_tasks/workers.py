@@ -60,6 +60,7 @@ class Workers:
         self._verdicts = Verdicts(is_strict=state.newest.__is_strict__)
         self._decimal_context = service_context()
         self._loop, self._task_loop = asyncio.get_running_loop(), TaskLoop()
+        self._orm_threads = django_connections.OrmThreads()
         self.missing: dict[Any, tuple[str, str]] = {}
         """The name of each task that this program cannot run, and the reason, by task key. Trying
         such a task does not count as an attempt.
@@ -197,7 +198,7 @@ class Workers:
                 attempt.began_s, attempt.waits_for_loop = time.monotonic(), False
                 attempt.cancel = cancel
             try:
-                await work
+                await self._orm_threads.lend_to(work)
             except BaseException as exc:
                 ended.put(self._error_on_loop(exc))
                 if isinstance(exc, KeyboardInterrupt | GeneratorExit):
@@ -234,7 +235,7 @@ class Workers:
         try:
             with span:
                 if inspect.isawaitable(result := self._call(attempt, stored)):
-                    await result
+                    await self._orm_threads.lend_to(result)
         except GeneratorExit:
             raise  # the garbage collector has found this coroutine, after its loop was closed
         except BaseException as exc:  # also `SystemExit`, which would end the event loop
@@ -244,8 +245,6 @@ class Workers:
             if attempt.calls and self._verdicts.must_settle(attempt.calls, error):
                 error, attempt.timeout_s = None if error is None else CopiedError(error), math.inf
                 await in_daemon(attempt.calls.settle, "dengine-sm-task")
-            elif error is not None:
-                await django_connections.renew_after(error)
         except (asyncio.CancelledError, RuntimeError):
             pass  # the loop or the process is ending, and the outcome stands
         self._end(attempt, error)
