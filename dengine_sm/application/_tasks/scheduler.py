@@ -17,6 +17,7 @@ from dengine_sm.application._runtime.state import ApplicationState
 from dengine_sm.application._tasks.backlog import due_ms
 from dengine_sm.application._tasks.crash_loop import TaskNote
 from dengine_sm.application._tasks.lease import TaskLease
+from dengine_sm.application._tasks.process_exit import EXIT_S, exit_hook
 from dengine_sm.application._tasks.reports import Reports
 from dengine_sm.application._tasks.slots import Slots
 from dengine_sm.application._tasks.workers import Workers
@@ -67,12 +68,13 @@ class TaskRunner:
         """
         self._warned: set[str] = set()
         self._defined = defined_tasks()
-        self._is_finishing = False
+        self._is_finishing = self._is_stopping = False
         self._stop_s = self._reported_s = math.inf
         """When the stop began, and until when it waits for the report of the last outcomes."""
 
     async def run(self) -> None:
         """Start tasks as they become due, until it is cancelled."""
+        (hook := exit_hook()).add(self._finish_before_exit)
         try:
             while True:
                 try:
@@ -89,6 +91,7 @@ class TaskRunner:
                     self._is_idle.set()
                 await self._pause()
         finally:
+            hook.remove(self._finish_before_exit)
             await self._workers.close()
 
     def _catch_up(self) -> None:
@@ -236,10 +239,29 @@ class TaskRunner:
         )
         return max(0, self._stop_s + longest_s - time.monotonic())
 
-    async def finish(self) -> None:
-        """Give the running tasks their grace, so that a restart has to repeat few of them."""
+    async def _wait_for_running(self) -> None:
         while self.begin_finish():  # noqa: ASYNC110 - other threads end the tasks
             await asyncio.sleep(_FINISH_POLL_S)
+
+    async def _finish_before_exit(self) -> None:
+        """Give the running tasks their grace when the main thread ends.
+
+        Tasks begin again unless a stop follows soon, since the program may go on in other threads.
+        """
+        await self._wait_for_running()
+        if self._slots.attempts or self._has_due_in_backlog():
+            asyncio.get_running_loop().call_later(EXIT_S, self._resume)
+        else:
+            self._resume()
+
+    def _resume(self) -> None:
+        self._is_finishing = self._is_stopping
+        self._wake.set()
+
+    async def finish(self) -> None:
+        """Give the running tasks their grace, so that a restart has to repeat few of them."""
+        self._is_stopping = True
+        await self._wait_for_running()
         with self._slots.lock:  # under the lock, an attempt that has ended has its outcome
             self._reported_s = min(self._reported_s, time.monotonic() + _FINISH_S)
         while self._slots.outcomes or self._slots.is_reporting:

@@ -17,6 +17,7 @@ from dengine_sm.application._model.timers import MILLISECOND
 from dengine_sm.application._runtime import call_metrics
 from dengine_sm.application._runtime.failure_log import FailureLog
 from dengine_sm.application._tasks.attempt import Attempt, Outcome
+from dengine_sm.application._tasks.process_exit import exit_hook
 from dengine_sm.application._types.copies import NewerDataError
 from dengine_sm.application.failures import DeployPending
 
@@ -64,6 +65,8 @@ def outcome_of(attempt: Attempt, error: BaseException | None) -> Outcome:
         delay_ms = whole_ms + bool(rest)
         return Outcome(_text(request), DEFERRED, delay_ms if delay_ms > 0 else 1000)
     if isinstance(error, DeployPending | NewerDataError | LoopBlockedError):
+        return Outcome(_text(error), DEFERRED)
+    if not isinstance(error, PermanentError) and exit_hook().may_have_caused(error):
         return Outcome(_text(error), DEFERRED)
     is_final, task, pending = isinstance(error, PermanentError), attempt.task, attempt.pending
     if not (task and pending and attempt.calls):  # the function or its arguments did not load

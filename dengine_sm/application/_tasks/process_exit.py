@@ -1,0 +1,83 @@
+"""Lets running tasks finish when the main thread ends, while Python's pools still work.
+
+Python exits in three steps. It shuts down the pools of `concurrent.futures`, waits for the threads
+that are no daemons, and calls the `atexit` handlers, one of which closes the connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import threading
+import time
+from collections.abc import Callable, Coroutine
+from concurrent import futures
+from functools import cache
+from typing import Any
+
+EXIT_S = 1.0
+"""The time that an exit may take from the shutdown of the pools to the `atexit` handlers."""
+_POLL_S = 0.1
+
+_Finish = Callable[[], Coroutine[Any, Any, None]]
+
+
+class ExitHook:
+    """Runs coroutines on their event loops before the first step of the exit."""
+
+    def __init__(self) -> None:
+        self._loops: dict[_Finish, tuple[int, asyncio.AbstractEventLoop]] = {}
+        self._ended_s = math.inf
+        try:
+            # The pools register their shutdown when they are imported, and later hooks run first.
+            import concurrent.futures.process
+            import concurrent.futures.thread  # noqa: F401 - only the order matters
+
+            threading._register_atexit(self._run)  # type: ignore[attr-defined]  # no public hook is that early
+        except RuntimeError:  # the main thread has ended already
+            self._ended_s = -math.inf
+
+    def add(self, finish: _Finish) -> None:
+        """Have the exit wait for a coroutine function, which runs on the caller's event loop."""
+        self._loops[finish] = os.getpid(), asyncio.get_running_loop()
+
+    def remove(self, finish: _Finish) -> None:
+        """Undo `add`."""
+        del self._loops[finish]
+
+    def _run(self) -> None:
+        try:
+            running = [
+                (loop, asyncio.run_coroutine_threadsafe(finish(), loop))
+                for finish, (pid, loop) in self._loops.copy().items()
+                if pid == os.getpid() and loop.is_running()
+            ]
+            for loop, future in running:
+                while loop.is_running() and not future.done():
+                    futures.wait([future], _POLL_S)
+        finally:
+            self._ended_s = time.monotonic()
+
+    def may_have_caused(self, error: BaseException) -> bool:
+        """Tell whether an error may come from a pool or thread that the exit has refused.
+
+        A program that goes on in other threads is not exiting, so its failures have to count.
+        """
+        if (since_s := time.monotonic() - self._ended_s) < 0:
+            return False
+        others = {*threading.enumerate()} - {threading.main_thread()}
+        if since_s > EXIT_S and not all(one.daemon for one in others):
+            return False
+        errors = [error]
+        for one in errors:  # a library may have wrapped Python's error
+            members = one.exceptions if isinstance(one, BaseExceptionGroup) else ()
+            causes = one.__cause__, one.__context__, *members
+            errors += [it for it in causes if it is not None and it not in errors]
+        return any(isinstance(one, RuntimeError) for one in errors)
+
+
+@cache
+def exit_hook() -> ExitHook:
+    """Return the hook of this process; the first call registers it."""
+    return ExitHook()

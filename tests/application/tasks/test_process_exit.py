@@ -1,0 +1,63 @@
+"""The exit of a process that still serves costs no task an attempt."""
+
+import pytest
+from support.applications import python
+
+pytestmark = [pytest.mark.slow, pytest.mark.every_python]
+
+SERVICE = """
+import asyncio, atexit, sys, threading, time
+from datetime import timedelta
+from dengine_sm import Machine, after_commit, command, connect, query, task
+from dengine_sm.application import pending_tasks
+from support.polling import until
+
+has_begun, is_exiting = threading.Event(), threading.Event()
+
+@task(attempts=1, concurrency=1, shutdown_grace=timedelta(seconds=60))
+def upload() -> None:
+    has_begun.set()
+    is_exiting.wait()
+    time.sleep(0.2)  # an exit that does not wait shuts the pools down meanwhile
+    try:
+        asyncio.run(asyncio.to_thread(print, "uploaded"))
+    except RuntimeError as exc:
+        raise OSError("no upload") from exc
+
+class Shop(Machine, strict=True, needs_serve=True):
+    @command
+    def order(self) -> None:
+        after_commit(upload)
+
+    @query
+    def tasks(self) -> list[str]:
+        return [f"{one.state} {one.failures}" for one in pending_tasks(self)]
+
+def order():
+    shop.execute(Shop.order)
+    has_begun.wait()
+
+atexit.register(lambda: print(connect(Shop, sys.argv[1], readonly=True).query(Shop.tasks)))
+shop = connect(Shop, sys.argv[1])
+shop.serve()
+"""
+
+
+def output_of(ending, directory):
+    with python("-c", f"{SERVICE}{ending}\nis_exiting.set()", str(directory)) as service:
+        return service.stdout.read().splitlines()
+
+
+def test_a_running_task_can_use_a_pool_and_no_backlog_begins(tmp_path):
+    assert output_of("order(), order()", tmp_path) == ["uploaded", "['pending 0']"]
+
+
+def test_a_task_that_begins_after_the_shutdown_of_the_pools_keeps_its_attempt(tmp_path):
+    assert output_of("atexit.register(order)", tmp_path) == ["['failing 0']"]
+
+
+def test_tasks_run_and_fail_in_a_program_that_outlives_its_main_thread(tmp_path):
+    wait = "lambda: until(lambda: shop.query(Shop.tasks) == ['failed 1'])"
+    ending = f"order(), order(), threading.Thread(target={wait}).start()"
+
+    assert output_of(ending, tmp_path) == ["uploaded", "['failed 1']"]
