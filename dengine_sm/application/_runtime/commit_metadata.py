@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
 
-from dengine_sm._base.codec import encode
+from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.application._containers.layout import CONVERTING
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.timers import _signature
@@ -55,8 +55,18 @@ class Notes:
         """The id of each command signature that is known to be stored already, by the version of
         the class and the command's name.
         """
-        marks = sorted({one for cls in newest.versions.values() for one in _marks_of(cls)})
-        self._marks, self._checks_marks = encode(marks) if marks else None, True
+        self._marks = {one for cls in newest.versions.values() for one in marks_of(cls)}
+        self._row, self._checks_marks = self._row_after(None), True
+
+    def _row_after(self, stored: bytes | None) -> bytes | None:
+        """Return the row `SECRETS` with this program's marks, given the stored row.
+
+        A field that the program lacks keeps its mark, because its values may still be stored in the
+        state, or in the arguments of a timer or task.
+        """
+        kept = {one for one in decode_prefix(stored) if not one.endswith(")")} if stored else set()
+        kept = kept and kept.difference(*map(_fields_of, self._newest.versions.values()))
+        return encode(sorted(self._marks | kept)) if self._marks or kept else None
 
     def mark_secrets(self, rows: Overlay, requests: Sequence[Call | bytes]) -> None:
         """Store the names of the fields and parameters that this program marks with `Secret`."""
@@ -64,10 +74,12 @@ class Notes:
         # it. Code without secrets removes the row once, and then leaves alone what newer processes
         # store there.
         if self._checks_marks:
-            if rows.get(SECRETS) == self._marks:
-                self._checks_marks = self._marks is not None
+            if (stored := rows.get(SECRETS)) != self._row:
+                self._row = self._row_after(stored)
+            if stored == self._row:
+                self._checks_marks = bool(self._marks)
             elif requests or rows.changes:
-                rows.update({SECRETS: self._marks})
+                rows.update({SECRETS: self._row})
 
     def sign(self, rows: Overlay, requests: Sequence[Call | bytes]) -> list[bytes]:
         """Return the signature id of each command that `requests` call.
@@ -94,7 +106,16 @@ class Notes:
         return id
 
 
-def _marks_of(cls: MachineClass) -> Iterator[str]:
+def _fields_of(cls: MachineClass) -> Iterator[str]:
+    """Yield the name that `marks_of` would give each field of a class and of its records."""
+    yield from (one.stored_as + part for one in cls.fields.values() for part in ("", " key"))
+    owners: list[Any] = [*cls.fields.values(), *cls.operations.values()]
+    for one in {part for owner in owners for type_ in owner.types for part in type_.reachable()}:
+        if isinstance(one, Structure):
+            yield from (f"{one.name}.{key}" for key in one.keys.values())
+
+
+def marks_of(cls: MachineClass) -> Iterator[str]:
     """Yield the name of everything that is marked `Secret` in a `Machine` class.
 
     Examples are "orders" for a field, "Order.card" for a record's field, and "pay(card)" for a

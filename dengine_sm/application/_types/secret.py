@@ -29,7 +29,7 @@ class Secret:
     A mark anywhere in an annotation masks the whole parameter or field, but a mark on the values of
     a machine's dict or table leaves the keys visible. Adding or removing a mark needs no new
     version, and takes effect with the first commit of the edited code. A rollback to code without
-    the mark removes it.
+    the mark removes it. A field that is dropped or migrated keeps its mark while it is stored.
     """
 
 
