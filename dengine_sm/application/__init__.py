@@ -23,6 +23,7 @@ from dengine_sm.application._containers.table import IndexNotReady, Table, table
 from dengine_sm.application._containers.unique_check import UniqueViolation
 from dengine_sm.application._machine import Machine, Part, Timer
 from dengine_sm.application._model.failure_commands import on_failure
+from dengine_sm.application._model.migration_methods import migration
 from dengine_sm.application._model.operations import (
     Command,
     Operation,
@@ -92,6 +93,7 @@ __all__ = [
     "cron",
     "current_task",
     "every",
+    "migration",
     "on_failure",
     "pending_tasks",
     "query",

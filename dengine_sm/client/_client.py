@@ -404,10 +404,12 @@ class Client:
         """
         from dengine_sm.application import Query, require, result_of
         from dengine_sm.application._internal import spans
+        from dengine_sm.node._session import until_deployed
 
         require(Query, call)
         with spans.of_call(call, "caller"):
-            return cast("R", result_of(call, await self._query(call.to_bytes(args, kwargs))))
+            send = partial(self._query, call.to_bytes(args, kwargs))
+            return cast("R", result_of(call, await until_deployed(send, self.servers.timeout_s)))
 
     async def _query(self, query: bytes) -> ApplyResult:
         request = node_pb.CallMachineRequest(query=query)

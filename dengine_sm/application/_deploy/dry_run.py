@@ -5,10 +5,11 @@ killed has changed nothing. The same rows serve the queries of a process that ha
 and `dengine-sm plan` discards them.
 
 Commands may write during the scan. Their effects are noted, and only the rows that they have
-changed are checked again.
+changed are checked again. Migrations may read any row, so they run again as a whole.
 
 Until the commit, a deploy needs memory for each new index (about 300 bytes a row), each converted
 list or set, each table whose keys grow, and up to 256 MiB of converted rows of each indexed table.
+It also holds all rows that its migrations write.
 """
 
 from __future__ import annotations
@@ -22,20 +23,25 @@ from itertools import chain, islice
 from typing import Any, TypeAlias
 
 from dengine_sm._base.codec import encode
+from dengine_sm._base.password_masking import MASK
 from dengine_sm.application._containers.containers import Changes
 from dengine_sm.application._containers.layout import (
     CHECKS,
     EARLIER_COMMANDS,
     NODES,
     SCHEMA,
+    SERVICE,
     shortened,
 )
 from dengine_sm.application._containers.table import Table
 from dengine_sm.application._deploy.index_build import IndexBuild
+from dengine_sm.application._deploy.migration_run import MigrationRun
 from dengine_sm.application._model import migration
 from dengine_sm.application._model.binding import Binding, Limits
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import Target
+from dengine_sm.application._model.schema import fields_by_stored_name
+from dengine_sm.application._model.scope import label_of
 from dengine_sm.application._runtime.effects import Progress, keys_in
 from dengine_sm.application._types.stored_sort_keys import key_of, sortable_at
 from dengine_sm.application._types.values import NewerDataError
@@ -49,7 +55,7 @@ Report: TypeAlias = Callable[[str, int, int], None]
 """A progress callback. It gets a field's name, how many of its rows are checked, and their total.
 """
 
-_UNREAD = frozenset([STATE, NODES, CHECKS, EARLIER_COMMANDS])
+_UNREAD = frozenset([STATE, NODES, CHECKS, EARLIER_COMMANDS, SERVICE])
 """The keys of the rows that no deploy depends on; a change to them needs no new check."""
 _CONVERTED_BYTES = 256 << 20
 """The most bytes of converted rows that a deploy writes for one table. To build an index, the
@@ -143,6 +149,7 @@ class Rehearsal:
             if last and last[0] == target and written is not None and written <= _UNREAD:
                 self._last = last
                 return last[1]
+            del last  # The outdated rows are freed before the new ones are made.
             # The scans are removed meanwhile, so that an interrupted scan is not mistaken for a
             # complete one.
             scans, self._scans = {} if written is None else self._scans, {}
@@ -185,21 +192,35 @@ class Rehearsal:
             Binding(self._newest, rows, self._limits),
             migration.unready_indexes(rows),
         )
+
+        def new_scan(name: str, resorted: Iterable[str]) -> _Scan:
+            held = binding.container(name, rows)
+            held._label, key = label_of(binding.cls, name), binding.cls.fields[name].stored_as
+            return _Scan(name, held, unready.get(key, []), {*resorted})
+
+        def build_early() -> None:
+            # The migrations may still correct the rows, so only the final scans refuse any.
+            for key, name, _ in fields_by_stored_name(binding.cls):
+                if key in unready:
+                    (scan := new_scan(name, ())).check_all(report)
+                    scan.install(key)
+
+        for run in [MigrationRun(one, binding, before) for one in outline.migrations]:
+            earlier, self.has_converted = {}, True
+            run.run(rows, report, build_early)
         converted = {name for cls in outline.versions for name in cls.converters}
         self.has_converted |= bool(converted)
         scans = {}
         for name, field in binding.cls.fields.items():
             if field.stored_as in unready or (field.has_keys and name in converted):
-                indexes = unready.get(field.stored_as, [])
-                resorted = outline.resorted.get(name, set())
-                scan = scans[name] = _Scan(name, binding.container(name, rows), indexes, resorted)
+                scan = scans[name] = new_scan(name, outline.resorted.get(name, ()))
                 scan.basis += [before.get(SCHEMA), rows.get(SCHEMA)]
                 old = earlier.get(name)
                 if old and old.basis == scan.basis and name not in outline.rekeyed:
                     scan.continue_from(old, written)
                 else:
                     scan.check_all(report)
-        self._scans = scans
+        self._scans = {} if outline.migrations else scans
         _refuse_misfits(scans)
         for name, scan in scans.items():
             scan.install(binding.cls.fields[name].stored_as)
@@ -310,6 +331,8 @@ class _Scan:
                         build.exempt(value)
 
     def _place(self, row: bytes) -> str:
+        if self._held._label.hides_keys:
+            return f"{self._name}[{MASK}]"
         column, packed = self._held._keys, self._held._item_in(row)[0]
         try:
             key = column.unpack(packed)

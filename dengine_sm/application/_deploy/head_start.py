@@ -75,9 +75,12 @@ class HeadStart:
             of_peers = schema_agreement.indexes_of(schema_agreement.offers(rows).values())
             target = Target(self._newest.version, declared | of_peers)
             outline = Outline(copy.bind(rows), target)
+        if outline.migrations and self._copy is not None:
+            self._copy = copy
+            return  # Another round would run the migrations from their beginning.
         # The dry run of earlier queries is reused, unless a new version may convert values: queries
         # do not check these values against the node's limits on sizes.
-        if copy.rehearsal is not None and not outline.versions:
+        if copy.rehearsal is not None and not (outline.versions or outline.migrations):
             self._rehearsal = copy.rehearsal
         if outline.checks_rows:
             copy.keep_rehearsal(self._rehearsal)

@@ -27,7 +27,8 @@ _Fields = dict[str, tuple[int, Iterator[Json]]]
 def dump(scope: Scope, prefix: str = "") -> Iterator[bytes]:
     """Yield the fields whose names begin with `prefix` as JSON lines, using the machine's class."""
     cls = scope.binding.cls
-    if scope.binding.extended_places():  # this class would leave out what newer code has stored
+    # This class would leave out what newer code has stored, or what a migration has yet to move.
+    if scope.binding.extended_places() or scope.binding.migrations:
         return without_code(scope.rows, cls.data_name, prefix)
     fields = {
         name: (len(_container(scope, name)) if field.container else 1, _items(scope, name))

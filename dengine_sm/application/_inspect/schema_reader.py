@@ -172,10 +172,11 @@ class StoredField:
         self.key_shape = marked(keys[0], marks, f"{name} key") if keys else None
         """The shape of the keys: `int` for a list, and None for a set or a single value."""
         self._rows, self._key = Overlay(rows), layout.field_key(name)
-        self._stamps = {entry["stamp"]: (version, self.shape)} | {
+        self.stamps = {entry["stamp"]: (version, self.shape)} | {
             stamp: (since, marked(parse_shape(shape), marks, name))
             for stamp, (since, shape) in entry["earlier"].items()
         }
+        """The class version and the shape of the values, by the first byte of their rows."""
         arguments = self._rows, self._key, _PACKED
         self.container: Any = None
         """The container that reads the rows, without decoding them. A set is read as a dict."""
@@ -196,7 +197,7 @@ class StoredField:
 
         If the version is before the field's version, the value has not been converted yet.
         """
-        return *self._stamps[packed[0]], decode_prefix(packed[1:])
+        return *self.stamps[packed[0]], decode_prefix(packed[1:])
 
     def items(self) -> Iterator[tuple[Any, Shape, Any]]:
         """Yield the data of each key, with the shape and the data of its value.

@@ -79,6 +79,9 @@ class Binding:
         """A text for each part of the stored schema that this class lacks, because newer code has
         added it. While there is any such part, this class never changes the stored types.
         """
+        methods = newest.__migration_methods__ if self.waits_for_drop() else ()
+        self.migrations = [one for one in methods if one.is_needed_by(self.stored["fields"])]
+        """The migrations that the deploy of this class has yet to run."""
         self.keys: dict[str, bytes] = {}
         self.pending: dict[str, str] = {}
         self.columns: dict[str, list[Column]] = {}
@@ -118,6 +121,14 @@ class Binding:
         The result is False if the stored schema also has additions by newer code.
         """
         return not self.unknown and any(one.kind == "drop" for one in self.changes)
+
+    def waits_for_migration(self, name: str) -> bool:
+        """Tell whether the deploy with the pending migrations changes a field."""
+        key = self.cls.fields[name].stored_as
+        is_edited = any(
+            f"{one.place}.".startswith((f"{name}.", f"{name}[")) for one in self.changes
+        )
+        return is_edited or any(key in one.written for one in self.migrations)
 
     def _columns(self, name: str, shapes: Sequence[Shapes], own: dict[str, Any]) -> list[Column]:
         field, limits = self.cls.fields[name], self.limits

@@ -15,6 +15,7 @@ import attrs
 from dengine_sm.application._containers.indexes import Declared, Order, orders_of
 from dengine_sm.application._containers.table import Table
 from dengine_sm.application._model.caches import observing
+from dengine_sm.application._model.migration_methods import Migration, is_migration
 from dengine_sm.application._model.operations import Command, Operation, named
 from dengine_sm.application._types.abstract import concrete_origin
 from dengine_sm.application._types.hints import require_distinct, stored_name, unaliased
@@ -62,6 +63,7 @@ class Defined(Protocol):
     defined_at: ClassVar[str]
     converters: ClassVar[Mapping[str, Callable[[Any], Any]]]
     __dropped__: ClassVar[frozenset[str]]
+    __migration_methods__: ClassVar[tuple[Migration, ...]]
     __is_strict__: ClassVar[bool]
     __key_retention_ms__: ClassVar[int]
     __parts__: ClassVar[frozenset[str]]
@@ -80,6 +82,7 @@ class Body:
     fields: Mapping[str, Field]
     """The fields that the body declares. Their `stored_as` is empty unless `StoredAs` gives it."""
     operations: Mapping[str, Operation[Any, Any, Any]]
+    migrations: Mapping[str, Migration]
 
 
 def body_of(cls: type, reserved: frozenset[str], names: Mapping[str, Any]) -> Body:
@@ -93,7 +96,7 @@ def body_of(cls: type, reserved: frozenset[str], names: Mapping[str, Any]) -> Bo
     annotations, members = inspect.get_annotations(cls), {**vars(cls)}
     taken = sorted({*annotations, *members} & reserved)
     problems = [f"{cls.__name__}: Machine uses the name {name!r} itself" for name in taken]
-    fields, operations = {}, {}
+    fields, operations, migrations = {}, {}, {}
     for name, annotation in annotations.items():
         with _collected(problems, f"{cls.__name__}.{name}"):
             if name not in taken and (field := _own_field(cls, name, annotation, names)):
@@ -107,6 +110,8 @@ def body_of(cls: type, reserved: frozenset[str], names: Mapping[str, Any]) -> Bo
             )
             if not has_type and (hides_field or isinstance(member, Declared)):
                 raise TypeError("expected a type, or ClassVar")
+            if is_migration(member):
+                migrations[name] = Migration(name, member, names)
             if isinstance(member, Operation):
                 # The member is copied, because it may be another name for an inherited command or
                 # query.
@@ -114,7 +119,7 @@ def body_of(cls: type, reserved: frozenset[str], names: Mapping[str, Any]) -> Bo
                 new.name, new.function = name, observing(new.function)
                 new.read_types(names)
     _refuse(cls, problems)
-    return Body(cls, members, fields, operations)
+    return Body(cls, members, fields, operations, migrations)
 
 
 @contextmanager
@@ -138,13 +143,17 @@ def bodies_of(cls: type) -> list[Body]:
     """Return the `Body` of a class and of each base, bases first.
 
     It raises TypeError if two unrelated parts define the same name, or if a base that is no `Part`
-    has commands or queries.
+    has commands, queries or migrations.
     """
     bodies: list[Body] = []
     for base in reversed(cls.__mro__):
         if "__body__" in vars(base):
             bodies.append(vars(base)["__body__"])
-        elif marked := [name for name, one in vars(base).items() if isinstance(one, Operation)]:
+        elif marked := [
+            name
+            for name, one in vars(base).items()
+            if isinstance(one, Operation) or is_migration(one)
+        ]:
             raise TypeError(
                 f"{base.__name__}.{marked[0]}: expected a class that is a Machine or a part of "
                 f"one: write class {base.__name__}(Part)"
@@ -283,6 +292,26 @@ def converters_of(
 
 def _key_classes(field: Field) -> list[frozenset[type]]:
     return [one.classes for one in field.types[:-1]]
+
+
+def migrations_of(cls: MachineClass, bodies: Sequence[Body]) -> tuple[Migration, ...]:
+    """Return the migrations of a class, bases first; raise TypeError if one does not fit it."""
+    found = {name: one for body in bodies for name, one in body.migrations.items()}
+    fields = {one.stored_as: one for one in cls.fields.values()}
+    removed = cls.__dropped__.union(one.removed for one in found.values())
+    for name, one in found.items():
+        with named(f"{cls.__name__}.{name}"):
+            if not is_migration(getattr(cls, name)):
+                raise TypeError("expected @migration, as in its base")
+            if one.removed in cls.__dropped__:
+                raise TypeError(f"{one.removed} is migrated: remove it from dropped")
+            if field := fields.get(one.source):
+                container = field.container.__name__ if field.container else None
+                one.require_removed_from(container, field.types[-1])
+            elif cls.version and one.source not in removed:  # A part need not have the field.
+                known = ", ".join(sorted(fields)) or "none"
+                raise TypeError(f"no field is stored as {one.source!r}; the class has {known}")
+    return (*found.values(),)
 
 
 def operations_of(cls: MachineClass, bodies: Sequence[Body]) -> dict[str, Operation[Any, Any, Any]]:

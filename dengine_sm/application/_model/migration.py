@@ -1,6 +1,7 @@
 """Replaces the stored schema by that of a class, and converts values in the background.
 
-`adopt` checks no row of a dict or table, and leaves new indexes to be built: see `dry_run.py`.
+`adopt` checks no row of a dict or table, runs no `@migration`, and leaves new indexes to be built:
+see `dry_run.py`.
 
 A `NamedTuple` key may gain fields at its end: the table is stored again under the longer keys, and
 cursors stay valid. A `NamedTuple` that a table sorts by cannot change while it is in a union with
@@ -76,6 +77,8 @@ class Outline:
         ]
         """The new versions of the class that the deploy puts in force, oldest first."""
         self.cls = cls = [binding.cls, *self.versions][-1]
+        self.migrations = binding.migrations
+        _refuse_version_with_migration(binding)
         self.extended = binding.stored
         """The stored schema after the deploy's first step. That step applies the edits that need no
         new version of the class, such as an added field. New versions are applied afterwards.
@@ -113,6 +116,7 @@ class Outline:
             if field.container is Table and key in self._stored:
                 self._outline_table(name, field, self._stored[key], self.extended["fields"][key])
         self.checks_rows = any(one.kind in ("version", "build") for one in self.changes)
+        self.checks_rows |= bool(self.migrations)
         self.is_empty = not self.changes and self.extended == binding.stored
 
     def _of_versions(self, before: MachineClass) -> Iterator[Change]:
@@ -186,6 +190,19 @@ class Outline:
             if table == field.stored_as and index in had:
                 wanted[index] = wanted.get(index, False) or (is_unique and had[index])
         return wanted
+
+
+def _refuse_version_with_migration(binding: Binding) -> None:
+    """Refuse a deploy whose converters could lose the values that a migration has to move."""
+    cls, newest = binding.cls, binding.newest
+    for one in newest.__migration_methods__ if cls.version < newest.version else ():
+        problem = f"{one.name}: a migration cannot share a deploy with version {newest.version}"
+        if one in cls.__migration_methods__:
+            if one in binding.migrations:
+                schema.refuse(newest, [problem], f"Deploy the base class {cls.__name__} first")
+        elif one.source in binding.stored["fields"]:
+            advice = f"First deploy that version with {one.removed}, and without the migration"
+            schema.refuse(newest, [problem], advice)
 
 
 def _tuples(entry: dict[str, Any], index: str) -> Tuples | None:

@@ -111,9 +111,10 @@ def _drops_of(newest: MachineClass, cls: MachineClass) -> list[str]:
         part for one in cls.fields.values() for type_ in one.types for part in type_.reachable()
     ]
     records = [one for one in types if isinstance(one, Structure)]
-    return sorted(
-        {*newest.__dropped__, *(f"{one.name}.{key}" for one in records for key in one.dropped)}
-    )
+    drops = {f"{one.name}.{key}" for one in records for key in one.dropped}
+    # The prefix keeps a node that would drop a field from agreeing with one that migrates it.
+    migrated = {f"@{one.removed}" for one in newest.__migration_methods__}
+    return sorted(drops | migrated | newest.__dropped__)
 
 
 def fingerprint(newest: MachineClass, cls: MachineClass) -> bytes:
@@ -142,9 +143,15 @@ def version_of(newest: MachineClass, version: int) -> MachineClass:
     """Return the class of a version, or raise `SchemaError`."""
     if version not in newest.versions:
         known = ", ".join(map(str, sorted(newest.versions)))
+        advice = "install one that has it"
+        if version < newest.version:
+            advice = (
+                f"keep the old class, with version={version}, as the base class of the new "
+                "version, or keep the version and write a @migration"
+            )
         raise SchemaError(
             f"the log needs version {version} of {newest.__name__}, this program has {known}: "
-            "install one that has it; nothing was changed"
+            f"{advice}; nothing was changed"
         )
     cls: MachineClass = newest.versions[version]
     return cls
@@ -166,14 +173,13 @@ def merged(newest: MachineClass, stored: Schema, merge: Merge) -> Schema:
     only the stored indexes. The differences are recorded in `merge`.
     """
     cls = version_of(newest, stored["version"])
+    merge.migrations = [(one.removed, one.name) for one in newest.__migration_methods__]
     for key in sorted(stored["fields"].keys() - {one.stored_as for one in cls.fields.values()}):
-        if key in newest.__dropped__ and merge.may_drop:
-            merge.changes.append(Change("drop", key, "deletes the field"))
-        else:
+        if not merge.drops(key, key, "the field", is_listed=key in newest.__dropped__):
             merge.lacks(
                 f"{key}: is stored, but not declared; to delete its data, add dropped=[{key!r}] to "
-                f"the bases of the class; if it was renamed, annotate the new field with "
-                f"StoredAs({key!r})"
+                f"the bases of the class; to move its values, write a @migration({key!r}); if it "
+                f"was renamed, annotate the new field with StoredAs({key!r})"
             )
     fields = {}
     for key, name, field in fields_by_stored_name(cls):
@@ -193,7 +199,7 @@ def _merged_field(
         old, present = (container_of(one) or "single value" for one in (stored, new))
         merge.problems.append(f"{name}: is stored as a {old}, not a {present}")
         return new
-    types = []
+    types, merge = [], attrs.evolve(merge, path=field.stored_as)
     for at, shape in enumerate(stored["types"]):
         is_key = at == 0 and (field.has_keys or field.container is set)
         types.append(field.types[at].merged(shape, name, attrs.evolve(merge, is_key=is_key)))
@@ -233,7 +239,10 @@ def require_usable(newest: MachineClass, cls: MachineClass, merge: Merge, rows: 
             "Use the newer code. To add such a field again, give it another name with StoredAs",
         )
     if end is None or (merge.unknown and merge.changes):
-        advice = "Undo the edit, or make it in a new version of the class, with a converter"
+        advice = (
+            "Undo the edit, or give the field a new stored name with StoredAs and write a "
+            "@migration, or make the edit in a new version of the class, with a converter"
+        )
         refuse(cls, [*dict.fromkeys(problems)], advice)
 
 

@@ -22,6 +22,7 @@ from dengine_sm.application._model.task_search import TaskSearch
 from dengine_sm.application._model.timers import Timers
 from dengine_sm.application._types.record_origins import ORIGINS, Origins
 from dengine_sm.application._types.values import NewerDataError, NotInForceError
+from dengine_sm.application.failures import DeployPending
 from dengine_sm.errors import CorruptionError
 from dengine_sm.storage._overlay import Overlay, Pinned
 
@@ -37,6 +38,9 @@ class Scope:
 
     task_search: TaskSearch | None = None
     """The scan that the running command has begun in order to cancel tasks."""
+    is_migration = False
+    _unmigrated = ""
+    """A field that the running call has tried to use, although it waits for a migration."""
 
     def __init__(self, binding: Binding, rows: Overlay, machine: Any = None) -> None:
         self.binding, self.rows = binding, rows
@@ -92,11 +96,19 @@ class Scope:
 
     def container(self, name: str) -> Any:
         """Return a new object for a field that is a container."""
+        if self.binding.migrations:
+            self._require_migrated(name)
         held = self.binding.container(name, self.rows, self.identity_map)
         if not self.rows.is_replaying:
             inner: Any = held._items if type(held) is StateSet else held
-            inner._label = _label_of(self.binding.cls, name)
+            inner._label = label_of(self.binding.cls, name)
         return held
+
+    def _require_migrated(self, name: str) -> None:
+        """Refuse a call that uses a field before the migrations have filled or read it."""
+        if self.rows.has_savepoint and self.binding.waits_for_migration(name):
+            self._unmigrated, self.rows.has_missed_index = name, True
+            raise _migration_pending(name)
 
     def assign(self, machine: Any, name: str, value: Any) -> None:
         """Replace the contents of a container field; `machine` must already have its object."""
@@ -113,6 +125,8 @@ class Scope:
 
     def read(self, name: str) -> Any:
         """Return the value of a field that is no container."""
+        if self.binding.migrations:
+            self._require_migrated(name)
         binding = self.binding
         key, column = binding.keys[name], binding.columns[name][0]
         row = self.rows.get(key)
@@ -128,6 +142,8 @@ class Scope:
 
     def write(self, name: str, value: Any) -> None:
         """Set a field that is no container."""
+        if self.binding.migrations:
+            self._require_migrated(name)
         try:
             row, binding = self._save(name, value), self.binding
         except WRONG_VALUE as exc:
@@ -178,7 +194,7 @@ class Scope:
         savepoint, outer = rows.savepoint(), RUNNING.set(self)
         untraced, assigned = None, len(self._assignments)
         if savepoint == 1:
-            self.function = function
+            self.function, self._unmigrated = function, ""
         if (self.binding.lacks_fields or self.origins) and savepoint == 1 and not read_only:
             untraced, before = ORIGINS.set(origins := self.origins or Origins({})), rows.pin()
             origins.arguments = objects = UndoLog()
@@ -186,6 +202,8 @@ class Scope:
         try:
             result = function(self.machine if machine is None else machine, *args, **kwargs)
             if savepoint == 1:
+                if self._unmigrated:  # The method has caught the refusal.
+                    raise _migration_pending(self._unmigrated)
                 if self._assignments:
                     require_unchanged(self._assignments[assigned:])
                 result = result if read_only and finish else copied(result)
@@ -208,6 +226,8 @@ class Scope:
                 self._assignments.pop().undo()
             if identity_map is not None:
                 identity_map.rollback(is_outermost=savepoint == 1)
+            if self._unmigrated and isinstance(exc, Exception):
+                raise _migration_pending(self._unmigrated) from None
             if isinstance(exc, NewerDataError) and self.binding.waits_for_drop():
                 raise NotInForceError("a record without a dropped field") from exc
             raise
@@ -245,8 +265,13 @@ class Scope:
             raise NewerDataError(str(exc)) from None
 
 
+def _migration_pending(name: str) -> DeployPending:
+    return DeployPending(f"{name} waits for a migration, which runs when all nodes have its code")
+
+
 @lru_cache(4096)
-def _label_of(cls: MachineClass, name: str) -> Label:
+def label_of(cls: MachineClass, name: str) -> Label:
+    """Return the label of a field for error messages."""
     field = cls.fields[name]
     has_secrets = any(getattr(one, "secrets", ()) for one in field.types[0].reachable())
     return Label(name, field.container is not list and (" key" in field.secrets or has_secrets))

@@ -255,8 +255,11 @@ class Evaluator:
         return outcomes
 
     async def _commit_maintenance(self, maintenance: Maintenance) -> None:
+        batch = _Batch([], maintenance)
+        if self._deployer.is_migrating:
+            batch.attempts.reserved_s = write_lease.MIGRATION_SILENCE_S
         with _without_commands():
-            await self._commit(_Batch([], maintenance))
+            await self._commit(batch)
 
     async def _commit(self, batch: _Batch) -> Sequence[Any]:
         """Evaluate a batch and append its effect, again after each conflict; return outcomes."""
@@ -495,7 +498,7 @@ class Evaluator:
     async def _renew_lease(self, running: asyncio.Future[Any], has_lease: bool) -> bool:
         """Renew the write lease during an evaluation; return whether a timer was quarantined."""
         number, end_s = 0, time.monotonic() + write_lease.LONGEST_S
-        while time.monotonic() < end_s:
+        while time.monotonic() < end_s or self._deployer.is_migrating:
             if (await asyncio.wait([running], timeout=write_lease.RENEW_S))[0]:
                 return False
             if not has_lease:

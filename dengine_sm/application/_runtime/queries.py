@@ -14,7 +14,7 @@ from dengine_sm._base.clock import PRESENT
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm.application._containers.containers import Changes
 from dengine_sm.application._containers.layout import SCHEMA
-from dengine_sm.application._deploy.dry_run import Rehearsal
+from dengine_sm.application._deploy.dry_run import Rehearsal, Report
 from dengine_sm.application._model import decimals, schema, schema_agreement, spans, wall_clock
 from dengine_sm.application._model.binding import Binding, Limits
 from dengine_sm.application._model.definition import MachineClass
@@ -64,6 +64,8 @@ class ReadableState:
         program's newest version then runs on a preview of its deploy, even if other nodes lack that
         version.
         """
+        self.is_readonly = False
+        """Whether a connection with `readonly=True` reads the state."""
         self.is_past = False
         """Whether this is an earlier state or a backup. Queries then remember the stored fields
         that this code's classes lack, so that a command can store a returned record again without
@@ -146,9 +148,9 @@ class ReadableState:
         rehearsal = self.rehearsal = self.rehearsal or Rehearsal(self.newest, self.limits)
         return rehearsal
 
-    def rehearsed(self, rows: Rows, target: Target) -> Changes:
+    def rehearsed(self, rows: Rows, target: Target, report: Report = lambda *_: None) -> Changes:
         """Return the row changes that deploying this program would make to `rows`."""
-        return self._rehearsal().changes(rows, target)
+        return self._rehearsal().changes(rows, target, report)
 
     def keep_rehearsal(self, rehearsal: Rehearsal) -> None:
         """Adopt a dry run of this program's deploy, and keep it until the schema changes.
@@ -189,8 +191,8 @@ class ReadableState:
     ) -> T:
         """Call a function with the scope of a machine instance on one consistent state.
 
-        If the function needs an index or a version that is not deployed yet, it runs on a preview
-        of the state after this program's deploy.
+        If the function needs an index, version or migration that is not deployed yet, it runs on a
+        preview of the state after this program's deploy.
 
         Args:
             run: the function, which is called a second time if it turns out to need the preview.
@@ -207,19 +209,26 @@ class ReadableState:
                 scope = self._scope_or_outdated(rows, previews)
                 if self.rehearsal is not None and self.is_private and not previews:
                     self._forget_rehearsal(scope.binding)
-                if previews or version <= scope.binding.cls.version:
+                is_last, is_ready = previews, version <= scope.binding.cls.version
+                if scope.binding.migrations and not previews:
+                    # A preview runs the migrations again after each write. The hosts of a cluster
+                    # cannot afford that, so their queries raise `DeployPending` instead.
+                    is_last = is_ready = bool(
+                        not (self.is_readonly or self.is_past) and schema_agreement.live(view)
+                    )
+                if previews or is_ready:
                     try:
                         result = run(scope)
                     except Exception as exc:
                         raise_interruption(exc)
-                        if previews or not rows.has_missed_index:
+                        if is_last or not rows.has_missed_index:
                             raise
                     finally:
                         # This ends a reference cycle, so that the garbage collector has no work.
                         del scope.machine
                     if read and scope.has_read_time:
                         read.clear()
-                    if previews or not rows.has_missed_index:
+                    if is_last or not rows.has_missed_index:
                         self._require_sound(rows)
                         return result
             except BaseException as exc:

@@ -71,6 +71,11 @@ class Watchdog:
         finally:
             self.running = None
 
+    def note_progress(self) -> None:
+        """Measure the time of the running code anew, because it has shown that it does not hang."""
+        if running := self.running:
+            self.running = running[0], running[1]
+
     def _watch(self) -> None:
         seen, since_s, report_s = None, 0.0, _FIRST_REPORT_S
         while not self._closed.wait(_POLL_S):

@@ -33,6 +33,10 @@ has reserved more time.
 """
 RENEW_S = 0.25
 LONGEST_S = 30.0
+MIGRATION_SILENCE_S = 10.0
+"""The silence that a node reserves for a migration, since encoding its large effect holds the GIL.
+The node takes the lease before the migration, and renews it without the limit of `LONGEST_S`.
+"""
 _MOST_SILENT_LOSSES = 3
 _PASS_S = 0.5
 """How long a node waits for another node to run a due timer."""

@@ -133,6 +133,16 @@ class Merge:
     resulting shapes mark them as unknown, although this code has them, so that their stored values
     are kept.
     """
+    path: str = ""
+    """The stored names that lead to the compared type, as in `users.home`; empty for the arguments
+    of a call.
+    """
+    migrations: Sequence[tuple[str, str]] = ()
+    """The path of the removed field and the method's name, for each migration of the class."""
+    dropped_paths: list[str] = attrs.field(factory=list)
+    """The stored fields that this code drops without a migration."""
+    lacking_paths: list[str] = attrs.field(factory=list)
+    """The stored fields that this code neither declares, drops nor migrates."""
     problems: list[str] = attrs.field(factory=list)
     unknown: list[str] = attrs.field(factory=list)
     """A message for each stored field or member that this code's types lack, if `is_pending` is
@@ -152,6 +162,20 @@ class Merge:
     """The stored name of each enum, which may have been renamed."""
     done: dict[tuple[Type, Shape], Shape] = attrs.field(factory=dict)
     """The merged shape for each pair of type and stored shape, within one call of `Type.merged`."""
+
+    def drops(self, path: str, place: str, what: str, *, is_listed: bool) -> bool:
+        """Report a stored field that this code lacks, and return whether its deploy deletes it.
+
+        `is_listed` says whether `dropped` or `__dropped__` has the field.
+        """
+        methods = ", ".join(name for removed, name in self.migrations if removed == path)
+        if not (self.may_drop and (is_listed or methods)):
+            self.lacking_paths.append(path)
+            return False
+        first = f"runs {methods}, then " if methods else ""
+        self.changes.append(Change("drop", place, f"{first}deletes {what}"))
+        self.dropped_paths += [] if methods else [path]
+        return True
 
     def lacks(self, text: str) -> None:
         """Report a stored field or member that this code's types lack, with the message `text`.

@@ -10,7 +10,7 @@ from typing import Any, get_origin
 
 import attrs
 
-from dengine_sm.application._code_warnings import WarningKind, warn
+from dengine_sm.application._code_warnings import RUNNING, WarningKind, warn
 from dengine_sm.application._types import generated, pydantic_support, records
 from dengine_sm.application._types.base import (
     Change,
@@ -150,7 +150,8 @@ class Structure(Type):
         for name, field in self.attributes.items():
             key, at = self.keys[name], f"{place}.{name}"
             if key in stored.fields:
-                fields[key] = field.merged_graph(stored.fields[key], at, merge)
+                inner = attrs.evolve(merge, path=merge.path and f"{merge.path}.{key}")
+                fields[key] = field.merged_graph(stored.fields[key], at, inner)
                 if merge.is_key and stored.compared.get(key) != own.compared.get(key):
                     merge.problems.append(f"{at}: changes which stored keys are equal")
                 if key in stored.optional and name not in self.optional:
@@ -184,16 +185,18 @@ class Structure(Type):
         for key in missing:
             if key in stored.carried:
                 continue
-            if key not in self.dropped or not merge.may_drop:
+            path = f"{merge.path}.{key}"
+            if not merge.drops(path, place, f"the field {key}", is_listed=key in self.dropped):
+                keep = f"to move its values, write a @migration({path!r})"
+                if not merge.path:
+                    keep = "if a @migration moves it, give this parameter a class that has it"
                 merge.lacks(
                     f"{place}: the stored field {key} is missing; if it was renamed, annotate the "
-                    f"new one with StoredAs({key!r}); to delete its data, add "
+                    f"new one with StoredAs({key!r}); {keep}; to delete its data, add "
                     f"__dropped__ = ({key!r},) to {self.name}"
                 )
             elif merge.is_key:
                 merge.problems.append(f"{place}.{key}: is a part of stored keys, and has to stay")
-            else:
-                merge.changes.append(Change("drop", place, f"deletes the field {key}"))
         kept = [key for key in missing if merge.is_pending or key in stored.carried]
         shapes = {key: serialize_shape(stored.fields[key]) for key in kept}
         unknown = {key: str(stored.fields[key]) for key in kept}
@@ -398,8 +401,11 @@ class Record(Structure):
             if may_have_more and (more := getattr(value, "__dict__", {}).keys() - codecs.keys()):
                 if may_derive:
                     data[_DERIVES] = 1
-                else:
-                    self._refuse_unknown({name for name in more if not _is_cache(cls, name)})
+                    if not getattr(RUNNING.get(None), "is_migration", False):
+                        return data
+                    # An attribute that decoding does not bring back would lose a migrated value.
+                    more -= vars(decode(data)).keys()
+                self._refuse_unknown({name for name in more if not _is_cache(cls, name)})
             return data
 
         def decode(data: Any) -> Any:

@@ -20,6 +20,7 @@ from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.btree import GROWS_AS_RELEASED
 from dengine_sm.application._containers.containers import Changes
 from dengine_sm.application._containers.table import items_among
+from dengine_sm.application._deploy.dry_run import Rehearsal
 from dengine_sm.application._model import migration
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.scope import OwnRows, Scope
@@ -65,7 +66,11 @@ class Rerun:
         """Return the row changes that migrate `rows` to the schema of the class."""
         overlay = Overlay(rows)
         if rows.get(layout.SCHEMA) not in self._adopted:
-            migration.adopt(overlay, self._machine, self._machine.version)
+            target = migration.Target(self._machine.version)
+            if rows.get(layout.SCHEMA) and (binding := self._bind(rows)).migrations:
+                overlay.update(Rehearsal(self._machine, binding.limits).changes(rows, target))
+            else:
+                migration.adopt(overlay, self._machine, target)
             self._adopted.add(overlay.get(layout.SCHEMA))
         return overlay.changes
 

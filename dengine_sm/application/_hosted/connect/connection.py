@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import time
 from collections.abc import AsyncGenerator, AsyncIterable, Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import closing, contextmanager
@@ -27,6 +28,7 @@ from dengine_sm._base.unawaited import watched_call, watched_command
 from dengine_sm._connect.base_connection import AsyncBase, BaseConnection, BlockingBase
 from dengine_sm._connect.declared_service import AsyncServing
 from dengine_sm._connect.opener import Opener
+from dengine_sm._rejected import is_deploy_pending
 from dengine_sm.application import Command, Machine, Operation, Query, result_of
 from dengine_sm.application._hosted.connect.batch_rows import Row, arguments_in
 from dengine_sm.application._hosted.connect.call import MachineCall
@@ -38,7 +40,7 @@ from dengine_sm.application._runtime.call_metrics import CallMetrics
 from dengine_sm.application._runtime.calls import check_key
 from dengine_sm.application._runtime.queries import ReadableState
 from dengine_sm.application._runtime.read_set import ReadSet
-from dengine_sm.application.failures import InvalidCallError
+from dengine_sm.application.failures import DeployPending, InvalidCallError
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, DEngineError, UnsupportedError
 
@@ -51,6 +53,8 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 M = TypeVar("M", bound=Machine)
+
+_DEPLOY_PAUSE_S = 0.1
 
 
 class _Base(BaseConnection, Generic[M]):
@@ -141,6 +145,12 @@ class _Base(BaseConnection, Generic[M]):
         """
         call = own_method(Query, call, self._machine)
         return call, (call.to_bytes(args, kwargs), partial(self._result, call), schema_error)
+
+    def _deploy_pauses(self) -> Iterator[float]:
+        """Yield the pause before each retry of a query that waits for a deploy."""
+        end_s = time.monotonic() + self._timeout_s - _DEPLOY_PAUSE_S
+        while time.monotonic() < end_s and not self._opener.is_readonly:
+            yield _DEPLOY_PAUSE_S
 
     def _result(self, call: Operation[Any, Any, R], result: ApplyResult) -> R:
         value: R = result_of(call, result, self._machine.versions)
@@ -246,15 +256,22 @@ class Connection(_Base[M], BlockingBase):
         context variables, and the caller logs a warning if that process has other code.
         """
         with spans.of_call(call, "caller"):
-            schema_error = None
-            try:
-                if not (local := self._local_at_once() or self._local()).has_outgrown:
-                    return local.run(self._local_query(call, args, kwargs))
-            except NotLocalError as exc:
-                schema_error = exc.schema_error
-            call, asked = self._forwarded_query(call, args, kwargs, schema_error)
-            dispatcher = self._dispatcher()
-            return self._answered(dispatcher, call, dispatcher.query(*asked))
+            pauses = None
+            while True:
+                try:
+                    schema_error = None
+                    try:
+                        if not (local := self._local_at_once() or self._local()).has_outgrown:
+                            return local.run(self._local_query(call, args, kwargs))
+                    except NotLocalError as exc:
+                        schema_error = exc.schema_error
+                    call, asked = self._forwarded_query(call, args, kwargs, schema_error)
+                    dispatcher = self._dispatcher()
+                    return self._answered(dispatcher, call, dispatcher.query(*asked))
+                except DeployPending:
+                    if not (pause_s := next(pauses := pauses or self._deploy_pauses(), 0)):
+                        raise
+                time.sleep(pause_s)
 
     def watch(
         self, call: Query[M, P, R], /, *args: P.args, **kwargs: P.kwargs
@@ -262,7 +279,8 @@ class Connection(_Base[M], BlockingBase):
         """Yield what a query returns, and again whenever that has changed; outlasts a takeover.
 
         The query runs again only when rows that it read have changed, or if it reads `self.now`.
-        While the node is cut off from a shared log, the watch yields nothing.
+        While the node is cut off from a shared log, or the query waits for a migration, the watch
+        yields nothing.
         """
         watch = _Watch(self, call, args, kwargs)
         try:
@@ -382,7 +400,14 @@ class AsyncConnection(_Base[M], AsyncBase):
             ask = partial(self._query, call, args, kwargs)
             if self._opener.is_readonly:  # its queries have no time limit
                 return await ask()
-            return await self._dispatcher().gate.run_async(ask, self._timeout_s)
+            pauses = None
+            while True:
+                try:
+                    return await self._dispatcher().gate.run_async(ask, self._timeout_s)
+                except DeployPending:
+                    if not (pause_s := next(pauses := pauses or self._deploy_pauses(), 0)):
+                        raise
+                await asyncio.sleep(pause_s)
 
     async def _query(self, call: Query[M, Any, R], args: Any, kwargs: Any) -> R:
         try:
@@ -507,7 +532,7 @@ class _Watch(Generic[R]):
 
     def is_new(self, result: ApplyResult) -> bool:
         last, self._last, self.since_s = self._last, result, -math.inf
-        return result != last
+        return result != last and (result.succeeded or not is_deploy_pending(result.value))
 
 
 class _ForwardedWatch:

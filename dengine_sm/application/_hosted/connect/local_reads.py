@@ -193,6 +193,7 @@ class LocalReader:
                         self._open(own)
                         continue
                     self.state = state = source[1]()
+                    state.is_readonly = worker is None
                     return query(state)
                 except Exception as exc:
                     raise_interruption(exc)

@@ -1,0 +1,43 @@
+"""Finds the fields of records by a path of stored names, such as `home.street`.
+
+A path passes through unions and collections without naming them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from dengine_sm.application._types.shapes import RecordShape, Shape, closure
+
+
+def records_at(shape: Shape, path: Sequence[str] = ()) -> list[RecordShape]:
+    """Return the outermost records within the field at a path; without a path, within `shape`."""
+    parts = closure(shape, lambda one: () if isinstance(one, RecordShape) else one.inner())
+    records = [one for one in parts if isinstance(one, RecordShape)]
+    if not path:
+        return records
+    fields = [one.fields[path[0]] for one in records if path[0] in one.fields]
+    return [one for field in fields for one in records_at(field, path[1:])]
+
+
+def has_field(shape: Shape, path: Sequence[str]) -> bool:
+    """Tell whether a shape has a field at a path; the empty path stands for the shape itself."""
+    return not path or any(path[-1] in one.fields for one in records_at(shape, path[:-1]))
+
+
+def paths_of(shape: Shape, within: Sequence[Shape] = ()) -> Iterator[tuple[str, ...]]:
+    """Yield the path of each field within a shape, without following a recursion."""
+    for record in records_at(shape):
+        for key, field in () if record in within else record.fields.items():
+            yield from ((key, *rest) for rest in [(), *paths_of(field, [*within, record])])
+
+
+def has_value(shape: Shape, data: Any, path: Sequence[str]) -> bool:
+    """Tell whether encoded data has a value other than None at a path."""
+    if not path:
+        return data is not None
+    parts = shape.children(data)
+    if isinstance(shape, RecordShape):
+        parts, path = [one for one in parts if one[0] == path[0]], path[1:]
+    return any(has_value(part, inner, path) for _, part, inner in parts)
