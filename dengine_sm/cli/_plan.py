@@ -43,6 +43,7 @@ _SHOWN_PROBLEMS = 20
 @command(
     "dengine-sm plan --machine shop:Shop --target ./data",
     "dengine-sm plan --machine shop:Shop --target monday.tar --json --require-rollback",
+    "dengine-sm plan --machine shop:Shop --target monday.tar --fail-on-warning",
     "dengine-sm plan --machine shop:Shop --target 127.0.0.1:9081",
 )
 @machine_option("The class to deploy.", required=True)
@@ -51,19 +52,28 @@ _SHOWN_PROBLEMS = 20
     is_flag=True,
     help="Exit with code 1 also if the deploy could not be rolled back.",
 )
+@click.option(
+    "--fail-on-warning",
+    is_flag=True,
+    help="Exit with code 1 also for any warning, such as a renamed task with pending runs.",
+)
 @node_options(Use.READ, ARGUMENT, "--from", "--data-dir")
 @config_option()
 @backend_option()
 @json_option
-def plan(machine: str, require_rollback: bool, ask: Ask, as_json: bool) -> None:
+def plan(
+    machine: str, require_rollback: bool, fail_on_warning: bool, ask: Ask, as_json: bool
+) -> None:
     """Say what deploying a Machine class would do, and change nothing.
 
     It lists the changes of the schema and of schedules, and checks every row that a converter or a
-    new index concerns. Given a .toml file, it also checks the limits and the retention there. Exit
-    code 1 if the deploy would fail.
+    new index concerns. It runs the migrations to measure how long commands would pause, and counts
+    the items from which a drop deletes values. Given a .toml file, it also checks the limits and
+    the retention there. Exit code 1 if the deploy would fail.
 
-    --json prints `can_deploy`, `can_roll_back`, `changes`, `waiting`, `warnings`, `newer_data` and
-    up to 1,000 `problems`. TMPDIR needs room for up to three copies of the state.
+    --json prints `can_deploy`, `can_roll_back`, `changes`, `waiting`, `warnings`, `newer_data`,
+    `pause_s` (with a migration), `deletions` (with a drop) and up to 1,000 `problems`. TMPDIR needs
+    room for up to three copies of the state.
     """
     from dengine_sm.application import Machine
     from dengine_sm.application._internal import Change, Limits
@@ -81,7 +91,8 @@ def plan(machine: str, require_rollback: bool, ask: Ask, as_json: bool) -> None:
             text = f"changes the retention from {attrs.asdict(old)} to {attrs.asdict(new)}"
             found.changes.append(Change("retention", "history", text))
     print_result(as_json, _facts(found), "\n".join(map(inputs.printable, _lines(found))))
-    if found.problems or (require_rollback and not found.can_roll_back):
+    is_warned = fail_on_warning and found.warnings
+    if found.problems or is_warned or (require_rollback and not found.can_roll_back):
         click.get_current_context().exit(_exit_codes.NEGATIVE)
 
 
@@ -142,6 +153,8 @@ def _facts(found: Plan) -> dict[str, Any]:
         "problems": found.problems,
         "warnings": found.warnings,
         "newer_data": found.unknown,
+        **({} if found.pause_s is None else {"pause_s": found.pause_s}),
+        **({"deletions": found.deletions} if found.deletions else {}),
     }
 
 
@@ -151,6 +164,9 @@ def _lines(found: Plan) -> list[str]:
         problems.append("more; --json lists them")
     sections = {
         "Changes:": [*map(str, found.changes)],
+        "Deleted values:": [
+            f"{path}: {count} item{'s' * (count != 1)}" for path, count in found.deletions.items()
+        ],
         "These wait until the nodes with other code have stopped:": [*map(str, found.waiting)],
         "This is earlier code. It keeps what newer code has stored in:": found.unknown,
         "Warnings:": found.warnings,
@@ -166,5 +182,7 @@ def _lines(found: Plan) -> list[str]:
         return [*lines, "The deploy would fail, and change nothing."]
     if not found.changes:
         return [*lines, "The deploy would work, and leave the schema as it is."]
+    if found.pause_s is not None:
+        lines.append(f"Commands pause for the migrations, which took {found.pause_s:.2f} s here.")
     way_back = "can be" if found.can_roll_back else "CANNOT be"
     return [*lines, f"The deploy would work, and {way_back} rolled back."]

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+import time
+
 import attrs
 
+from dengine_sm._base.codec import decode_any, encode
 from dengine_sm.application._containers.layout import SCHEMA
 from dengine_sm.application._deploy.dry_run import Rehearsal, Report
+from dengine_sm.application._deploy.migration_run import MigrationRun
+from dengine_sm.application._inspect.schema_reader import fields_in
 from dengine_sm.application._model import periodic, schema_agreement
 from dengine_sm.application._model.binding import Binding, Limits
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import Outline, Target
 from dengine_sm.application._model.tasks import MissingTaskError, Tasks, stored_call
 from dengine_sm.application._model.timers import Timers
+from dengine_sm.application._types.field_paths import has_value
+from dengine_sm.application._types.shapes import RecordShape, Shape, UnionShape
 from dengine_sm.application._types.values import Change
 from dengine_sm.application.failures import ConversionFailed, SchemaError
 from dengine_sm.storage._overlay import Overlay
@@ -34,6 +41,10 @@ class Plan:
     """Whether the code that is now deployed would still run after this deploy."""
     waiting: list[Change] = attrs.field(factory=list)
     """The changes that wait until the nodes of a cluster that have other code have stopped."""
+    pause_s: float | None = None
+    """How long a deploy with migrations took, for which commands would wait; otherwise None."""
+    deletions: dict[str, int] = attrs.field(factory=dict)
+    """For each field that is dropped without a migration, how many items have a value of it."""
 
 
 def plan_of(newest: MachineClass, rows: Rows, limits: Limits, report: Report) -> Plan:
@@ -53,7 +64,19 @@ def plan_of(newest: MachineClass, rows: Rows, limits: Limits, report: Report) ->
         ]
         plan.unknown, plan.can_roll_back = binding.extended_places(), not outline.ends_way_back
         plan.waiting = _waiting_changes(binding, rows, outline.changes)
-        Rehearsal(newest, limits).changes(rows, target, report)
+        plan.deletions = {
+            one: _items_with(one, rows) for one in sorted({*binding.merge.dropped_paths})
+        }
+        plan.warnings += [
+            f"{one.name} reads a Secret of {one.source}; mark each field that gets its values"
+            for one in outline.migrations
+            if MigrationRun(one, binding, rows).reads_secrets
+        ]
+        began_s = time.perf_counter()
+        changes = Rehearsal(newest, limits).changes(rows, target, report)
+        if outline.migrations:
+            decode_any(encode(changes))  # A node does this too, to log and to apply the rows.
+            plan.pause_s = time.perf_counter() - began_s
     except (SchemaError, ConversionFailed) as exc:
         plan.problems += exc.problems or [str(exc)]
     try:
@@ -71,6 +94,21 @@ def plan_of(newest: MachineClass, rows: Rows, limits: Limits, report: Report) ->
         if name in kept or any(one.is_earlier_release for one in nodes):
             plan.waiting.append(plan.changes[-1])
     return plan
+
+
+def _items_with(dropped: str, rows: Rows) -> int:
+    """Count the items that have a value of a dropped field, given the field's path."""
+    fields = fields_in(rows)
+    # A stored name may itself have a dot.
+    name = max((one for one in fields if f"{dropped}.".startswith(f"{one}.")), key=len)
+    field, path = fields[name], dropped.removeprefix(name).split(".")[1:]
+    shape: Shape | None = field.shape
+    for key in path:
+        is_required = isinstance(shape, RecordShape) and key not in shape.optional
+        shape = getattr(shape, "fields", {}).get(key) if is_required else None
+    if not path or (shape and not isinstance(shape, UnionShape)):
+        return field.size  # All items have a value, so `plan` need not load them.
+    return sum(has_value(*field.unpack(row)[1:], path) for _, row in field._packed_items())
 
 
 def _waiting_changes(binding: Binding, rows: Rows, changes: list[Change]) -> list[Change]:
