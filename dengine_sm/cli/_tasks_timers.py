@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
+from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -19,7 +20,10 @@ if TYPE_CHECKING:
     from dengine_sm.client import Client
 
 _TASK_ID = "6f1c2a9e-54d7-4b0a-9c3e-8d27f0b1a645"
+_OF_A_FUNCTION = "--failed --function send_receipt"
 _IDS_PER_COMMIT = 500
+_MOST_PAGES = 100
+"""Limits the search for the functions of given IDs, so that a backlog does not delay a cancel."""
 _NOT_FAILED = {"failing": "which the node retries by itself", "parked": "which are quarantined"}
 
 
@@ -27,7 +31,8 @@ _NOT_FAILED = {"failing": "which the node retries by itself", "parked": "which a
 def tasks() -> None:
     """List, retry and cancel the tasks of an application; needs the role root.
 
-    If one of the given IDs is wrong, `retry` and `cancel` change nothing.
+    If one of the given IDs is wrong, `retry` and `cancel` change nothing. They print on stderr how
+    many tasks of each function they have changed.
     """
 
 
@@ -52,17 +57,49 @@ def _add_list(group: click.Group, summary: str, *columns: str) -> None:
         print_result(as_json, found, [[*map(str.upper, head)], *rows])
 
 
-async def _read(client: Client, kind: str) -> list[dict[str, Any]]:
+async def _pages(client: Client, kind: str) -> AsyncIterator[list[dict[str, Any]]]:
     from dengine_sm.api.node_pb2 import ListJobsRequest, ListJobsResponse
     from dengine_sm.client._client import call_service
 
-    request, found = ListJobsRequest(kind=kind), []
+    request = ListJobsRequest(kind=kind)
     while True:
         page = await call_service(client, request, ListJobsResponse, writes=False)
-        found += [*map(json.loads, page.items_json)]
+        yield [*map(json.loads, page.items_json)]
         if not page.cursor:
-            return found
+            return
         request.after = page.cursor
+
+
+async def _read(client: Client, kind: str) -> list[dict[str, Any]]:
+    return [one async for page in _pages(client, kind) for one in page]
+
+
+async def _functions_of(client: Client, ids: set[str]) -> dict[str, str]:
+    """Return the function of each task with one of some IDs, among the first tasks of the list."""
+    found, pages = dict[str, str](), 0
+    async for page in _pages(client, "tasks"):
+        found |= {one["id"]: one["name"] for one in page if one["id"] in ids}
+        if len(found) == len(ids) or (pages := pages + 1) == _MOST_PAGES:
+            break
+    return found
+
+
+def _select(listed: list[dict[str, Any]], functions: tuple[str, ...]) -> list[dict[str, Any]]:
+    """Return the tasks of some functions, and print which functions have no failed task.
+
+    The command line selects, because an older server would ignore a filter in a request.
+    """
+    failed = sorted({one["name"] for one in listed if one["state"] == "failed"})
+    others = f"; functions with failed tasks: {', '.join(failed)}" if failed else ""
+    for name in sorted({*functions}.difference(failed)):
+        click.echo(f"no tasks of {name!r} are in the state failed{others}", err=True)
+    return [one for one in listed if one["name"] in functions]
+
+
+def _tell_counts(done: str, functions: Counter[str | None]) -> None:
+    for name, count in functions.most_common():
+        which = f"of {name}" if name else "whose function was not looked up"
+        click.echo(f"{done} {count} task{'s' * (count != 1)} {which}", err=True)
 
 
 def _call(job: dict[str, Any]) -> str:
@@ -73,23 +110,30 @@ def _tell_what_is_left(kind: str, action: str, states: Counter[str]) -> None:
     """Print which tasks or timers a `retry --failed` or `cancel --failed` has left alone.
 
     `--failed` selects only the state `failed`, not those that are still retried or are quarantined.
-    A note is also printed if nothing was in the state `failed`.
     """
-    notes = [] if states["failed"] else [f"no {kind} are in the state failed"]
     for state, meaning in _NOT_FAILED.items():
         if states[state]:
-            notes.append(
+            click.echo(
                 f"--failed leaves out {states[state]} in the state {state}, {meaning}; to {action} "
-                f"them now, give their IDs, which '{kind} list' shows"
+                f"them now, give their IDs, which '{kind} list' shows",
+                err=True,
             )
-    for note in notes:
-        click.echo(note, err=True)
 
 
-def _add_change(group: click.Group, action: str, done: str, summary: str, sample: str) -> None:
+_FUNCTION = click.Option(
+    ["--function", "functions"],
+    metavar="NAME",
+    multiple=True,
+    help="With --failed: only the tasks of this function, as `tasks list` names it; repeatable.",
+)
+
+
+def _add_change(group: click.Group, action: str, done: str, summary: str, *samples: str) -> None:
     kind = str(group.name)
+    examples = [f"dengine-sm {kind} {action} {one}" for one in samples]
+    params = [_FUNCTION] if group is tasks else []
 
-    @command(f"dengine-sm {kind} {action} {sample}", group=group, name=action, help=summary)
+    @command(*examples, group=group, name=action, help=summary, params=params)
     @click.argument("ids", metavar="[ID]...", nargs=-1)
     @click.option(
         "--failed",
@@ -98,10 +142,15 @@ def _add_change(group: click.Group, action: str, done: str, summary: str, sample
     )
     @node_options(Use.WRITE)
     @json_option
-    def change_jobs(ids: tuple[str, ...], failed: bool, as_json: bool, ask: Ask) -> None:
+    def change_jobs(
+        ids: tuple[str, ...], failed: bool, as_json: bool, ask: Ask, functions: tuple[str, ...] = ()
+    ) -> None:
+        if functions and not failed:
+            raise click.UsageError("--function selects among the failed tasks: expected --failed")
         if failed == bool(ids):
             raise click.UsageError("expected either IDs or --failed")
         facts: list[dict[str, str]] = []
+        names: dict[str, str] = {}
 
         async def change(client: Client, named: list[str]) -> None:
             from dengine_sm.api.node_pb2 import ChangeJobsRequest, ChangeJobsResponse
@@ -114,6 +163,11 @@ def _add_change(group: click.Group, action: str, done: str, summary: str, sample
         async def change_failed(client: Client) -> None:
             # List all jobs first, so that a job that fails again is not retried a second time.
             named, listed = [], await _read(client, kind)
+            if functions:
+                listed = _select(listed, functions)
+            elif all(one["state"] != "failed" for one in listed):
+                click.echo(f"no {kind} are in the state failed", err=True)
+            names.update((one["id"], one["name"]) for one in listed)
             for one in listed:
                 if action == "retry" and (reason := one.get("cannot_retry")):
                     facts.append({"id": one["id"], "result": "skipped", "reason": reason})
@@ -123,12 +177,19 @@ def _add_change(group: click.Group, action: str, done: str, summary: str, sample
                 await change(client, named[start : start + _IDS_PER_COMMIT])
             _tell_what_is_left(kind, action, Counter(one["state"] for one in listed))
 
-        given = [*dict.fromkeys(map(inputs.printable, ids))]
+        async def change_given(client: Client) -> None:
+            given = [*dict.fromkeys(map(inputs.printable, ids))]
+            if group is tasks:
+                names.update(await _functions_of(client, {*given}))
+            await change(client, given)
+
         try:
-            ask(change_failed if failed else lambda client: change(client, given))
+            ask(change_failed if failed else change_given)
         finally:  # earlier commits stay if a later one fails
             rows = [(one["id"], one["result"], one.get("reason")) for one in facts]
             print_result(as_json, facts, rows)
+            if group is tasks:
+                _tell_counts(done, Counter(names.get(one["id"]) for one in facts))
         if any("reason" in one for one in facts):
             click.get_current_context().exit(_exit_codes.NEGATIVE)
 
@@ -145,14 +206,15 @@ state is pending, failed, parked, or waiting for code. {_LISTS}"""
 _RETRY_TASKS = """Attempt failing, failed or quarantined tasks now.
 
 The count of failures stays, so a task at its limit gets one more attempt."""
+_CANCEL_TASKS = "Delete tasks; one that is running runs on."
 _RETRY_TIMERS = """Run failed or quarantined timers now.
 
 --failed skips the timers that the code cannot run, says why, and then exits with code 1.
 `timers list --json` has the same reason in `cannot_retry`."""
 
 _add_list(tasks, _TASKS, "failures", "error")
-_add_change(tasks, "retry", "retried", _RETRY_TASKS, _TASK_ID)
-_add_change(tasks, "cancel", "cancelled", "Delete tasks; one that is running runs on.", _TASK_ID)
+_add_change(tasks, "retry", "retried", _RETRY_TASKS, _OF_A_FUNCTION, _TASK_ID)
+_add_change(tasks, "cancel", "cancelled", _CANCEL_TASKS, _OF_A_FUNCTION, _TASK_ID)
 _add_list(timers, _TIMERS, "schedule", "failures", "error")
 _add_change(timers, "retry", "retried", _RETRY_TIMERS, "--failed")
 _add_change(timers, "cancel", "cancelled", "Delete one-off timers, or dismiss failures.", "17 18")
