@@ -19,7 +19,7 @@ import attrs
 import pytest
 from conformance.shop import NewShop, Shop
 
-from dengine_sm import Machine, Rejected, Survives, Timer, command
+from dengine_sm import Machine, Rejected, Survives, Timer, command, cron
 from dengine_sm.application import Application
 from dengine_sm.application._hosted.conformance.suite import machine_workload
 from dengine_sm.conformance import MachineTests, StateMachineTests
@@ -63,6 +63,11 @@ class Inventory(Machine):
         for item in items:
             self.stock[item] = self.stock.get(item, 0) + max(0, quantity)
             self.latest = item, self.now
+
+    @cron("@monthly", zone="Europe/Berlin")
+    @command
+    def take_stock(self, due: datetime) -> None:
+        self.latest = self.latest and (self.latest[0], due)
 
     @command
     def price(self, item: Item, price: Decimal | None) -> None:

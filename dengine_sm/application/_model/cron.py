@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import re
 import time
+from bisect import bisect_right
 from datetime import UTC, datetime, timedelta, tzinfo
+from functools import partial
 from zoneinfo import ZoneInfo
 
 from dengine_sm._base.points_in_time import readings_ms, shown
@@ -40,6 +42,19 @@ def next_run(expression: str, zone_name: str, time_ms: int) -> int:
     repeated = timedelta(seconds=now.replace(fold=1).timestamp() - now.timestamp())
     starts = {now.replace(tzinfo=None), now.replace(tzinfo=None) - repeated}
     return min(_first_run(expression, zone, start, time_ms) for start in starts)
+
+
+def latest_run(expression: str, zone_name: str, time_ms: int) -> datetime:
+    """Return the last run up to a time, in the zone.
+
+    It searches with `next_run`, so that both agree where the clocks change.
+    """
+    after, span_ms = partial(next_run, expression, zone_name), 1000
+    while after(time_ms - span_ms) > time_ms:
+        span_ms *= 2
+    starts = range(time_ms - span_ms, time_ms, 1000)
+    run_ms = after(starts[bisect_right(starts, time_ms, key=after) - 1])
+    return datetime.fromtimestamp(run_ms // 1000, _zone(zone_name))
 
 
 def _first_run(expression: str, zone: tzinfo, start: datetime, time_ms: int) -> int:

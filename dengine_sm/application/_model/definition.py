@@ -330,12 +330,16 @@ def operations_of(cls: MachineClass, bodies: Sequence[Body]) -> dict[str, Operat
                 if name in body.operations:
                     operations[name] = copy(body.operations[name]).belong_to(cls)
                 if type(old) is Command:
-                    with named("timers and clients may still call it with the earlier arguments"):
-                        operations[name].signature.bind(*old.arguments)
-                    if not operations[name]._failed_tasks:
-                        operations[name]._failed_tasks = old._failed_tasks
-                    if schedule := vars(old).get("schedule"):
-                        if operations[name].arguments:
-                            raise TypeError("expected no parameters, since it is periodic")
-                        vars(operations[name]).setdefault("schedule", schedule)
+                    _override(old, operations[name])
     return operations
+
+
+def _override(old: Operation[Any, Any, Any], new: Operation[Any, Any, Any]) -> None:
+    """Pass a command's declarations on to its override, which has to accept the same calls."""
+    if not new._failed_tasks:
+        new._failed_tasks, new._unkept_tasks = old._failed_tasks, old._unkept_tasks
+    if schedule := vars(old).get("schedule"):
+        vars(new).setdefault("schedule", schedule)
+    if old.arguments or not new._takes_due:
+        with named("timers and clients may still call it with the earlier arguments"):
+            new.signature.bind(*old.arguments)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping
 from copy import copy
 from typing import Any, TypeVar, get_type_hints
 
@@ -19,7 +19,7 @@ C = TypeVar("C", bound=Command[Any, Any, Any])
 logger = logging.getLogger("dengine_sm.application")
 
 
-def on_failure(task: Task[Any, Any], /) -> Callable[[C], C]:
+def on_failure(task: Task[Any, Any], /, *, keep: bool = True) -> Callable[[C], C]:
     """Run a command whenever a task becomes `failed`; write it above `@command`.
 
     The command may take any of the task's parameters, with the same names and types, and
@@ -28,12 +28,21 @@ def on_failure(task: Task[Any, Any], /) -> Callable[[C], C]:
     it keeps them, unless it declares others.
 
     The commit that marks the task also sets a timer for the command, due at once. So the command
-    commits once for each failure, and a crash in it leaves a failed timer. The task is kept, and
-    can fail again after an operator's retry. A cancelled or quarantined task has not failed. During
-    a deploy, a failure that older code without this declaration records runs no command.
+    commits once for each failure, and a crash in it leaves a failed timer. A cancelled or
+    quarantined task has not failed. During a deploy, a failure that older code records follows the
+    declarations of that code.
+
+    Args:
+        task: a function marked with `@task`.
+        keep: whether the task stays `failed`, so that an operator can retry it. With False, the
+            commit that sets the timer deletes the task, whatever its other `on_failure` commands
+            declare, and a rejection of this command is logged as an error. The task stays if the
+            timer of one of its commands cannot be set.
     """
     if not isinstance(task, Task):
         raise TypeError(f"on_failure: expected a function marked with @task, observed {task!r:.80}")
+    if not isinstance(keep, bool):
+        raise TypeError(f"on_failure: keep: expected True or False, observed {keep!r:.80}")
 
     def declare(call: C) -> C:
         if not isinstance(call, Command):
@@ -41,6 +50,8 @@ def on_failure(task: Task[Any, Any], /) -> Callable[[C], C]:
         # The command is copied, because it may belong to an earlier version of the class.
         call = copy(call)
         call._failed_tasks = (*call._failed_tasks, task)
+        if not keep:
+            call._unkept_tasks = (*call._unkept_tasks, task)
         hidden_jobs.expect(call)
         return call
 
@@ -78,32 +89,49 @@ def _shown(hint: object) -> str:
     return hint.__name__ if isinstance(hint, type) else str(hint)
 
 
-def schedule(scope: Scope, newest: MachineClass, failed: Sequence[list[Any]]) -> None:
-    """Set a timer, due now, for each `on_failure` command of the tasks with the rows `failed`."""
-    signatures = Tasks(scope.rows).signatures()
-    for call in newest.operations.values():
+def schedule(scope: Scope, newest: MachineClass, failed: Mapping[Any, list[Any]]) -> None:
+    """Set a timer, due now, for each `on_failure` command of some tasks, and apply `keep=False`.
+
+    `failed` has the rows of the tasks by their keys.
+    """
+    tasks = Tasks(scope.rows)
+    signatures, handled, without_timer = tasks.signatures(), set(), set()
+    for declared in newest.operations.values():
         # The timer of a command that only a newer version has waits for that version's deploy.
-        in_force = scope.binding.cls.operations.get(call.name, call)
-        call = in_force if in_force._failed_tasks == call._failed_tasks else call
+        in_force = scope.binding.cls.operations.get(declared.name, declared)
+        call = in_force if in_force._failed_tasks == declared._failed_tasks else declared
         followed = {one.name for one in call._failed_tasks}
-        for stored in failed:
+        for key, stored in failed.items():
+            if stored[2] not in followed:
+                continue
             try:
-                if stored[2] in followed:
-                    _set_timer(scope, call, stored, signatures)
+                task, earlier = function_of(stored, signatures)
+                if _is_among(task, call._failed_tasks):
+                    _set_timer(scope, call, task, stored, earlier)
+                if _is_among(task, call._unkept_tasks):
+                    handled.add(key)
             # An argument's constructor may raise anything, which must not block every later report.
             # The overlay remembers an error of the storage, so that still fails the commit.
             except Exception:
+                without_timer.add(key)
                 text = "the command %s cannot run for the failed task %s %s"
                 logger.exception(text, call.name, stored[2], stored[0])
+    for key in sorted(handled - without_timer):
+        tasks.delete(key)
+
+
+def _is_among(task: Task[Any, Any], tasks: tuple[Task[Any, Any], ...]) -> bool:
+    place = task.function.__module__, task.name
+    return any((one.function.__module__, one.name) == place for one in tasks)
 
 
 def _set_timer(
-    scope: Scope, call: Operation[Any, Any, Any], stored: list[Any], signatures: list[list[Any]]
+    scope: Scope,
+    call: Operation[Any, Any, Any],
+    task: Task[Any, Any],
+    stored: list[Any],
+    earlier: list[dict[str, Any]],
 ) -> None:
-    task, earlier = function_of(stored, signatures)
-    place = task.function.__module__, task.name
-    if all((one.function.__module__, one.name) != place for one in call._failed_tasks):
-        return
     # The arguments stay encoded, so that they keep the fields that only other code has.
     given = [
         (stored[5], type_.shape()) if name == "error" else task._as_stored(name, stored, earlier)

@@ -83,6 +83,8 @@ class Operation(Generic[M_contra, P, R_co]):
     is_read_only = False
     _failed_tasks: tuple[Any, ...] = ()
     """The tasks whose failure runs this command; see `on_failure`."""
+    _unkept_tasks: tuple[Any, ...] = ()
+    """Those of `_failed_tasks` that were declared with `keep=False`."""
 
     def __init__(self, function: Callable[Concatenate[M_contra, P], R_co]) -> None:
         self.function: Any = function
@@ -228,6 +230,11 @@ class Operation(Generic[M_contra, P, R_co]):
             with suppress(TypeError):
                 defaults[at] = self.codecs[at].encode(one.default)
         return defaults
+
+    @property
+    def _takes_due(self) -> bool:
+        """Whether this is a periodic command with the parameter `due`, which no timer stores."""
+        return self.arguments == ("due",) and "schedule" in vars(self)
 
     def belong_to(self, machine: Any) -> Self:
         """Attach the method to a class, whose version its calls and answers then carry."""

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Callable, Set
+from collections.abc import Callable, Iterable, Set
 from contextlib import suppress
 from copy import copy
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Literal, TypeVar
 
@@ -22,10 +22,12 @@ from dengine_sm.application._code_warnings import WarningKind, first_line, warn
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.layout import SCHEDULES
 from dengine_sm.application._model import hidden_jobs, wall_clock
-from dengine_sm.application._model.cron import checked, next_run, next_runs
+from dengine_sm.application._model.cron import checked, latest_run, next_run, next_runs
 from dengine_sm.application._model.definition import MachineClass
-from dengine_sm.application._model.operations import Command
+from dengine_sm.application._model.operations import Command, Operation
 from dengine_sm.application._model.timers import MILLISECOND, Scheduled, Timers
+from dengine_sm.application._types.scalars import EPOCH
+from dengine_sm.application._types.values import type_of
 from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._rows import Rows
 
@@ -61,6 +63,12 @@ class Schedule:
             return (time_ms // self.when + 1) * self.when
         return next_run(self.when, self.zone, time_ms)
 
+    def latest(self, time_ms: int) -> datetime:
+        """Return the time of the last run up to a time, in the schedule's zone."""
+        if isinstance(self.when, int):
+            return EPOCH + (time_ms - time_ms % self.when) * MILLISECOND
+        return latest_run(self.when, self.zone, time_ms)
+
     def waits_out(self, jump_ms: int) -> bool:
         """Tell whether the next run keeps its time after the clock went back by `jump_ms`.
 
@@ -81,12 +89,16 @@ class Schedule:
 
 
 def every(interval: timedelta, /, *, missed: Literal["once", "skip"] = "once") -> Callable[[C], C]:
-    """Run a command without parameters periodically; write it above `@command`.
+    """Run a command periodically; write it above `@command`.
 
     The following also holds for `cron`. A subclass that overrides the command keeps its schedule,
     unless it declares another. `self.timers.clear()` and `self.cancel` leave the schedule's timer
     in place, and deleting it from `self.timers` raises `ValueError`. An edited schedule takes
     effect with the deploy, also in a rollback; until then, the stored one runs.
+
+    The command may take one parameter, `due: datetime`. That is the schedule's latest time up to
+    `self.now`, also in a late run or a retry. It is in the zone of `cron`, or in UTC. It is not
+    stored, so a deploy can add it. A test or another caller of the command passes `due` itself.
 
     If the clock is set back by up to an hour, the next run keeps its time, so none repeats. Only an
     `every` whose interval is shorter than that step resumes at once. If the clock is set back by
@@ -110,7 +122,7 @@ def every(interval: timedelta, /, *, missed: Literal["once", "skip"] = "once") -
 def cron(
     expression: str, /, *, zone: str = "UTC", missed: Literal["once", "skip"] = "once"
 ) -> Callable[[C], C]:
-    """Run a command without parameters by the calendar; write it above `@command`.
+    """Run a command by the calendar; write it above `@command`.
 
     A field has numbers, lists, ranges, steps, and names such as `jan` or `sat-sun`. Sunday is 0 or
     7. If neither the day of the month nor the day of the week begins with `*`, a day needs to match
@@ -138,8 +150,7 @@ def _declare(schedule: Schedule, call: C) -> C:
         raise TypeError(f"expected @command below @every or @cron, observed {call!r:.80}")
     if schedule.missed not in ("once", "skip"):
         raise ValueError(f"{call.name}: missed: expected 'once' or 'skip', not {schedule.missed!r}")
-    if len(inspect.signature(call.function).parameters) != 1:
-        raise TypeError(f"{call.name}: expected no parameters, since it is periodic")
+    _require_only_due(call.name, [*inspect.signature(call.function).parameters][1:])
     if "schedule" in vars(call):
         raise TypeError(f"{call.name}: expected one schedule; give the other to a second command")
     # The command is copied, because it may belong to an earlier version of the class.
@@ -149,14 +160,24 @@ def _declare(schedule: Schedule, call: C) -> C:
     return call
 
 
+def _require_only_due(place: str, parameters: Iterable[str]) -> None:
+    if (observed := ", ".join(parameters)) not in ("", "due"):
+        expected = "no parameters, or only due: datetime, since it is periodic"
+        raise TypeError(f"{place}: expected {expected}; observed {observed}")
+
+
 def check_schedules(machine: MachineClass) -> None:
-    """Warn of each cron expression with six fields.
+    """Check the parameters of periodic commands, and warn of each cron expression with six fields.
 
     Here the extra field is the second, at the front; other tools read it as the year, at the end.
     """
     for call in machine.operations.values():
-        schedule = vars(call).get("schedule")
-        if schedule and len(str(schedule.when).split()) == 6:
+        if (schedule := vars(call).get("schedule")) is None:
+            continue
+        _require_only_due(place := f"{machine.__name__}.{call.name}", call.arguments)
+        if call.types and call.types[0].shape() != type_of(datetime, {}).shape():
+            raise TypeError(f"{place}: due: expected the type datetime, observed {call.types[0]}")
+        if len(str(schedule.when).split()) == 6:
             runs, line = next_runs(schedule.when, schedule.zone), first_line(call.function)
             warn(WarningKind.CRON_WITH_SECONDS, schedule.when, runs, code=call, line=line)
 
@@ -164,6 +185,13 @@ def check_schedules(machine: MachineClass) -> None:
 def in_force(rows: Overlay) -> dict[int, Schedule]:
     """Return the stored schedules, by the numbers of their timers."""
     return {one[0]: Schedule(*one[1:4]) for one in layout.read(rows, SCHEDULES, {}).values()}
+
+
+def due_of(call: Operation[Any, Any, Any], rows: Overlay, time_ms: int) -> datetime:
+    """Return the argument `due` of a periodic command, by its stored schedule if it has one."""
+    stored = layout.read(rows, SCHEDULES, {}).get(call.name)
+    schedule: Schedule = Schedule(*stored[1:4]) if stored else vars(call)["schedule"]
+    return schedule.latest(time_ms)
 
 
 def declared_by(machine: MachineClass) -> dict[str, str]:
@@ -196,7 +224,7 @@ def adopt(
         if (schedule := vars(operation).get("schedule")) is None or name in after:
             continue
         number, *stored = before.get(name, [0])
-        declared, call = [*attrs.astuple(schedule)], timers.call_of(operation, ())
+        declared, call = [*attrs.astuple(schedule)], timers.encoded_call(operation, [], [])
         if (old := timers.get(number)) is None:
             number = timers.add((1, schedule.after(time_ms), call))
         elif number not in timers.parked:

@@ -35,7 +35,7 @@ class RetryAfter(Exception):  # noqa: N818 - it is a request, not an error
 
     It uses up no attempt, logs no error, and does not count as a failed call. While the task waits,
     its state is `failing`. Other tasks of the same function do not wait. A delay of zero or
-    less, as from a date that has just passed, counts as 1 s.
+    less, as from a date that has just passed, counts as 1 s. One of over a day logs a warning.
     """
 
     delay: timedelta = timedelta(seconds=1)

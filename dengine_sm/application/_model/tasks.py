@@ -717,8 +717,8 @@ class Tasks:
         noted: list[list[Any]] = layout.read(self._rows, TASK_DEATHS, [])
         return noted
 
-    def report(self, request: bytes, now_ms: int) -> list[list[Any]]:
-        """Apply a task runner's report; return the rows of the tasks that it marks as failed.
+    def report(self, request: bytes, now_ms: int) -> dict[Any, list[Any]]:
+        """Apply a task runner's report; return the tasks that it marks as failed, by key.
 
         It deletes the tasks that have succeeded, and postpones the others. In a cluster, it also
         takes or renews the node's lease to run tasks.
@@ -736,7 +736,7 @@ class Tasks:
         succeeded = [key for key, error, *_ in outcomes if type(key) is int and error is None]
         for id, *_ in self.new._pop_all(succeeded):
             self._delete_trace(id)
-        failed = []
+        failed = {}
         for key, error, *rest in outcomes:
             if type(key) is int and error is None:
                 continue
@@ -753,9 +753,9 @@ class Tasks:
             elif stored is not None:
                 due_ms = now_ms + (pause_ms or backoff_ms(stored[4]))
                 stored = [*stored[:4], stored[4] + (verdict != DEFERRED), error]
-                self.failing[max(due_ms, verdict), number] = stored
+                self.failing[key := (max(due_ms, verdict), number)] = stored
                 if verdict == FAILED:
-                    failed.append(stored)
+                    failed[key] = stored
         return failed
 
     def describe(self) -> dict[str, Any]:

@@ -82,13 +82,15 @@ def _signature(operation: Operation[Any, Any, Any]) -> tuple[bytes, list[Any]]:
 
 
 def _signed(operation: Operation[Any, Any, Any], shapes: list[Any]) -> tuple[bytes, list[Any]]:
-    described = [operation.version, operation.name, operation.arguments, shapes]
+    described = [operation.version, operation.name, operation.arguments[: len(shapes)], shapes]
     return sha256(encode(described)).digest()[:8], described
 
 
 def signature_ids(machine: MachineClass) -> list[bytes]:
-    """Return the id of each command's signature, in order."""
-    return sorted(_signature(one)[0] for one in machine.operations.values() if not one.is_read_only)
+    """Return the id of each signature that the timers of a class can have, in order."""
+    commands = [one for one in machine.operations.values() if not one.is_read_only]
+    without_due = [_signed(one, []) for one in commands if one._takes_due]
+    return sorted(id for id, _ in [*map(_signature, commands), *without_due])
 
 
 def code_of(*operations: Any) -> bytes:
@@ -127,6 +129,8 @@ class ArgumentReader:
         if not isinstance(operation, Command):
             problems.append(f"{name}: a timer will call it, but it is no command")
             return None
+        if operation._takes_due and not arguments:
+            return cls(lambda args, kwargs: (), {})  # the run supplies `due`
         # A parameter was renamed, so the arguments are matched by position.
         if not {*arguments} <= {*operation.arguments}:
             arguments = (*operation.arguments, *arguments)[: len(arguments)]
@@ -286,13 +290,15 @@ class Timers(StateDict[int, Scheduled]):
     def call_of(self, operation: Operation[Any, Any, Any], args: Sequence[Any]) -> bytes:
         """Encode a command's call for a timer, and store the types of its arguments."""
         values, shapes = passed_on(operation.types, args, operation.encode(args))
-        return self.encoded_call(operation, values, shapes)
+        return self.encoded_call(operation, values, shapes or None)
 
     def encoded_call(
         self, operation: Operation[Any, Any, Any], values: list[Any], shapes: list[Any] | None
     ) -> bytes:
         """Do what `call_of` does for encoded arguments, which may have other shapes."""
-        identity, signature = _signed(operation, shapes) if shapes else _signature(operation)
+        identity, signature = (
+            _signature(operation) if shapes is None else _signed(operation, shapes)
+        )
         if identity not in self.signatures:
             self.signatures[identity] = signature
         return encode([operation.version, operation.name, values, identity])

@@ -275,6 +275,8 @@ class Evaluation:
         if watchdog.is_asleep:
             watchdog.wake()
         try:
+            if not args and operation.arguments and operation._takes_due:
+                args = [periodic.due_of(operation, self.rows, self.time_ms)]
             if type(args) is OlderArguments and not self.rows.is_replaying:
                 result = self._run_for_older(operation, args, codec_of)
             else:
