@@ -6,11 +6,13 @@ import logging
 import time
 from collections.abc import Callable
 from decimal import localcontext
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from dengine_sm._base.codec import decode_prefix
 from dengine_sm.application._containers.layout import FAILED_TIMERS, NEXT_DUE
+from dengine_sm.application._containers.unique_check import UniqueViolation
 from dengine_sm.application._model import failed_timers, periodic, spans
+from dengine_sm.application._model.operations import Operation
 from dengine_sm.application._model.timers import ArgumentReader, Backlog, Scheduled
 from dengine_sm.application._runtime.call_metrics import CallMetrics
 from dengine_sm.application._runtime.failure_log import FailureLog
@@ -96,7 +98,7 @@ class DueTimers:
         """The command and the new due time of each timer that this batch has postponed, by timer
         number. The node adopts them once the batch is committed.
         """
-        self.failures: list[tuple[str, int, Exception]] = []
+        self.failures: list[tuple[Operation[Any, Any, Any], int, Exception]] = []
         """The command, number and error of each timer that has failed in this batch."""
         self.metrics: CallMetrics | None = None
         """The metrics of the timers that this batch has run, if any. They are added to the node's
@@ -206,7 +208,7 @@ class DueTimers:
         if number in timers or evaluation.rows.is_replaying:
             return
         if not succeeded:
-            self.failures.append((name, number, error := operation.error_in(answer)))
+            self.failures.append((operation, number, error := operation.error_in(answer)))
             if isinstance(error, CommandFailed):
                 failed_timers.record(evaluation.rows, number, timer[2], error, evaluation.time_ms)
                 return
@@ -216,14 +218,17 @@ class DueTimers:
     def log_failures(self) -> None:
         """Log the failed timers of a batch, after its commit; until then, they may run again."""
         failures, self.failures = self.failures, []
-        for name, number, error in failures:
+        for command, number, error in failures:
+            name = command.name
             if isinstance(error, CommandFailed):
                 text = "the scheduled command %s failed, timer %d: %s"
                 self._log.add(error.__cause__ or error, text, name, number, error)
             else:
                 text = "the scheduled command %s was rejected, timer %d: %s: %s"
+                # In these two cases work is left undone, and no failed job remains to show it.
+                is_error = isinstance(error, UniqueViolation) or bool(command._unkept_tasks)
                 self._log.add(
-                    error, text, name, number, type(error).__name__, error, is_crash=False
+                    error, text, name, number, type(error).__name__, error, is_error=is_error
                 )
 
     def _postpone(self, number: int, timer: Scheduled, name: str, reason: object) -> None:

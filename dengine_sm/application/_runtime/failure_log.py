@@ -27,16 +27,16 @@ class FailureLog:
         self._lock = threading.Lock()
 
     def add(
-        self, error: BaseException, text: str, name: str, *args: object, is_crash: bool = True
+        self, error: BaseException, text: str, name: str, *args: object, is_error: bool = True
     ) -> None:
-        """Log a crash as an error with its traceback, and anything else as a warning.
+        """Log a failure as an error with its exception, or else as a warning.
 
         Args:
             error: the job's own exception.
             text: a format, whose first argument is the name of the job.
             name: the name of the command or task.
             *args: the other arguments of the format.
-            is_crash: False for a rejection.
+            is_error: False for an outcome that the application may have intended.
         """
         lines = [(one.f_code.co_filename, at) for one, at in traceback.walk_tb(error.__traceback__)]
         kind, now_s = (text, name, type(error), frozenset(lines)), monotonic()
@@ -52,5 +52,5 @@ class FailureLog:
             text += " (more failures like this one are not logged for up to a minute)"
         elif skipped > 0:
             text, args = text + " (%d earlier ones like it were not logged)", (*args, skipped)
-        level = logging.ERROR if is_crash else logging.WARNING
-        logger.log(level, text, name, *args, exc_info=error if is_crash else None)
+        level = logging.ERROR if is_error else logging.WARNING
+        logger.log(level, text, name, *args, exc_info=error if is_error else None)

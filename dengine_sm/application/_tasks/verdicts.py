@@ -7,6 +7,7 @@ import logging
 import time
 import traceback
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
 
 from dengine_sm._base.unawaited import Call, TaskCalls
@@ -23,6 +24,7 @@ from dengine_sm.application.failures import DeployPending
 
 _SUCCESS = Outcome()
 _ERROR_CHARACTERS = 500
+_LONG_DELAY = timedelta(days=1)
 _DROPPED = "it did not await %s, so that call never ran; await it, in a task that is async def"
 _OF_ANOTHER_LOOP = (
     "different event loop",
@@ -140,6 +142,11 @@ class Verdicts:
         `has_own_loop` says whether async tasks run on another event loop than the program.
         """
         one = attempt.pending or PendingTask("", attempt.lane[1], 0, "")
+        if error is not None and (request := _retry_in(error)) and request.delay > _LONG_DELAY:
+            text = "the task %s %s has raised RetryAfter, and waits for %s; "
+            text += "to run it sooner, give its id to 'dengine-sm tasks retry'"
+            self._failures.add(request, text, one.name, one.id, request.delay, is_error=False)
+            return
         if outcome.verdict == DEFERRED:
             reason = "a deploy" if isinstance(error, DeployPending | NewerDataError) else "its turn"
             logger.info("the task %s %s waits for %s: %s", one.name, one.id, reason, error)

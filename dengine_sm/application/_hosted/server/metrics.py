@@ -35,7 +35,7 @@ def metrics(node: Node) -> Iterator[Metric]:
         return
     series = application.state.metrics.series()
     totals = {
-        (kind, name): dict.fromkeys(["failed"] if kind == "timer" else OUTCOMES, 0)
+        (kind, name): dict.fromkeys(["failed", "rejected"] if kind == "timer" else OUTCOMES, 0)
         for name, one in application.state.newest.operations.items()
         for kind in (["query"] if one.is_read_only else ["command", "timer"])
     }  # counters begin at 0, because `increase` would miss a first failure otherwise
