@@ -11,7 +11,7 @@ import sys
 from dataclasses import dataclass
 from datetime import timedelta
 
-from dengine_sm import Machine, Table, command, connect, query
+from dengine_sm import Machine, Rejected, Table, command, connect, query, table
 
 
 @dataclass
@@ -22,12 +22,29 @@ class Account:
     owed: int = 0
 
 
+@dataclass
+class Invoice:
+    """The bill of one account for one month."""
+
+    account: int
+    month: str
+
+
 class Billing(Machine, strict=True, needs_serve=True):
     """Accounts, and the progress of each month's job."""
 
     accounts: Table[int, Account]
+    invoices: Table[int, Invoice] = table(unique=[("account", "month")])
+    refused: dict[tuple[str, int], str]
     cursors: dict[str, str]
     billed: set[str]
+
+    @command
+    def issue(self, number: int, month: str) -> None:
+        """Bill one account. If that is refused, all its changes are rolled back."""
+        account = self.accounts[number]
+        account.owed += account.fee
+        self.invoices.add(Invoice(number, month))
 
     @command
     def bill(self, month: str) -> None:
@@ -35,8 +52,11 @@ class Billing(Machine, strict=True, needs_serve=True):
         if month in self.billed:
             return
         page = self.accounts.range().page(100, self.cursors.pop(month, None))
-        for _, account in page.items:
-            account.owed += account.fee
+        for number, _ in page.items:
+            try:
+                self.issue(number, month)
+            except Rejected as error:  # such as a UniqueViolation
+                self.refused[month, number] = str(error)
         if page.cursor:
             self.cursors[month] = page.cursor
             # With a delay of 0, the next batches would run before the commands that wait.

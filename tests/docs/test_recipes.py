@@ -382,6 +382,10 @@ class BillingReport(Billing):
     def debts(self) -> list[int]:
         return [account.owed for account in self.accounts.values()]
 
+    @query
+    def refusals(self) -> list[tuple[str, int]]:
+        return list(self.refused)
+
 
 def debts_at(location):
     with connect(BillingReport, location, readonly=True) as report:
@@ -423,6 +427,17 @@ def test_a_restored_job_continues_from_its_restored_cursor(tmp_path):
         until(lambda: billing.query(Billing.progress, "may") == "done")
 
     assert debts_at(tmp_path / "restored") == [5] * 350
+
+
+def test_a_job_records_a_refused_row_and_goes_on(tmp_path):
+    with connect(BillingReport, tmp_path) as billing, sandbox(billing) as clock:
+        billing.execute(Billing.open_accounts, dict.fromkeys(range(300), 1))
+        billing.execute(Billing.issue, 150, "may")
+        billing.execute(Billing.bill, "may")
+        clock.advance(timedelta(seconds=1))
+
+        assert billing.query(BillingReport.debts) == [1] * 300
+        assert billing.query(BillingReport.refusals) == [("may", 150)]
 
 
 def test_other_commands_run_between_the_batches(tmp_path):
