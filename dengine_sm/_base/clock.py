@@ -21,6 +21,8 @@ JUMP_MS = 60_000
 """A change of the wall clock by more than this counts as a jump. A smaller change is taken for skew
 or a correction of drift.
 """
+_CONFIRMED_MS = 50
+"""A clock that is at most this far ahead of a shared log's records counts as right."""
 _STANDS_STILL = (
     "the wall clock is %s behind the time of an earlier entry: a clock was ahead, or this one is "
     "wrong. That time never decreases, so entry.time_ms stands still until this clock reaches it. "
@@ -98,20 +100,57 @@ class LogClock:
         self._has_warned = False
         """Whether a warning has been logged since the wall clock last fell behind the entries."""
         self._elapsed_at_boot_ms = -source.boot_ms()
+        self._shown_at_boot_ms = self._elapsed_at_boot_ms
+        """Like `_elapsed_at_boot_ms`, but for the time that the entries alone have shown."""
+        self._reached_ms = 0
+        """An elapsed time that another node's commands may have seen; no margin hides it."""
         self._wall_at_boot_ms = source.wall_ms() - source.boot_ms()
 
-    def observe(self, time_ms: int, elapsed_ms: int) -> None:
-        """Note the times of an entry, so that no later entry gets earlier times."""
+    def observe(self, time_ms: int, elapsed_ms: int, *, has_paused: bool = False) -> None:
+        """Note the times of an entry, so that no later entry gets earlier times.
+
+        `has_paused` says that a shared log's elapsed time may have stood still before this entry,
+        as in an outage. Earlier entries then no longer show how late it is.
+        """
         self._wall_ms = max(self._wall_ms, time_ms)
-        if elapsed_ms > self.elapsed_ms():
-            self._elapsed_at_boot_ms = elapsed_ms - self._source.boot_ms()
+        at_boot_ms = elapsed_ms - self._source.boot_ms()
+        if has_paused or at_boot_ms > self._shown_at_boot_ms:
+            self._shown_at_boot_ms = at_boot_ms
+        self._elapsed_at_boot_ms = max(self._elapsed_at_boot_ms, at_boot_ms)
+
+    def follow(self, elapsed_ms: int) -> None:
+        """Catch up with another node's clock, which no entry has confirmed yet."""
+        self._elapsed_at_boot_ms += max(0, elapsed_ms - self.elapsed_ms())
+
+    def note_cut(self, stamped_ms: int, elapsed_ms: int) -> None:
+        """Note that an entry has got the time `elapsed_ms`, which is before its writer's stamp.
+
+        If the writer's clock counted as right, a timer that was due there has to be due here too.
+        """
+        # A larger cut is not followed, or the clocks would stay ahead of the log.
+        if stamped_ms - elapsed_ms <= _CONFIRMED_MS:
+            self._reached_ms = max(self._reached_ms, stamped_ms)
+        self.follow(self._reached_ms)
 
     def set_back(self, elapsed_ms: int) -> None:
-        """Make this clock's elapsed time continue from `elapsed_ms`.
+        """Make this clock's elapsed time continue from `elapsed_ms`, unless it is behind that.
 
         A shared log calls this when an entry gets an earlier time than this clock had proposed.
         """
-        self._elapsed_at_boot_ms = elapsed_ms - self._source.boot_ms()
+        self._elapsed_at_boot_ms -= max(0, self.elapsed_ms() - elapsed_ms)
+
+    def margin_ms(self) -> int:
+        """Return by how much `elapsed_ms` may be ahead of the other nodes' clocks; normally 0.
+
+        After a pause of the log's time, each node sets its clock back only when it next writes. So
+        a delay has to begin at `elapsed_ms`, and has passed only by `elapsed_ms` minus this margin.
+        Setting all clocks back at once would lose a round trip each time, which a distant log takes
+        for the next pause.
+        """
+        margin_ms = self._elapsed_at_boot_ms - self._shown_at_boot_ms
+        if margin_ms <= _CONFIRMED_MS:
+            return 0
+        return min(margin_ms, self.elapsed_ms() - self._reached_ms)
 
     def elapsed_ms(self) -> int:
         """Return the elapsed time of the log now."""

@@ -169,7 +169,7 @@ class Follower:
     def decode_from(self, start: Position, first_index: int) -> RecordDecoder:
         """Replace the decoder by a new one that numbers the entries from `start` on."""
         client, fetched, self._reaches_beginning = self._client, self.fetched, False
-        client.clock.observe(start.time_ms, start.elapsed_ms)
+        client.clock.observe(start.time_ms, start.elapsed_ms, has_paused=True)
         term, node = client.identity.created_s, client.metadata.node
         self.decoder = decoder = RecordDecoder(
             start, first_index, term, node, client.clock, self._appender.sent

@@ -53,6 +53,7 @@ The rules of these records, in which "mark" stands for a snapshot mark:
 from __future__ import annotations
 
 import logging
+import time
 import zlib
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -501,10 +502,14 @@ class RecordDecoder:
         elapsed_ms, lead_ms = self._limit(stamped_ms, record.stored_ms)
         times = max(before.time_ms, time_ms), elapsed_ms
         self.position = Position(record.position, before.index + len(commands), *times, lead_ms)
-        self._clock.observe(*times)
+        is_cut_back = stamped_ms > elapsed_ms
+        self._clock.observe(*times, has_paused=is_cut_back or lead_ms != before.lead_ms)
         batch = self._sent.pop(number, None)
-        if batch is not None and stamped_ms > elapsed_ms:
-            self._clock.set_back(elapsed_ms)
+        if batch is not None and is_cut_back:
+            # The record may be read late, and a clock that lags would begin its delays in the past.
+            self._clock.set_back(elapsed_ms + int((time.perf_counter() - batch.began_s) * 1000))
+        if is_cut_back:
+            self._clock.note_cut(stamped_ms, elapsed_ms)
         new = commands[max(0, self._first_index - 1 - before.index) :]
         if not new:
             return None

@@ -147,7 +147,7 @@ class SharedLog:
             # old. If this node went on from that entry's time, the time since then would be lost,
             # and keys would live longer.
             for member in await client.members():
-                clock.observe(0, member.elapsed_ms if member.name != metadata.node else 0)
+                clock.follow(member.elapsed_ms if member.name != metadata.node else 0)
             follower.decode_from(follower.starts()[0], 0)
             self._beating = await self._membership.join()
             self._space.is_opening = False

@@ -44,7 +44,7 @@ class Scope:
 
     def __init__(self, binding: Binding, rows: Overlay, machine: Any = None) -> None:
         self.binding, self.rows = binding, rows
-        self.time_ms = self.elapsed_ms = 0
+        self.time_ms = self.elapsed_ms = self._clock_ms = 0
         self.has_read_time = False
         """Whether a method has read `now`."""
         self.seed: tuple[int, ...] = ()
@@ -75,9 +75,13 @@ class Scope:
         """Whether warnings are errors. Never in a replay, which has to repeat its first result."""
         return self.binding.cls.__is_strict__ and not self.rows.is_replaying
 
-    def set_times(self, time_ms: int, elapsed_ms: int) -> None:
-        """Set the wall-clock time and the elapsed time for the calls that follow."""
-        self.time_ms, self.elapsed_ms = time_ms, elapsed_ms
+    def set_times(self, time_ms: int, elapsed_ms: int, clock_ms: int = 0) -> None:
+        """Set the times for the calls that follow; `Evaluation.clock_ms` explains the third."""
+        self.time_ms, self.elapsed_ms, self._clock_ms = time_ms, elapsed_ms, clock_ms
+
+    def due_after(self, delay_ms: int) -> int:
+        """Return the elapsed time at which a delay ends; without a delay, that time has come."""
+        return max(self.elapsed_ms, self._clock_ms if delay_ms > 0 else 0) + delay_ms
 
     def is_called_from_outside(self) -> bool:
         """Tell whether a test is calling a method directly, on an in-memory instance.

@@ -76,6 +76,12 @@ class _SupportsPresent(Protocol):
         """
 
 
+class _SupportsMargin(Protocol):
+    """An `EvaluationContext` whose elapsed time may be ahead; see `LogClock.margin_ms`."""
+
+    margin_ms: Callable[[], int]
+
+
 class _SupportsTemporary(Protocol):
     """An `EvaluationContext` that tells whether its node is the temporary node of a tool.
 
@@ -118,6 +124,7 @@ class Evaluator:
         self._context, self._node = context, context.node
         clock = offered(context, _SupportsPresent)
         self._present = context.stamp if clock is None else clock.present
+        self._clock = offered(context, _SupportsMargin)
         role = offered(context, _SupportsTemporary)
         self._is_temporary = role is not None and role.is_temporary
         self._evaluation = self._state().new_evaluation()
@@ -458,7 +465,7 @@ class Evaluator:
         # applied meanwhile is never seen in part, and makes this effect lose.
         with state.pinned() as rows:
             evaluate = partial(
-                state.evaluate, evaluation, requests, self._present(), maintenance, rows
+                state.evaluate, evaluation, requests, self._times_for(evaluation), maintenance, rows
             )
             if (evaluated := await self._in_thread(evaluate, has_lease)) is not None:
                 return evaluated
@@ -467,6 +474,11 @@ class Evaluator:
         self._evaluation = state.new_evaluation()
         self._note.forget()
         return Effect(b"", b"", {}, b""), []  # Without answers, the batch is evaluated again.
+
+    def _times_for(self, evaluation: Evaluation) -> tuple[int, int]:
+        """Return the times for an evaluation in a cluster, and tell it when its delays begin."""
+        time_ms, evaluation.clock_ms = self._present()
+        return time_ms, evaluation.clock_ms - (self._clock.margin_ms() if self._clock else 0)
 
     async def _in_thread(
         self, evaluate: Callable[[], _Evaluated], has_lease: bool
@@ -544,7 +556,7 @@ class Evaluator:
         state = self._state()
         evaluation = state.new_evaluation()
         evaluation.decimal_context = self._decimal_context
-        effect, _ = state.evaluate(evaluation, (), self._present(), maintenance)
+        effect, _ = state.evaluate(evaluation, (), self._times_for(evaluation), maintenance)
         with _without_commands():
             return (await self._append_effect(effect)).succeeded
 

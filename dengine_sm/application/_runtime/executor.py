@@ -94,6 +94,11 @@ class Evaluation:
         self.scope: Scope
         self._schema: bytes | None = None
         self._bind_older = lru_cache(16)(lambda b, keys: Binding(newest, self.rows, b.limits, keys))
+        self.clock_ms = 0
+        """The elapsed time by the clock of a cluster's node. A batch's `elapsed_ms`, which decides
+        what is due, is earlier while that clock may be ahead. Delays begin at the later of the two,
+        `delays_from_ms`.
+        """
         self.swept_ms = 0
         """The elapsed time at which expired sessions and idempotency keys were last deleted."""
 
@@ -103,6 +108,7 @@ class Evaluation:
         It raises `SchemaError` if the class cannot read the rows.
         """
         self.time_ms, self.elapsed_ms, self.needs_deploy = time_ms, elapsed_ms, False
+        self.delays_from_ms = max(elapsed_ms, self.clock_ms)
         self.timers.backlog = self.timers.without_due = None
         self.timers.passed = {*self.timers.passed_before}
         self.timers.postponed.clear()
@@ -122,7 +128,7 @@ class Evaluation:
             if row != self._schema:
                 self.scope, self._schema = Scope(self._bind(self.rows), self.rows), row
                 self.timers.readers, self.conversion_error = {}, ""
-            self.scope.set_times(self.time_ms, self.elapsed_ms)
+            self.scope.set_times(self.time_ms, self.elapsed_ms, self.clock_ms)
 
     def stay_behind(self, log_ms: int) -> None:
         """Store this batch's time, which is earlier than `log_ms`, the time of the log.
@@ -182,7 +188,7 @@ class Evaluation:
                 run = self.run_once if request.once else self.run_call
                 answers.append(run(request, (seed, len(answers))))
             elif request.startswith(TASK_REPORT):
-                if failed := Tasks(rows).report(request, self.elapsed_ms):
+                if failed := Tasks(rows).report(request, self.delays_from_ms):
                     failure_commands.schedule(self.scope, self.newest, failed)
                 answers.append((True, None))
             elif request.startswith(calls.ERASE):
@@ -237,7 +243,7 @@ class Evaluation:
                 text = f"{call.name} writes {exc}, which the service has not deployed"
             return False, self._pending(text)
         if call.key:
-            self.keys.remember(call, self.elapsed_ms, *answer)
+            self.keys.remember(call, self.delays_from_ms, *answer)
         return answer
 
     def not_in_force(self, call: Call) -> bytes:
@@ -301,7 +307,7 @@ class Evaluation:
         decode, values = args.source[0], deepcopy(args.source[1])
         while True:
             scope, given = Scope(binding, self.rows), arguments_in(decode, values)
-            scope.set_times(self.time_ms, self.elapsed_ms)
+            scope.set_times(self.time_ms, self.elapsed_ms, self.clock_ms)
             found = getattr(given, "incomplete", {}), getattr(given, "carriers", ())
             scope.seed, scope.origins = self.scope.seed, Origins(*found)
             if args.resembled is not None:
@@ -320,12 +326,12 @@ class Evaluation:
     def run_once(self, call: Call, seed: tuple[int, ...]) -> Answer:
         """Run a call of a session; a repeated call gets its stored answer instead."""
         run, most = partial(self.run_call, call, seed), self.scope.binding.limits.max_sessions
-        return self.sessions.run_once(call, run, self.elapsed_ms, most)
+        return self.sessions.run_once(call, run, self.delays_from_ms, most)
 
     def open_session(self) -> Answer:
         """Open a session."""
         most = self.scope.binding.limits.max_sessions
-        return self.sessions.open(self.time_ms, self.elapsed_ms, most)
+        return self.sessions.open(self.time_ms, self.delays_from_ms, most)
 
     def run_other(self, data: bytes) -> Answer:
         """Execute a request that opens or closes sessions, sets the server's users, or is empty."""

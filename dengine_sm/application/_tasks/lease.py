@@ -43,13 +43,19 @@ class TaskLease:
     Args:
         context: the evaluator's view of the node.
         now_ms: returns the elapsed time.
+        margin_ms: returns by how much that time may be ahead; see `LogClock.margin_ms`.
         has_due: tells whether a task runs here, or is due.
     """
 
     def __init__(
-        self, context: EvaluationContext, now_ms: Callable[[], int], has_due: Callable[[], bool]
+        self,
+        context: EvaluationContext,
+        now_ms: Callable[[], int],
+        margin_ms: Callable[[], int],
+        has_due: Callable[[], bool],
     ) -> None:
         self._context, self._now_ms, self._has_due = context, now_ms, has_due
+        self._margin_ms = margin_ms
         self.is_held = False
         """Whether this process took the task lease last. The holder's name does not show that,
         because an earlier process may have had the same node name.
@@ -90,7 +96,7 @@ class TaskLease:
     def claim(self) -> bool:
         """Let the next report take the lease if it is free and needed; return whether it will."""
         holder, until_ms = self._stored()
-        has_expired = until_ms <= self._now_ms() and self._may_take_over
+        has_expired = until_ms <= self._now_ms() - self._margin_ms() and self._may_take_over
         is_free = holder == self._context.node or has_expired
         if claims := is_free and time.monotonic() >= self._abstain_s and self._has_due():
             self.replaces_ms = until_ms

@@ -36,6 +36,7 @@ class _SupportsElapsed(Protocol):
     """An `EvaluationContext` whose elapsed time any thread may read."""
 
     elapsed_ms: Callable[[], int]
+    margin_ms: Callable[[], int]
 
 
 class TaskRunner:
@@ -56,11 +57,12 @@ class TaskRunner:
         self._state: ApplicationState = context.machine().state
         clock = offered(context, _SupportsElapsed)
         self._elapsed_ms = clock.elapsed_ms if clock else lambda: context.stamp()[1]
+        margin_ms = clock.margin_ms if clock else lambda: 0
         self._wake, self._is_idle = asyncio.Event(), asyncio.Event()
         note = TaskNote(None if context.node else context.directory / "TASKS")
-        self._slots = Slots(self._state.backlog, note, self._now_ms)
+        self._slots = Slots(self._state.backlog, note, self._now_ms, margin_ms)
         self._workers = Workers(self._state, self._slots, self._wake.set)
-        self._lease = TaskLease(context, self._now_ms, self._has_due)
+        self._lease = TaskLease(context, self._now_ms, margin_ms, self._has_due)
         self._reports = Reports(context.node, self._slots, self._lease)
         self._waiting: dict[Any, str] = {}
         """The names of the tasks that this program cannot run, by task key. They wait for a node or

@@ -31,10 +31,17 @@ class Slots:
         backlog: the waiting tasks.
         note: counts the deaths of processes during each task.
         now_ms: returns the elapsed time.
+        margin_ms: returns by how much that time may be ahead; see `LogClock.margin_ms`.
     """
 
-    def __init__(self, backlog: Backlog, note: TaskNote, now_ms: Callable[[], int]) -> None:
-        self.backlog, self.note, self._now_ms = backlog, note, now_ms
+    def __init__(
+        self,
+        backlog: Backlog,
+        note: TaskNote,
+        now_ms: Callable[[], int],
+        margin_ms: Callable[[], int],
+    ) -> None:
+        self.backlog, self.note, self._now_ms, self._margin_ms = backlog, note, now_ms, margin_ms
         self.lock = BriefLock()
         """Guards this object, its note and its quarantine."""
         self._quarantine = Quarantine(note)
@@ -96,7 +103,7 @@ class Slots:
         with self.lock:
             taken = [*self.attempts, *self.outcomes]
             self.outcomes |= self._quarantine.review(tasks, taken)
-            self._quarantine.plan_retry(tasks, taken, self._now_ms())
+            self._quarantine.plan_retry(tasks, taken, self._now_ms() - self._margin_ms())
             self._open_until_ms = until_ms
             announced = [one for one in self.attempts.values() if one.stage is Stage.ANNOUNCED]
             for one in announced:
@@ -172,6 +179,8 @@ class Slots:
             task = Task._known.get(name, {}).get(module) or self.moved.get((module, name))
             running, turn = self._running.get(lane, 0), self._last_turns.get(lane, 0)
             ready_ms = math.inf if key is None else 0 if lane in quarantine.front else due_ms(key)
+            if is_retry and ready_ms:
+                ready_ms += self._margin_ms()
             if task is None:
                 # The function's limits are unknown until its first attempt has imported it.
                 ready_ms = math.inf if running else ready_ms
