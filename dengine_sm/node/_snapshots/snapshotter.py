@@ -177,12 +177,15 @@ class Snapshotter:
             taken: asyncio.Future[PublishedSnapshot | None]
             taken = asyncio.get_running_loop().create_future()
             self._waiting_for_mark.append(taken)
-            if is_alone and self.turns.log is not None:
-                await self.turns.log.request_own_snapshot()
-            else:
-                await self._shared.request_snapshot()
-            if snapshot := await taken:
-                return snapshot
+            try:
+                if is_alone and self.turns.log is not None:
+                    await self.turns.log.request_own_snapshot()
+                else:
+                    await self._shared.request_snapshot()
+                if snapshot := await taken:
+                    return snapshot
+            finally:
+                taken.cancel()  # after a failed request, asyncio would log its unread error
 
     async def take_here(self, *, is_interim: bool = False) -> PublishedSnapshot:
         """Take a snapshot of the present state, without appending a snapshot mark.
