@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Coroutine, Generator
 from contextvars import ContextVar
-from functools import update_wrapper
+from functools import partial, update_wrapper
 from types import MethodType
 from typing import Any, NamedTuple, TypeVar, cast
 
@@ -49,9 +49,15 @@ class TaskCalls:
         """The calls whose coroutines have neither begun nor been deleted, by the ids of those
         coroutines.
         """
+        self.sending: set[object] = set()
+        """The task's commands and batches that a connection has accepted, and not answered yet."""
         self._dropped: list[Call] = []
         self._has_ended = False
         self._lock = threading.RLock()
+
+    def watch_sending(self) -> Callable[[], bool]:
+        """Return a function that tells whether all that is being sent now has been answered."""
+        return partial(self.sending.isdisjoint, [*self.sending])
 
     def _has_waiting_command(self) -> bool:
         """Tell whether any command's coroutine has neither begun nor been deleted."""
@@ -92,6 +98,18 @@ class TaskCalls:
 
 
 TASK_CALLS: ContextVar[TaskCalls | None] = ContextVar("task calls", default=None)
+
+
+def note_sending(command: object) -> Callable[[], None] | None:
+    """Note that a task gives a command to a connection; return what notes the end of that call.
+
+    The task's outcome goes straight to the node, and must not overtake the connection's queue.
+    Outside of a task, the result is None.
+    """
+    if (calls := TASK_CALLS.get()) is None:
+        return None
+    calls.sending.add(command)
+    return partial(calls.sending.discard, command)
 
 
 class _StandIn:

@@ -177,7 +177,7 @@ class NodeCore:
 
     async def end_jobs(self, grace_s: float) -> None:
         runner, self.runner = self.runner, None
-        if runner is not None:
+        if runner is not None and grace_s > 0:  # `finish` may begin tasks
             with suppress(TimeoutError):
                 async with asyncio.timeout(grace_s):
                     await runner.finish()

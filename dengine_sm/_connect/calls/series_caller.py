@@ -10,6 +10,7 @@ from queue import Empty, SimpleQueue
 from typing import Any
 
 from dengine_sm._base.loop_thread import limit_of, too_late
+from dengine_sm._base.unawaited import note_sending
 from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.dispatcher import Dispatcher
 from dengine_sm._connect.calls.errors import failure
@@ -106,6 +107,7 @@ class SeriesCaller:
     @contextmanager
     def _running(self) -> Iterator[None]:
         """Let a close wait for the block. If the block is interrupted, send no more commands."""
+        note_end = note_sending(self._series)
         try:
             self._dispatcher.running_series.add(self._series)
             yield
@@ -115,6 +117,8 @@ class SeriesCaller:
             raise
         finally:
             self._dispatcher.running_series.discard(self._series)
+            if note_end:
+                note_end()
 
     def _may_read(self) -> bool:
         series = self._series

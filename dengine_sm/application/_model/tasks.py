@@ -22,6 +22,7 @@ import asyncio
 import dis
 import inspect
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
@@ -75,8 +76,10 @@ prefix is followed by `[node, [[task key, error or null, verdict, pause], ...]]`
 The verdict is `FAILED` (for good), `PARKED` (quarantined), `DEFERRED` (not counted) or 0. The pause
 before the next attempt is in ms; without one, the default back-off applies.
 
-In a cluster, one node holds a lease to run tasks, and a second item follows: `[the row TASK_DEATHS,
-whether the node gives up its lease, the end of the lease that it replaces]`; see `crash_loop.py`.
+In a cluster, one node holds a lease to run tasks. Only a report about that lease names its node,
+and has a second item: `[the new row TASK_DEATHS, whether the node gives up its lease, the end of
+the lease that it replaces, the row TASK_DEATHS that it has seen, the keys of the tasks whose counts
+it takes back]`. Reports of 0.9.0 lack the last two; see `crash_loop.py`.
 """
 DEFERRED = 1
 """The verdict on an attempt that does not count as a failure, because it has raised `RetryAfter`,
@@ -444,7 +447,9 @@ def task(
     The workers of a data directory share the count of crashes. A cluster keeps it in the log; to
     save a commit, it does not record a task's first start, so the first crash may go uncounted. A
     process that exits normally, or closes its connection, has not crashed. One that a signal ends
-    has, but that only delays the task.
+    has, but that only delays the task. A node that loses the task lease counts as crashed until it
+    reports again. Soon after a takeover, a crash also counts for the tasks that a `rate_limit`
+    would have started within a second.
 
     To find a function that has moved, the node imports the module that it was in, and the modules
     that commands import in their bodies.
@@ -611,6 +616,16 @@ def _is_longer(one: Any, other: Any) -> bool:
     return False
 
 
+def task_key(decoded: Any) -> Any:
+    """Return the key of a task, given that key as it is decoded from a report or a note."""
+    return decoded if type(decoded) is int else tuple(decoded)
+
+
+def death_counts(noted: Iterable[Sequence[Any]]) -> Counter[Any]:
+    """Return the counts in a row `TASK_DEATHS`, by task key."""
+    return Counter({task_key(key): count for key, count, _ in noted})
+
+
 class Tasks:
     """Reads and changes the stored tasks, in the tables of new tasks and of failing tasks."""
 
@@ -724,14 +739,8 @@ class Tasks:
         takes or renews the node's lease to run tasks.
         """
         (node, outcomes), of_runner = decode_pair(request[len(TASK_REPORT) :])
-        holder, until_ms = self.runner()
-        deaths, gives_up, replaces_ms = of_runner or ([], False, until_ms)
-        # A report may replace only the expired lease that its node has seen. A report that an
-        # outage has delayed must not replace a later lease.
-        if node and (holder == node or replaces_ms == until_ms <= now_ms):
-            self._rows.update({TASK_RUNNER: encode([node, now_ms + LEASE_MS * (not gives_up)])})
-            if deaths != self.deaths():
-                self._rows.update({TASK_DEATHS: encode(deaths) if deaths else None})
+        if of_runner:
+            self._report_lease(node, now_ms, *of_runner)
         # Most tasks succeed at their first attempt, and are neighbours in their table.
         succeeded = [key for key, error, *_ in outcomes if type(key) is int and error is None]
         for id, *_ in self.new._pop_all(succeeded):
@@ -757,6 +766,31 @@ class Tasks:
                 if verdict == FAILED:
                     failed[key] = stored
         return failed
+
+    def _report_lease(
+        self,
+        node: str,
+        now_ms: int,
+        deaths: list[list[Any]],
+        gives_up: bool,
+        replaces_ms: int,
+        seen: Sequence[list[Any]] = (),
+        survived: Sequence[Any] = (),
+    ) -> None:
+        (holder, until_ms), stored = self.runner(), self.deaths()
+        # A report may replace only the expired lease that its node has seen. A report that an
+        # outage has delayed must not replace a later lease.
+        if holder == node or replaces_ms == until_ms <= now_ms:
+            self._rows.update({TASK_RUNNER: encode([node, now_ms + LEASE_MS * (not gives_up)])})
+            # A former holder may have taken counts back since this report was made.
+            less = death_counts(seen) - death_counts(stored)
+        else:
+            deaths, less = stored, Counter(map(task_key, survived))
+        deaths = [
+            [k, n - less[task_key(k)], code] for k, n, code in deaths if n > less[task_key(k)]
+        ]
+        if deaths != stored:
+            self._rows.update({TASK_DEATHS: encode(deaths) if deaths else None})
 
     def describe(self) -> dict[str, Any]:
         """Return counts, and an error, for the status; nothing if there is no task.

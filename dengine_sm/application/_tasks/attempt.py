@@ -62,5 +62,10 @@ class Attempt:
     @property
     def code(self) -> int:
         """The digest of the function's code, as `code_in` returns it."""
-        found = Task._known.get(self.lane[1], {}).get(self.lane[0])
-        return found._code if found else 0
+        return code_of_lane(self.lane)
+
+
+def code_of_lane(lane: Lane) -> int:
+    """Return the digest of the code of a lane's function; 0 if that is not imported."""
+    found = Task._known.get(lane[1], {}).get(lane[0])
+    return found._code if found else 0

@@ -114,6 +114,10 @@ class Backlog:
         """Return the key of the next task of each lane."""
         return {lane: key for lane, line in self._lines.copy().items() for key in line.keys[:1]}
 
+    def next_keys(self, lane: Lane, most: int) -> list[Any]:
+        """Return the keys of the next tasks of a lane."""
+        return line.keys[:most] if (line := self._lines.get(lane)) else []
+
     def has_retries(self) -> bool:
         """Tell whether any task is failing."""
         return True in map(itemgetter(2), self._lines.copy())

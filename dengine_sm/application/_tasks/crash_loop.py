@@ -2,23 +2,27 @@
 
 Before a task runs, it is charged with one death of the process, and its outcome takes that back. A
 lone node notes these counts in a file. A node of a cluster may lose its disk, so it commits the
-counts with its reports of outcomes.
+counts with its reports about the task lease.
 
 A commit before every task would cost too much. But a crash makes the next runner take the lease,
 which is a commit anyway. So a runner commits a count in advance only for the tasks that are due
 when it takes the lease, and for the tasks during which a process has died before. The first crash
 of a task may therefore go uncounted.
+
+A node can lose the lease and live on, as after a pause. It then takes back what it has charged.
 """
 
 from __future__ import annotations
 
 import os
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from dengine_sm._base.codec import encode, split_first
+from dengine_sm.application._model.tasks import task_key
 
 ALONE_AFTER, PARKED_AFTER = 2, 3
 """A task runs alone once the process has died during it `ALONE_AFTER` times, and is quarantined
@@ -70,11 +74,12 @@ class TaskNote:
 
     def load(self, noted: Iterable[Sequence[Any]]) -> None:
         """Replace the counts of deaths by those that an earlier task runner has noted."""
-        self.deaths = {
-            key if type(key) is int else tuple(key): (int(count), int(code))
-            for key, count, code in noted
-        }
+        self.deaths = {task_key(key): (int(count), int(code)) for key, count, code in noted}
         self._encode_deaths()
+
+    def lower(self, counts: Counter[Any]) -> None:
+        """Keep no more deaths than `counts` has for each task."""
+        self.load([k, min(n, counts[k]), code] for k, (n, code) in self.deaths.items() if counts[k])
 
     def _encode_deaths(self) -> None:
         self._encoded = {key: encode([key, *one]) for key, one in self.deaths.items()}

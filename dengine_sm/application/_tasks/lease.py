@@ -74,6 +74,11 @@ class TaskLease:
         The request for the lease names this time, so that a delayed request cannot replace a later
         lease.
         """
+        self._has_claimed = False
+        self._asking_ms = self._asked_ms = -1
+        """The end time of the expired lease whose holder this node's next report gives a turn to
+        renew, and the same for the last report that has committed.
+        """
         self._attended_s = time.monotonic()
         self._grace_s = 0.0
         """The monotonic time before which this node does not take over another node's expired task
@@ -93,17 +98,32 @@ class TaskLease:
         """Tell whether this node has the lease, and half of it has passed."""
         return self.end_ms() - self._now_ms() < LEASE_MS // 2 and self.is_held
 
+    def is_own(self) -> bool:
+        """Tell whether the stored lease is this process's, also if it has expired."""
+        return self._has_claimed and self._stored()[0] == self._context.node
+
     def claim(self) -> bool:
-        """Let the next report take the lease if it is free and needed; return whether it will."""
+        """Return whether a report has to take the lease, because it is free and needed.
+
+        A long command or many due timers hold up the commits of all nodes, and thus the holder's
+        renewal too. So the first report against another node's lease takes nothing, and leaves
+        `replaces_ms` unset. Nodes write in turns, so a live holder renews before the second.
+        """
         holder, until_ms = self._stored()
+        is_free = holder in ("", self._context.node)
         has_expired = until_ms <= self._now_ms() - self._margin_ms() and self._may_take_over
-        is_free = holder == self._context.node or has_expired
-        if claims := is_free and time.monotonic() >= self._abstain_s and self._has_due():
-            self.replaces_ms = until_ms
-        return claims
+        if not (
+            (is_free or has_expired) and time.monotonic() >= self._abstain_s and self._has_due()
+        ):
+            return False
+        self._asking_ms = until_ms
+        if is_free or self._asked_ms == until_ms:
+            self.replaces_ms, self._has_claimed = until_ms, True
+        return True
 
     def note_report(self, *, has_given_up: bool) -> None:
         """Find out whether the report that has just been committed has got the lease."""
+        self._asked_ms, self.replaces_ms = self._asking_ms, -1
         if has_given_up:
             self._abstain_s = time.monotonic() + _ABSTAIN_S
             self._hand_over_s = time.monotonic() + _HAND_OVER_S
@@ -151,7 +171,9 @@ class TaskLease:
         if self.is_held or not (self._context.node and state.runs_jobs and state.has_tasks()):
             return
         holder, until_ms = self._stored()
-        if holder in ("", self._context.node) or self._log is None:
+        if holder in ("", self._context.node):
+            return
+        if self._log is None:
             self._may_take_over = True
         elif until_ms - self._now_ms() < _OVERDUE_MS and self._has_due():
             if not await self._log.reaches_log():

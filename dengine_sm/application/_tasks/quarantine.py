@@ -95,10 +95,16 @@ class Quarantine:
             return True
         if self._takeover is None:  # a lone node notes each task in its file
             return False
+        is_inherited = bool(self.inherited(lane, [key]))
         self._inherited[lane] += 1
+        return is_inherited or key in self.note.deaths
+
+    def inherited(self, lane: Lane, keys: list[Any]) -> list[Any]:
+        """Return those of a lane's next tasks that are announced because of the last takeover."""
+        if self._takeover is None or (left := _MOST_INHERITED - self._inherited[lane]) <= 0:
+            return []
         number, time_ms = self._takeover
-        was_due = key <= number if type(key) is int else due_ms(key) <= time_ms
-        return key in self.note.deaths or (was_due and self._inherited[lane] <= _MOST_INHERITED)
+        return [k for k in keys[:left] if (k <= number if type(k) is int else due_ms(k) <= time_ms)]
 
 
 def report_parked(stored: list[Any]) -> None:

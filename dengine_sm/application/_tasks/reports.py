@@ -1,85 +1,144 @@
-"""The reports in which a task runner commits its outcomes and its lease; see `TASK_REPORT`."""
+"""The reports in which a task runner commits its outcomes and its lease; see `TASK_REPORT`.
+
+Outcomes queue behind the node's waiting commands, so that none commits before a command that its
+attempt has sent. A report about the lease has no outcome of an attempt, and overtakes the commands:
+it takes or renews the lease, and announces tasks. One report of each kind can be under way.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection
+from typing import Any, NamedTuple, Protocol
 
 from dengine_sm._base.codec import encode
-from dengine_sm.application._model.tasks import TASK_REPORT, Tasks, state_of
-from dengine_sm.application._tasks.attempt import Attempt, Stage
+from dengine_sm._base.signatures import offered
+from dengine_sm.application._model.tasks import TASK_REPORT, Tasks, death_counts, state_of
 from dengine_sm.application._tasks.lease import TaskLease
-from dengine_sm.application._tasks.slots import MOST_UNREPORTED, Slots
+from dengine_sm.application._tasks.slots import Slots
+from dengine_sm.contract import EvaluationContext
+
+Commit = Callable[[bytes], Awaitable[object]]
+
+
+class _SupportsOvertaking(Protocol):
+    """An `EvaluationContext` that can commit a request before the commands that wait."""
+
+    commit_first: Commit
+
+
+class _LeaseReport(NamedTuple):
+    committing: asyncio.Future[object]
+    charged: set[Any]
+    retried: list[Any]
+    survived: list[Any]
+    gives_up: bool
 
 
 class Reports:
-    """Makes the reports of one node, whose name is empty unless it is in a cluster."""
+    """Sends the reports of one node, and notes their results.
 
-    def __init__(self, node: str, slots: Slots, lease: TaskLease) -> None:
-        self._node, self._slots, self._lease = node, slots, lease
+    Args:
+        context: the evaluator's view of the node, whose name is empty unless it is in a cluster.
+        commit: commits a request after the commands that wait.
+        slots: has the outcomes, and the attempts to announce.
+        lease: the node's task lease.
+        wake: is called when a report has ended, so that `settle` follows.
+    """
 
-    def has_news(self) -> bool:
-        """Tell whether an attempt has ended, or waits for its announcement."""
-        with self._slots.lock:
-            return bool(self._slots.outcomes or self._unannounced())
+    def __init__(
+        self,
+        context: EvaluationContext,
+        commit: Commit,
+        slots: Slots,
+        lease: TaskLease,
+        wake: Callable[[], None],
+    ) -> None:
+        self._node, self._slots, self._lease, self._wake = context.node, slots, lease, wake
+        node = offered(context, _SupportsOvertaking)
+        self._commit, self._commit_first = commit, node.commit_first if node else commit
+        self._of_outcomes: tuple[asyncio.Future[object], Collection[Any]] | None = None
+        self._of_lease: _LeaseReport | None = None
+        self._charged: set[Any] = set()
+        """The keys of the tasks that the log may charge with a death of this process."""
+
+    @property
+    def is_lease_pending(self) -> bool:
+        """Whether a report about the lease is under way."""
+        return self._of_lease is not None
+
+    def send_outcomes(self) -> None:
+        """Report the attempts that have ended, unless earlier outcomes are under way."""
+        if self._of_outcomes is None and (outcomes := self._slots.begin_report()):
+            listed = [(key, *one) for key, one in outcomes.items()]
+            try:
+                self._of_outcomes = self._send(self._commit, encode(["", listed])), outcomes
+            except BaseException:
+                self._slots.end_report(())
+                raise
+
+    def owes_counts(self) -> bool:
+        """Tell whether another node has taken the lease, and counts this process as dead."""
+        return bool(self._charged) and not self._lease.is_own()
+
+    def adopt_counts(self, tasks: Tasks) -> None:
+        """Follow the counts of deaths that former holders of the lease have taken back."""
+        if self._slots.note.deaths and self._lease.is_own():
+            self._slots.lower_deaths(death_counts(tasks.deaths()) - Counter(self._charged))
 
     def has_other_deaths(self, tasks: Tasks) -> bool:
-        """Tell whether the counts of deaths that a cluster has stored are out of date."""
-        return bool(self._node) and self._deaths() != tasks.deaths()
-
-    def _unannounced(self) -> list[Attempt]:
-        return [one for one in self._slots.attempts.values() if one.stage is Stage.UNANNOUNCED]
-
-    def _deaths(self) -> list[list[Any]]:
-        with self._slots.lock:
-            running = {
-                key: one.code
-                for key, one in self._slots.attempts.items()
-                if one.is_recorded and state_of(key) != "parked"
-            }
-            return self._slots.note.listed(running)
-
-    @contextmanager
-    def next(self) -> Iterator[bytes]:
-        """Yield the next report, which the block has to commit."""
-        slots, lease = self._slots, self._lease
-        with slots.lock:
-            outcomes = [(key, *one) for key, one in slots.outcomes.items()]
-            announced = self._unannounced()
-        # Parking a task again commits its next back-off, before its retry may kill the process.
-        retries = [(one.key, "", one.key[0]) for one in announced if state_of(one.key) == "parked"]
-        # The limit keeps failed reports from making room for ever more tasks.
-        slots.is_reporting, slots.reported = True, min(len(outcomes), MOST_UNREPORTED)
-        try:
-            yield self._encoded([*outcomes, *retries])
-        finally:
-            slots.is_reporting, slots.reported = False, 0
-            has_given_up, lease.gives_up = lease.gives_up, False
-        lease.note_report(has_given_up=has_given_up)
-        with slots.lock:
-            for one in announced:
-                one.stage = Stage.ANNOUNCED
-            for key, *_ in outcomes:
-                del slots.outcomes[key]
-
-    def last(self, tasks: Tasks, now_ms: int) -> bytes | None:
-        """Return the report with which a stopping node ends its lease; None if it needs none.
-
-        An orderly stop must not count as a death during the tasks that still run. The node keeps
-        the lease while such a task may be running.
-        """
-        with self._slots.lock:
-            for one in self._slots.attempts.values():
-                one.is_recorded = False
-        has_time = self._lease.end_ms() > now_ms
-        if not (self._lease.is_held and (has_time or self.has_other_deaths(tasks))):
-            return None
-        self._lease.gives_up = not self._slots.is_busy
-        return self._encoded([])
-
-    def _encoded(self, outcomes: list[Any]) -> bytes:
-        report = TASK_REPORT + encode([self._node, outcomes])
+        """Tell whether this node has to correct the counts of deaths that a cluster has stored."""
         if not self._node:
-            return report
-        return report + encode([self._deaths(), self._lease.gives_up, self._lease.replaces_ms])
+            return False
+        is_holder = self._lease.is_held and self._lease.is_own()
+        return self._slots.charge()[0] != tasks.deaths() if is_holder else self.owes_counts()
+
+    def send_lease(self, tasks: Tasks) -> None:
+        """Report about the lease, and announce the attempts that wait for that."""
+        lease, (deaths, charged) = self._lease, self._slots.charge()
+        retried = [key for key in self._slots.unannounced() if state_of(key) == "parked"]
+        survived = [*self._charged] if self.owes_counts() else []
+        gives_up, lease.gives_up = lease.gives_up, False
+        # Parking a task again commits its next back-off, before its retry may kill the process.
+        report = encode([self._node, [(key, "", key[0]) for key in retried]])
+        if self._node:
+            report += encode([deaths, gives_up, lease.replaces_ms, tasks.deaths(), survived])
+        # A claim is left out here: if it lost, this node would take back the winner's counts.
+        if lease.is_held and lease.replaces_ms < 0:
+            self._charged |= charged
+        committing = self._send(self._commit_first, report)
+        self._of_lease = _LeaseReport(committing, charged, retried, survived, gives_up)
+
+    def _send(self, commit: Commit, report: bytes) -> asyncio.Future[object]:
+        committing = asyncio.ensure_future(commit(TASK_REPORT + report))
+        committing.add_done_callback(lambda _: self._wake())
+        return committing
+
+    def settle(self) -> None:
+        """Note the results of the reports that have ended; raise the error of one that failed."""
+        if self._of_outcomes and self._of_outcomes[0].done():
+            (committing, keys), self._of_outcomes = self._of_outcomes, None
+            self._slots.end_report(() if committing.exception() else keys)
+            committing.result()
+        if (report := self._of_lease) and report.committing.done():
+            self._of_lease = None
+            report.committing.result()
+            self._charged.difference_update(report.survived)
+            self._lease.note_report(has_given_up=report.gives_up)
+            if self._lease.is_own():
+                self._charged = report.charged
+            self._slots.note_announced(report.charged, report.retried)
+
+    async def wait_for_lease(self) -> None:
+        """Return when no report about the lease is under way."""
+        while self._of_lease:
+            await asyncio.wait([self._of_lease.committing])
+            self.settle()
+
+    def close(self) -> None:
+        """Stop waiting for the reports that are under way."""
+        for report in self._of_outcomes, self._of_lease:
+            if report and not report[0].cancel() and not report[0].cancelled():
+                report[0].exception()  # otherwise asyncio logs that it was never retrieved
+        self._of_outcomes = self._of_lease = None

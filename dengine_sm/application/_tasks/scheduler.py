@@ -14,6 +14,7 @@ from dengine_sm._base.signatures import offered
 from dengine_sm._base.ticks import until_tick
 from dengine_sm.application._model.tasks import defined_tasks
 from dengine_sm.application._runtime.state import ApplicationState
+from dengine_sm.application._tasks.attempt import Attempt
 from dengine_sm.application._tasks.backlog import due_ms
 from dengine_sm.application._tasks.crash_loop import TaskNote
 from dengine_sm.application._tasks.lease import TaskLease
@@ -53,7 +54,7 @@ class TaskRunner:
     def __init__(
         self, context: EvaluationContext, commit: Callable[[bytes], Awaitable[object]]
     ) -> None:
-        self._context, self._commit = context, commit
+        self._context = context
         self._state: ApplicationState = context.machine().state
         clock = offered(context, _SupportsElapsed)
         self._elapsed_ms = clock.elapsed_ms if clock else lambda: context.stamp()[1]
@@ -63,7 +64,7 @@ class TaskRunner:
         self._slots = Slots(self._state.backlog, note, self._now_ms, margin_ms)
         self._workers = Workers(self._state, self._slots, self._wake.set)
         self._lease = TaskLease(context, self._now_ms, margin_ms, self._has_due)
-        self._reports = Reports(context.node, self._slots, self._lease)
+        self._reports = Reports(context, commit, self._slots, self._lease, self._wake.set)
         self._waiting: dict[Any, str] = {}
         """The names of the tasks that this program cannot run, by task key. They wait for a node or
         a deploy that has their code.
@@ -81,10 +82,9 @@ class TaskRunner:
             while True:
                 try:
                     self._catch_up()
-                    await self._lease.watch()
-                    if self._start_due() or self._reports.has_news():
-                        await self._report()
-                        continue
+                    if not self._reports.is_lease_pending:
+                        await self._lease.watch()
+                    self._step()
                 except DEngineError as exc:
                     logger.debug("tasks are postponed: %s", exc)
                     await asyncio.sleep(_POLL_S)
@@ -94,12 +94,14 @@ class TaskRunner:
                 await self._pause()
         finally:
             hook.remove(self._finish_before_exit)
+            self._reports.close()
             await self._workers.close()
 
     def _catch_up(self) -> None:
-        """Take note of timeouts, of missing code and of a rebuilt state; read on in the backlog."""
+        """Note timeouts, ended reports, missing code and a rebuilt state; read the backlog."""
         self._wake.clear()
         self._workers.end_overdue()
+        self._reports.settle()
         self._state = state = self._context.machine().state
         state.on_tasks, state.waiting_tasks = self._on_tasks, self._waiting
         state.taken_tasks = self._taken
@@ -137,11 +139,24 @@ class TaskRunner:
         if not has_tasks:
             self._lease.note_no_tasks()
 
+    def _step(self) -> None:
+        """Start the due tasks, and send the reports that are needed."""
+        slots, reports, tasks = self._slots, self._reports, self._state.tasks
+        if reports.is_lease_pending:
+            self._workers.fill()
+            return
+        with self._state.errors("read"):
+            reports.adopt_counts(tasks)
+            needs_report = self._start_due()
+            # The outcomes are chosen first, so that the counts of deaths leave all of them out.
+            if slots.outcomes:
+                reports.send_outcomes()
+            if needs_report or slots.unannounced() or reports.has_other_deaths(tasks):
+                reports.send_lease(tasks)
+
     def _start_due(self) -> bool:
         """Start the due tasks that this node may run; return whether its lease needs a report."""
-        state, slots, lease = self._state, self._slots, self._lease
-        with state.errors("read"):
-            needs_report = self._open_or_pause()
+        slots, lease, needs_report = self._slots, self._lease, self._open_or_pause()
         self._workers.fill()
         if needs_report or not lease.is_held:
             return needs_report
@@ -152,37 +167,24 @@ class TaskRunner:
     def _open_or_pause(self) -> bool:
         """Tell the slots whether tasks may begin; return whether that needs a report."""
         state, slots, lease = self._state, self._slots, self._lease
-        if self._is_finishing or not (state.has_tasks() and (state.runs_jobs or lease.is_held)):
+        if not (state.has_tasks() and (state.runs_jobs or lease.is_held)):
             slots.pause()
             return False
         if (until_ms := lease.end_ms()) <= self._now_ms():
             slots.pause()
-            if claims := lease.claim():
-                slots.prepare_takeover(state.tasks, was_holder=lease.is_held)
+            # A takeover loads the stored counts of deaths, so this node first takes back its own.
+            if self._is_finishing or self._reports.owes_counts():
+                return False
+            was_holder = lease.is_own()
+            if (claims := lease.claim()) and lease.replaces_ms >= 0:
+                slots.prepare_takeover(state.tasks, was_holder=was_holder)
             return claims
         if lease.is_held and (not state.runs_jobs or lease.is_handing_over(self._waiting)):
             slots.pause()
             lease.gives_up = not slots.is_busy
             return lease.gives_up
         self._workers.start(slots.open(state.tasks, until_ms))
-        return self._reports.has_other_deaths(state.tasks)
-
-    async def _report(self) -> None:
-        """Commit a report, and keep filling the free slots meanwhile."""
-        with self._reports.next() as report:
-            committing = asyncio.ensure_future(self._commit(report))
-            committing.add_done_callback(lambda _: self._wake.set())
-            try:
-                with suppress(DEngineError):  # the next round meets the error again
-                    self._workers.fill()
-                    await self._pause()
-                    while not committing.done():
-                        self._catch_up()
-                        self._workers.fill()
-                        await self._pause()
-                await committing
-            finally:
-                committing.cancel()
+        return False
 
     def _set_missing_aside(self) -> None:
         """Set aside the tasks whose functions this program lacks, until it defines more tasks.
@@ -229,21 +231,27 @@ class TaskRunner:
         return self._slots.next_ms()
 
     def begin_finish(self) -> float:
-        """Begin no more tasks; return the seconds that are left of the running tasks' grace."""
+        """Give no more slots; return the seconds that are left of the grace of those given."""
         if not self._is_finishing:  # a repeated call grants no more time
-            self._is_finishing, self._stop_s = True, time.monotonic()
-            self._slots.pause()
+            with suppress(DEngineError):
+                self._fill_last()
+            self._is_finishing = self._slots.is_finishing = True
+            self._stop_s = time.monotonic()
             self._wake.set()
-        tasks = {one.task for one in self._slots.attempts.copy().values()}
-        graces = [one.shutdown_grace if one else None for one in tasks]
-        longest_s = max(
-            (_FINISH_S if one is None else one.total_seconds() for one in graces), default=0
-        )
+        longest_s = max(map(_grace_s, self._slots.attempts.copy().values()), default=0)
         return max(0, self._stop_s + longest_s - time.monotonic())
+
+    def _fill_last(self) -> None:
+        """Give the free slots to the tasks of commands that have returned just before the stop."""
+        self._catch_up()
+        self._step()
+        if self._reports.is_lease_pending and (self._lease.is_held or self._lease.replaces_ms >= 0):
+            self._slots.reserve()
 
     async def _wait_for_running(self) -> None:
         while self.begin_finish():  # noqa: ASYNC110 - other threads end the tasks
             await asyncio.sleep(_FINISH_POLL_S)
+        self._slots.pause()
 
     async def _finish_before_exit(self) -> None:
         """Give the running tasks their grace when the main thread ends.
@@ -257,7 +265,7 @@ class TaskRunner:
             self._resume()
 
     def _resume(self) -> None:
-        self._is_finishing = self._is_stopping
+        self._is_finishing = self._slots.is_finishing = self._is_stopping
         self._wake.set()
 
     async def finish(self) -> None:
@@ -266,12 +274,26 @@ class TaskRunner:
         await self._wait_for_running()
         with self._slots.lock:  # under the lock, an attempt that has ended has its outcome
             self._reported_s = min(self._reported_s, time.monotonic() + _FINISH_S)
-        while self._slots.outcomes or self._slots.is_reporting:
-            if time.monotonic() > self._reported_s:
-                break
+        while self._slots.outcomes and time.monotonic() < self._reported_s:  # noqa: ASYNC110 - as above
             await asyncio.sleep(_FINISH_POLL_S)
+        self._slots.stop_charging()
         with suppress(DEngineError):
-            with self._state.errors("read"):
-                report = self._reports.last(self._state.tasks, self._now_ms())
-            if report is not None:
-                await self._commit(report)
+            await self._end_lease()
+
+    async def _end_lease(self) -> None:
+        """Give up the lease, unless a task may still be running, and leave no death counted."""
+        lease, reports = self._lease, self._reports
+        await reports.wait_for_lease()
+        with self._state.errors("read"):
+            has_time = lease.end_ms() > self._now_ms() and lease.is_held
+            if has_time or reports.has_other_deaths(self._state.tasks):
+                lease.gives_up = not self._slots.is_busy
+                reports.send_lease(self._state.tasks)
+        await reports.wait_for_lease()
+
+
+def _grace_s(attempt: Attempt) -> float:
+    """Return for how long a stop waits for an attempt; a short grace still lets it begin."""
+    if not attempt.task or (grace := attempt.task.shutdown_grace) is None:
+        return _FINISH_S
+    return max(grace.total_seconds(), _FINISH_S if attempt.calls is None else 0)

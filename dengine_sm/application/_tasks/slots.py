@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Collection
+from datetime import timedelta
 from itertools import count
 from typing import Any
 
 from dengine_sm.application._model.task_options import RateLimit
 from dengine_sm.application._model.tasks import Task, Tasks, state_of
-from dengine_sm.application._tasks.attempt import Attempt, Outcome, Stage
+from dengine_sm.application._tasks.attempt import Attempt, Outcome, Stage, code_of_lane
 from dengine_sm.application._tasks.backlog import Backlog, Lane, due_ms
 from dengine_sm.application._tasks.brief_lock import BriefLock
 from dengine_sm.application._tasks.crash_loop import TaskNote
@@ -19,6 +21,10 @@ from dengine_sm.application._tasks.turns import Demand, choose, next_start_ms
 
 MOST_UNREPORTED = 256
 """No task begins while so many outcomes wait for the next report, since a crash repeats them."""
+_AHEAD = timedelta(seconds=1)
+"""How far ahead a report announces the starts under a rate limit. With one commit for each start, a
+busy node could not keep the rate.
+"""
 
 
 class Slots:
@@ -49,10 +55,18 @@ class Slots:
         """The attempts that have slots, by task key."""
         self.outcomes: dict[Any, Outcome] = {}
         """The outcomes that are not committed yet, by task key."""
+        self._held: dict[Any, Callable[[], bool]] = {}
+        """For each outcome that waits for commands of its attempt, whether those have returned."""
         self.is_reporting = False
-        """Whether a report is being committed. The runner looks at everything again after that."""
-        self.reported = 0
+        """Whether outcomes are being committed. The runner looks at everything again after that."""
+        self._reported = 0
         """How many of the outcomes are in the report that is being committed."""
+        self._announced: set[Any] = set()
+        """The keys of the tasks that the log is known to charge with a death of this process."""
+        self.on_unannounced: Callable[[], None] = lambda: None
+        """Is called, in any thread, when an attempt begins to wait for its announcement."""
+        self.is_finishing = False
+        """Whether no further task gets a slot. A task that has one may still begin."""
         self.moved: dict[tuple[str, str], Task[Any, Any]] = {}
         """The functions that attempts have found, by the module and name that their rows have."""
         self.runs_async = True
@@ -83,7 +97,8 @@ class Slots:
             if self.attempts or self.outcomes:
                 return False
             now_ms = self._now_ms()
-            return now_ms >= self._open_until_ms or choose(self._demands()[1], now_ms) is None
+            is_closed = self.is_finishing or now_ms >= self._open_until_ms
+            return is_closed or choose(self._demands()[1], now_ms) is None
 
     def is_rate_limited(self) -> bool:
         """Tell whether a rate limit forbids a start now, which no other node would know."""
@@ -114,6 +129,7 @@ class Slots:
         """Let no task begin until the next `open`, not even one that has a slot already."""
         with self.lock:
             self._open_until_ms = 0
+            self._announced.clear()
             for one in [one for one in self.attempts.values() if one.stage is not Stage.RUNNING]:
                 self._free(one)
                 self.backlog.put_back(one.lane, one.key)
@@ -123,11 +139,16 @@ class Slots:
         with self.lock:
             taken, now_ms = [*self.attempts, *self.outcomes], self._now_ms()
             # Otherwise the stored counts of deaths include this process's own attempts.
-            if not (was_holder or taken):
+            if not was_holder:
                 self.note.load(tasks.deaths())
             self._quarantine.note_takeover(tasks, now_ms)
             self.outcomes |= self._quarantine.review(tasks, taken)
-            while one := self._give_slot(now_ms):
+        self.reserve()
+
+    def reserve(self) -> None:
+        """Give the free slots to tasks that begin after the next report about the lease."""
+        with self.lock:
+            while one := self._give_slot(self._now_ms()):
                 one.stage, one.is_recorded = Stage.UNANNOUNCED, True
 
     def close(self) -> list[Attempt]:
@@ -136,6 +157,68 @@ class Slots:
             abandoned, self.attempts, self._open_until_ms = [*self.attempts.values()], {}, 0
             self.note.close()
         return abandoned
+
+    # For the reports
+
+    def begin_report(self) -> dict[Any, Outcome]:
+        """Return the outcomes to commit next; unless there are none, `end_report` has to follow."""
+        with self.lock:
+            outcomes = self.outcomes.copy()
+            for key, have_returned in [*self._held.items()]:
+                del (self._held if have_returned() else outcomes)[key]
+            # The limit keeps failed reports from making room for ever more tasks.
+            self.is_reporting, self._reported = bool(outcomes), min(len(outcomes), MOST_UNREPORTED)
+        return outcomes
+
+    def end_report(self, committed: Collection[Any]) -> None:
+        """Forget the outcomes whose keys are given; the others go into the next report."""
+        with self.lock:
+            self.is_reporting, self._reported = False, 0
+            for key in committed:
+                del self.outcomes[key]
+
+    def unannounced(self) -> list[Any]:
+        """Return the keys of the attempts that wait for their announcement."""
+        with self.lock:
+            return [key for key, one in self.attempts.items() if one.stage is Stage.UNANNOUNCED]
+
+    def charge(self) -> tuple[list[list[Any]], set[Any]]:
+        """Return the counts of deaths to commit, and the keys that they charge in advance."""
+        with self.lock:
+            charged = {
+                key: one.code
+                for key, one in self.attempts.items()
+                if one.is_recorded and state_of(key) != "parked"
+            }
+            has_rates = self._starting or (self._allowed_ms and self._open_until_ms)
+            # After a crash, only the tasks that really run are charged, to find the guilty one.
+            if has_rates and not (self.is_finishing or self.note.deaths):
+                for lane, _, task in self._demands()[0]:
+                    if task and (limit := task.rate_limit):
+                        keys = self.backlog.next_keys(lane, int(_AHEAD / limit.per * limit.count))
+                        inherited = self._quarantine.inherited(lane, keys)
+                        charged |= dict.fromkeys(inherited, code_of_lane(lane))
+            self._announced.intersection_update(charged)
+            return self.note.listed(charged), {*charged}
+
+    def note_announced(self, charged: set[Any], retried: Collection[Any]) -> None:
+        """Note that a report has charged some tasks, and announced the retries of parked ones."""
+        with self.lock:
+            self._announced = {*charged}
+            for key, one in self.attempts.items():
+                if one.stage is Stage.UNANNOUNCED and (key in charged or key in retried):
+                    one.stage = Stage.ANNOUNCED
+
+    def lower_deaths(self, counts: Counter[Any]) -> None:
+        """Forget the deaths that former holders of the lease have taken back."""
+        with self.lock:
+            self.note.lower(counts)
+
+    def stop_charging(self) -> None:
+        """Keep an orderly stop from counting as a death during the tasks that still run."""
+        with self.lock:
+            for one in self.attempts.values():
+                one.is_recorded = False
 
     # For the threads and coroutines that run tasks
 
@@ -146,12 +229,14 @@ class Slots:
             while now_ms < self._open_until_ms and (attempt := self._give_slot(now_ms)):
                 if attempt.stage is Stage.QUEUED:
                     return attempt
+                self.on_unannounced()
             self._filled_ms = now_ms
             return None
 
     def _give_slot(self, now_ms: int) -> Attempt | None:
-        quarantine, unreported = self._quarantine, len(self.outcomes) - self.reported
-        if unreported >= MOST_UNREPORTED or len(self.attempts) >= quarantine.most_running:
+        quarantine, unreported = self._quarantine, len(self.outcomes) - self._reported
+        is_full = unreported >= MOST_UNREPORTED or len(self.attempts) >= quarantine.most_running
+        if is_full or self.is_finishing:
             return None
         while True:
             fronts, demands = self._demands()
@@ -162,7 +247,7 @@ class Slots:
             is_risky = quarantine.take(lane, key)
             if key not in self.attempts and key not in self.outcomes:  # else it was read again
                 break
-        stage = Stage.UNANNOUNCED if is_risky else Stage.QUEUED
+        stage = Stage.UNANNOUNCED if is_risky and key not in self._announced else Stage.QUEUED
         self.attempts[key] = attempt = Attempt(key, lane, task, stage, is_risky)
         self._running[lane] = self._running.get(lane, 0) + 1
         self._last_turns[lane] = next(self._turns)
@@ -232,6 +317,8 @@ class Slots:
             self.note.forget(attempt.key)
             if outcome is not None:
                 self.outcomes[attempt.key] = outcome
+                if attempt.calls and attempt.calls.sending:
+                    self._held[attempt.key] = attempt.calls.watch_sending()
             return True
 
     def _free(self, attempt: Attempt) -> None:

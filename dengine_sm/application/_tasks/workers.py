@@ -71,7 +71,7 @@ class Workers:
         """One item for each thread that waits for work; `append` and `pop` are atomic."""
         self._ending: list[None] = []
         """One item for each attempt whose end is being logged and counted."""
-        self._is_told = False
+        self._is_told, slots.on_unannounced = False, self._tell
 
     def is_idle(self) -> bool:
         """Tell whether no task runs or may begin, and the end of each attempt is fully recorded."""
@@ -347,7 +347,7 @@ class Workers:
             self._verdicts.record(attempt, outcome, error, self._task_loop.is_own)
         finally:
             self._ending.pop()
-        if not self._slots.is_reporting:
+        if attempt.is_recorded or not self._slots.is_reporting:
             self._tell()
         return True
 

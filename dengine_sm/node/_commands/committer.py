@@ -26,6 +26,8 @@ from dengine_sm.log.contract import MAX_BATCH_COMMANDS
 from dengine_sm.node._commands.proposer import all_or_unknown, behind_failure, not_bytes
 
 _RETRY_S, _GATHER_S = 1.0, 0.002
+_SLOW_S = 0.25
+"""After a batch that took this long, urgent requests do not share their batch with commands."""
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -59,6 +61,10 @@ class Committer:
         self._callers: list[asyncio.Future[Any]] = []
         self._followers: set[asyncio.Future[Any]] = set()
         """The callers whose requests must not run if the request before them has failed."""
+        self._urgent: list[asyncio.Future[Any]] = []
+        """The callers whose requests move to the front of the queue before each batch."""
+        self._was_slow = False
+        """Whether the last batch was open to commands, and took longer than `_SLOW_S`."""
         self._handed = 0
         """How many requests at the front of `_requests` the evaluator is working on."""
         self._limits: dict[asyncio.Future[Any], Limit] = {}
@@ -86,6 +92,11 @@ class Committer:
         # The node's own requests are bytes, and have to run even if nothing waits for them.
         if (limit := LIMIT.get()) is not None and type(request) is not bytes:
             self._limits[caller] = limit
+        return caller
+
+    def enqueue_first(self, request: bytes) -> asyncio.Future[Any]:
+        """Commit a request of the node's own in the next batch, before the waiting commands."""
+        self._urgent.append(caller := self.enqueue(request))
         return caller
 
     def keep_order(self, callers: Sequence[asyncio.Future[Any]]) -> None:
@@ -134,7 +145,8 @@ class Committer:
                 await asyncio.sleep(0)
             if self._limits:
                 self._drop_abandoned()
-            requests, began_s = self._requests[:MAX_BATCH_COMMANDS], time.perf_counter()
+            most = self._overtake() if self._urgent else MAX_BATCH_COMMANDS
+            requests, began_s = self._requests[:most], time.perf_counter()
             self._handed = len(requests)
             try:
                 outcomes = await self.evaluator.commit(requests)
@@ -147,8 +159,19 @@ class Committer:
             # Requests that got no outcome are tried again, and their measured duration goes on.
             if outcomes or not requests:
                 self._began_s = began_s
+                self._was_slow = (
+                    most == MAX_BATCH_COMMANDS and time.perf_counter() - began_s > _SLOW_S
+                )
             if self._gathers and len(outcomes) == len(requests):
                 await self._gather(sum(type(one) is not bytes for one in requests))
+
+    def _overtake(self) -> int:
+        """Move the urgent requests to the front; return how many requests the batch may have."""
+        self._urgent = [one for one in self._urgent if not one.done()]
+        for at in map(self._callers.index, reversed(self._urgent)):
+            self._requests.insert(0, self._requests.pop(at))
+            self._callers.insert(0, self._callers.pop(at))
+        return len(self._urgent) if self._urgent and self._was_slow else MAX_BATCH_COMMANDS
 
     def _drop_abandoned(self) -> None:
         """In an overload, drop the oldest calls whose clients have given up; none of them has run.

@@ -54,6 +54,11 @@ class NodeContext:
         """Return the machine that answers reads, or raise `NotRunningError`."""
         return self._core.running().machine
 
+    def commit_first(self, request: bytes) -> asyncio.Future[Any]:
+        """Commit a request of the node's own, before the commands that wait."""
+        assert self._core.committer is not None
+        return self._core.committer.enqueue_first(request)
+
     def is_rebuilding(self) -> bool:
         """Tell whether the state is being rebuilt in a new machine, which answers no reads yet."""
         return self._manager.is_rebuilding

@@ -14,9 +14,11 @@ from support.polling import until, until_async, until_result
 
 from dengine_sm import ManualClock, NodeBuilder, RateLimit, RetryAfter, connect, sandbox, task
 from dengine_sm._base.codec import encode
+from dengine_sm._connect.calls.command_queue import CommandQueue
 from dengine_sm.application import Task, run_tasks
 from dengine_sm.application._containers.table import Table
 from dengine_sm.application._tasks import backlog, scheduler, status
+from dengine_sm.application._tasks.slots import Slots
 from dengine_sm.application._tasks.verdicts import Verdicts
 from dengine_sm.node import _core
 
@@ -396,3 +398,49 @@ async def test_many_suspects_run_in_a_group_and_not_one_by_one(app_of, tmp_path)
         await until_counts(node)
         await node.execute(app.App.add, 30)
         await until_counts(node, bulk=(30, 0))
+
+
+@both_kinds
+@pytest.mark.parametrize(("options", "free"), [("concurrency=3", 3), ("rate_limit=provider", 1)])
+async def test_the_tasks_with_a_free_slot_begin_before_a_stop(
+    app_of, tmp_path, monkeypatch, kind, options, free
+):
+    monkeypatch.setattr(scheduler, "_FINISH_S", 60)
+    app = app_of(kind, f"{options}, shutdown_grace=timedelta(milliseconds=1)")
+    builder = NodeBuilder(config_of(tmp_path)).state_machine(app.App).clock(ManualClock())
+
+    async with builder.build() as node:
+        await node.execute(app.App.add, 5)
+
+    await until_async(lambda: len(app.begun) >= free)
+    assert sorted(app.begun) == [*range(free)]
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+def test_an_outcome_waits_for_a_command_in_the_connections_queue(
+    app_of, tmp_path, monkeypatch, is_batch
+):
+    def send(_):
+        monkeypatch.setattr(CommandQueue, "_append", lambda *arguments: held.append(arguments))
+        service.execute_many(app.App.add, [(0,)]) if is_batch else service.execute(app.App.add, 0)
+
+    def begin_report(slots, real=Slots.begin_report):
+        reports.append(real(slots))
+        return reports[-1]
+
+    app, held, reports = app_of(bulk="attempts=1", is_open=True), [], []
+    app.step, append = send, CommandQueue._append
+    monkeypatch.setattr(Slots, "begin_report", begin_report)
+    with connect(app.App, tmp_path) as service, service.serve():
+        service.execute(app.App.add, 1)
+        queue, calls = until(lambda: held)[0]
+        [attempt] = queue._worker.node._core.runner._slots.attempts.values()
+        attempt.timeout_s = 0
+        first_report = until(lambda: reports)[0]
+
+        monkeypatch.setattr(CommandQueue, "_append", append)
+        with queue._lock:
+            queue._append(calls)
+        until(lambda: service.query(app.App.left) == [("failed", 1)])
+
+    assert first_report == {}

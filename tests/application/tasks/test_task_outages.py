@@ -125,7 +125,7 @@ async def test_a_claim_that_an_outage_has_held_up_takes_no_later_lease(cluster, 
 
     code, claims, is_back = with_task("long", "GO_ON.wait()"), [], asyncio.Event()
     other = await cluster.start(code.Site)
-    other._core.runner._commit = held_up
+    other._core.runner._reports._commit_first = held_up
     await other.execute(code.Site.order, [1])
     await until_async(lambda: claims)
     holder = await cluster.start(code.Site)
