@@ -13,7 +13,7 @@ from conformance.broken_tallies import (
     subject_of,
 )
 from conformance.trials import ShortTrial, after
-from support.cut_off_logs import Cable
+from simulation.store import Servers, Store
 from support.polling import until_async
 from support.tallies import Tally
 
@@ -89,30 +89,6 @@ def test_a_failed_chunk_says_whether_it_needs_the_readers(machine, tmp_path):
     assert (NEEDS_THREADS in finding.history) == (machine is AppliesNotBesideARead)
 
 
-class Store(Cable):
-    def __init__(self, records, members, blobs, manifest):
-        super().__init__(records, members)
-        self.blobs, self.manifest = blobs, manifest
-
-    async def write_blob(self, chunks):
-        self.blobs.append(b"".join([one async for one in chunks]))
-        return len(self.blobs) - 1
-
-    async def read_blob(self, reference):
-        yield self.blobs[reference]
-
-    async def swap_manifest(self, data, version):
-        self.manifest[:] = data, version + 1
-
-    async def read_manifest(self):
-        return tuple(self.manifest)
-
-    async def trim(self, _):
-        pass
-
-    trim_blobs = trim
-
-
 @pytest.fixture
 def records():
     return []
@@ -120,10 +96,11 @@ def records():
 
 @pytest.fixture
 def node_of(tmp_path, records):
-    shared = records, {}, [], [b"", 0]
+    servers = Servers()
+    servers.records = records
 
     def node_of(name, machine):
-        log = SharedLog(tmp_path / name / "log", Store(*shared))
+        log = SharedLog(tmp_path / name / "log", Store(servers))
         config = NodeConfig(NodeSection(name=name, data_dir=tmp_path / name))
         return NodeBuilder(config).state_machine(machine).commit_log(log).build()
 

@@ -8,7 +8,7 @@ from contextlib import aclosing
 from urllib.request import Request, urlopen
 
 import pytest
-from support.cut_off_logs import Cable
+from simulation.store import Servers, Store
 from support.cut_off_logs import cluster_of as cluster_of
 from support.polling import until_result
 from support.tickets import Tickets
@@ -208,7 +208,7 @@ async def test_the_names_that_the_plugins_of_earlier_releases_use_still_work(tmp
     from dengine_sm.log.board import SnapshotBoard
     from dengine_sm.log.patience import Patience
 
-    store = Cable([], {})
+    store = Store(Servers())
     log = SharedLog(tmp_path, store)
     await log.open(LogClock(SystemClock()), is_new=True)
     try:

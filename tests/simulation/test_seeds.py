@@ -1,0 +1,28 @@
+"""Random faults, from a seed. `DENGINE_SM_SEED` is the first, and `DENGINE_SM_EFFORT` adds more."""
+
+from functools import partial
+
+import pytest
+from simulation.cluster import FIRST_SEED, simulate
+from simulation.faults import run_with_faults
+from simulation.journal import Journal
+from simulation.keys import Keys
+from simulation.shop import Shop
+from support.effort import EFFORT
+
+pytestmark = pytest.mark.slow
+
+WORKLOADS = Shop, Journal, Shop, Keys, Shop
+
+
+def run_seed(seed):
+    return simulate(partial(run_with_faults, WORKLOADS[seed % len(WORKLOADS)]), seed)
+
+
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + 10 * EFFORT))
+def test_the_promises_hold(seed):
+    run_seed(seed)
+
+
+def test_a_seed_gives_the_same_log_again():
+    assert run_seed(FIRST_SEED) == run_seed(FIRST_SEED)
