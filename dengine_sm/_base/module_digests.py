@@ -1,9 +1,9 @@
 """Remembers a digest of the file from which each module of an application was loaded.
 
-A deploy may replace the files while a process runs, and Python keeps no module's source. So the
-files are read when a machine's class is defined, which is just after its module's imports. Any
-other module, such as that of a plain class, is read at the next `connect`. If its file has changed
-since the import, it gets a digest that no file has.
+A deploy may replace the files while a process runs, and Python keeps no module's source. So each
+file is read at its import. Its times would not do: `chmod` and `touch` change them as an edit does.
+A module that bypasses the import hook, such as the script, is read when a machine's class is
+defined, or at the next `connect`.
 """
 
 from __future__ import annotations
@@ -15,12 +15,14 @@ import zlib
 from contextlib import suppress
 from functools import cache
 from hashlib import sha256
+from io import FileIO
 from pathlib import Path
 from typing import NamedTuple
 from zipimport import zipimporter
 
-from dengine_sm._base.import_times import since_import
-from dengine_sm._base.platform import boot_time_ns
+# On Windows, pytest still loads this package for its plugin, and so the import hook.
+if _IS_SUPPORTED := sys.platform != "win32":
+    from dengine_sm._base.platform import boot_time_ns
 
 MAIN = ("__main__", "__mp_main__")
 
@@ -46,6 +48,32 @@ class Loaded(NamedTuple):
 
 
 _known: dict[str, Loaded] = {}
+_imported: dict[str, Loaded] = {}
+"""The files as they were at their imports, when the modules did not exist yet."""
+
+
+def note_import(name: str, file: object) -> None:
+    """Read the file of a module that is being imported, if it may be an application's.
+
+    An installed package may turn out to have the machine, so its sources are read too. Its compiled
+    extensions are not, because those of libraries can be huge.
+    """
+    if not isinstance(file, str) or name.partition(".")[0] == "dengine_sm" or is_frozen():
+        return
+    if "-packages/" in file:
+        is_wanted = file.endswith((".py", ".pyc"))
+    else:
+        is_wanted = not file.startswith(_standard_library())
+    if is_wanted and _IS_SUPPORTED and (found := _digest_of(file)):
+        _imported[name] = Loaded(file, found, boot_time_ns(), None)
+
+
+def note_earlier_imports() -> None:
+    """Read the files of the modules that were loaded before the import hook."""
+    for name, module in sys.modules.copy().items():
+        with suppress(AttributeError, KeyError, TypeError):  # a module without a file
+            if name != "__main__":  # a notebook may reuse that module
+                note_import(name, object.__getattribute__(module, "__dict__")["__file__"])
 
 
 def note_definition(cls: type) -> None:
@@ -87,9 +115,12 @@ def _loaded(name: str, module: object) -> Loaded | None:
         if (known := _known.get(name)) and known.origin is origin and known.file is file:
             return known
         if found := _digest_of(file):
-            age_ns, has_changed = since_import(name, file)
-            found = digest(f"before {found}".encode()) if has_changed else found
-            _known[name] = known = Loaded(file, found, boot_time_ns() - age_ns, origin)
+            # A note is used once, since a later module of that name may bypass the import hook.
+            if (noted := _imported.pop(name, None)) and noted.file == file:
+                known = Loaded(file, noted.digest, noted.read_ns, origin)
+            else:
+                known = Loaded(file, found, boot_time_ns(), origin)
+            _known[name] = known
             return known
     return None
 
@@ -103,8 +134,9 @@ def _digest_of(file: str) -> str | None:
     with suppress(EOFError, ImportError, OSError, zlib.error):
         if is_frozen():
             return _executable_digest()
-        with suppress(NotADirectoryError):
-            return digest(Path(file).read_bytes())
+        # A test may import a module while it has replaced `open` with a mock.
+        with suppress(NotADirectoryError), FileIO(file) as opened:
+            return digest(opened.readall())
         return digest(zipimporter(os.path.dirname(file)).get_data(file))
     return None
 

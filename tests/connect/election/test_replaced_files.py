@@ -1,14 +1,18 @@
 """A process that connects after a deploy has replaced its files still counts as the old code."""
 
 import importlib
+import importlib.util
+import os
 import sys
 import time
+from types import SimpleNamespace
 
 import pytest
 from support.polling import until
 from support.programs import Programs
 from support.variants import usually
 
+from dengine_sm._base import module_digests
 from dengine_sm._connect.election import loaded_code
 
 MACHINE = """
@@ -99,3 +103,56 @@ def test_the_file_of_a_plain_class_is_known_to_be_replaced(tmp_path, monkeypatch
         assert loaded_code.loaded("late_plain").is_replaced() == is_edited
     finally:
         del sys.modules["late_plain"]
+
+
+def copy_over(file):
+    (copy := file.with_suffix(".new")).write_bytes(file.read_bytes())
+    copy.replace(file)
+
+
+def edit_with_the_same_mtime_and_size(file):
+    before = file.stat()
+    file.write_text("PRICE = 2")
+    os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+@pytest.mark.parametrize("way", ["checkout", "site-packages", "editable", "before the hook"])
+@pytest.mark.parametrize(
+    "change",
+    [lambda file: file.chmod(0o600), os.utime, copy_over, edit_with_the_same_mtime_and_size],
+    ids=["chmod", "touch", "copy", "edit"],
+)
+def test_only_other_content_is_an_edit(tmp_path, monkeypatch, way, change):
+    (tmp_path / way).mkdir()
+    (file := tmp_path / way / "late_price.py").write_text("PRICE = 1")
+    spec = importlib.util.spec_from_file_location("late_price", file)
+    if way == "editable":
+        finder = SimpleNamespace(find_spec=lambda name, *_: spec if name == spec.name else None)
+        monkeypatch.setattr(sys, "meta_path", [*sys.meta_path, finder])
+    elif way == "before the hook":
+        sys.modules[spec.name] = importlib.util.module_from_spec(spec)
+        module_digests.note_earlier_imports()
+    else:
+        monkeypatch.syspath_prepend(file.parent)
+    importlib.import_module("late_price")
+    imported_ns = time.time_ns()
+    try:
+        until(lambda: change(file) or file.stat().st_ctime_ns > imported_ns)
+
+        observed = loaded_code.loaded("late_price")
+
+        assert observed.digest == loaded_code.digest(b"PRICE = 1")
+        assert observed.is_replaced() == (change is edit_with_the_same_mtime_and_size)
+    finally:
+        del sys.modules["late_price"]
+
+
+def test_another_import_hook_may_ask_all_the_others_too(monkeypatch):
+    def find_spec(*arguments):
+        specs = (one.find_spec(*arguments) for one in sys.meta_path if one is not finder)
+        return next(filter(None, specs), None)
+
+    finder = SimpleNamespace(find_spec=find_spec)
+    monkeypatch.setattr(sys, "meta_path", [*sys.meta_path, finder])
+
+    assert importlib.util.find_spec("late_and_missing") is None
