@@ -59,7 +59,7 @@ test-slow: $(INSTALLED)
 # `make test-python PYTHON=python3.14 VENV=.venv-3.14`.
 test-python: $(INSTALLED)
 	$(PYTEST) -m 'not slow or every_python' tests/application tests/connect/test_connect.py \
-	  tests/simple/test_plain.py tests/simple/test_simple_names.py \
+	  tests/simple/test_plain.py tests/simple/test_simple_names.py tests/log/test_tls_authorities.py \
 	  $(patsubst %,--ignore-glob='*%*',_deploy _older_ _rolled_back _schema _http _ways_to_call)
 
 # The tests that depend most on threads and reference counts, for free-threaded Python:

@@ -12,6 +12,7 @@ import attrs
 import click
 
 from dengine_sm._base import inputs
+from dengine_sm._base.tls import context_trusting
 from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import run_async
 from dengine_sm.cli._target import Function, Target, Use, machine_option, target_option
@@ -136,7 +137,7 @@ def _ssl_context(
         raise OSError("the key is encrypted")
 
     try:
-        context = ssl.create_default_context(cafile=ca or None)
+        context = context_trusting(ca)
         if cert:
             context.load_cert_chain(cert, key or None, refuse_passphrase)
     except OSError as exc:  # also what ssl raises

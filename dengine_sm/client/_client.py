@@ -95,8 +95,9 @@ class Client:
             been sent waits for its result until all of it has passed.
         token: of a user, to log in.
         user: name and password, instead of a token.
-        ssl_context: encrypts, and checks the servers; such as
-            `ssl.create_default_context(cafile="ca.crt")`.
+        ssl_context: encrypts, and checks the servers by its own rules. To accept the same CA files
+            as the command line on every Python, pass the `context()` of a
+            `dengine_sm.plugin_support.TlsFiles`.
 
     Raises:
         ConfigError: a target or the token is malformed.

@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 
 from dengine_sm._base.retries import doubled_s
+from dengine_sm._base.tls import context_trusting
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.1, 5.0
 UNKNOWN_PAUSE_S = 1.0
@@ -94,12 +95,7 @@ class TlsFiles:
     def _load(self) -> ssl.SSLContext:
         what = f"tls_ca {str(self._ca)!r}"
         try:
-            context = ssl.create_default_context(cafile=self._ca)
-            if self._ca:
-                # As in the clients of etcd and NATS, an intermediate CA is enough, and a CA needs
-                # no optional extensions. Python's defaults for both flags depend on its version.
-                context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-                context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+            context = context_trusting(self._ca)
             if self._cert:
                 what = f"tls_cert {str(self._cert)!r} or its key"
                 context.load_cert_chain(self._cert, self._key, _refuse_passphrase)

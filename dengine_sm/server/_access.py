@@ -18,6 +18,7 @@ from weakref import WeakValueDictionary
 import attrs
 
 from dengine_sm._base.codec import decode_any
+from dengine_sm._base.tls import context_trusting
 from dengine_sm._server_parts.requests import no_rights
 from dengine_sm.config import ServerSection, is_loopback
 from dengine_sm.errors import ConfigError, DEngineError
@@ -281,9 +282,7 @@ class Access:
         try:
             for path in files.values():
                 open(path).close()  # ssl does not name the file that it cannot read
-            context = ssl.create_default_context(
-                ssl.Purpose.CLIENT_AUTH, cafile=settings.tls_client_ca or None
-            )
+            context = context_trusting(settings.tls_client_ca, ssl.Purpose.CLIENT_AUTH)
             if settings.tls_client_ca:
                 context.verify_mode = ssl.CERT_REQUIRED
             # Without `password`, OpenSSL would ask on the terminal for an encrypted key's password.

@@ -1,4 +1,4 @@
-"""Which authorities a log's `tls_ca` accepts, on every version of Python."""
+"""Which authorities a log, the server and its clients accept, on every version of Python."""
 
 import ssl
 from contextlib import suppress
@@ -8,8 +8,13 @@ import pytest
 import trustme
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
+from support.cli import cli_async
 
+from dengine_sm import NodeBuilder, NodeConfig
+from dengine_sm.client import Client
+from dengine_sm.config import NodeSection, ServerSection
 from dengine_sm.plugin_support import TlsFiles
+from dengine_sm.server import Access, NodeServer
 
 
 def without_extensions(authority):
@@ -32,13 +37,20 @@ def shake_hands(files, certificate):
     client.do_handshake()
 
 
-@pytest.mark.parametrize("is_intermediate", [True, False])
-def test_any_authority_is_accepted_and_its_servers_are_still_checked(tmp_path, is_intermediate):
+@pytest.fixture(params=[True, False], ids=["intermediate", "without a key usage"])
+def authorities(request, tmp_path):
+    """Return the authority in `ca.pem`, and one that this file does not name."""
+    is_intermediate = request.param
     root = trustme.CA()
     authority = root.create_child_ca() if is_intermediate else root
     other = root.create_child_ca() if is_intermediate else trustme.CA()
     pem = authority.cert_pem.bytes() if is_intermediate else without_extensions(root)
     (tmp_path / "ca.pem").write_bytes(pem)
+    return authority, other
+
+
+def test_any_authority_is_accepted_and_its_servers_are_still_checked(tmp_path, authorities):
+    authority, other = authorities
     files = TlsFiles(tmp_path / "ca.pem", None, None)
 
     shake_hands(files, authority.issue_cert("log.test"))
@@ -55,3 +67,38 @@ def test_the_authorities_of_the_system_keep_the_rules_of_python():
     expected = ssl.create_default_context().verify_flags
 
     assert expected == TlsFiles(None, None, None).context().verify_flags
+
+
+@pytest.mark.slow
+@pytest.mark.every_python
+async def test_the_server_and_its_clients_accept_and_check_the_same(tmp_path, authorities):
+    async def put(address, name):
+        files = "--tls-ca", str(ca), "--tls-cert", str(tmp_path / name)
+        timeout = () if name == served == "valid" else ("--timeout", "0.2")
+        done = await cli_async("put", "a", name, "--target", address, *files, *timeout, code=None)
+        return done.exit_code == 0
+
+    (authority, other), ca = authorities, tmp_path / "ca.pem"
+    for name, certificate in {
+        "valid": authority.issue_cert("127.0.0.1"),
+        "misnamed": authority.issue_cert("other.test"),
+        "expired": authority.issue_cert("127.0.0.1", not_after=datetime(2001, 1, 1, tzinfo=UTC)),
+        "foreign": other.issue_cert("127.0.0.1"),
+    }.items():
+        certificate.private_key_and_cert_chain_pem.write_to_path(tmp_path / name)
+
+    for served in "misnamed", "expired", "valid":
+        own = tmp_path / served
+        section = ServerSection(tls_cert=own, tls_key=own, tls_client_ca=ca)
+        config = NodeConfig(node=NodeSection(data_dir=tmp_path / "data"))
+        async with (
+            NodeBuilder(config).build() as node,
+            NodeServer(node, access=Access(section, node)) as server,
+        ):
+            assert await put(server.address, "valid") == (served == "valid")
+            if served == "valid":
+                assert not await put(server.address, "expired")
+                assert not await put(server.address, "foreign")
+                context = TlsFiles(ca, own, None).context()
+                async with Client(server.address, ssl_context=context) as client:
+                    assert await client.get(b"a") == b"valid"
