@@ -13,6 +13,7 @@ from weakref import ref
 from sortedcontainers import SortedList
 
 from dengine_sm._base.gc_freeze import untracked
+from dengine_sm._base.nested_queries import holding
 from dengine_sm._base.platform import IS_FREE_THREADED
 from dengine_sm._base.sorting import RUN, sorted_parts
 from dengine_sm.storage._rows import DATA
@@ -240,7 +241,7 @@ class MemoryEngine(Engine):
 
     def view(self) -> MemoryView:
         """Pin the present state."""
-        with self._lock:
+        with holding(self._lock):
             rows, written = self._rows, self._in_steps
             view = MemoryView(self, rows) if written is None else _ViewInSteps(self, rows, written)
             self._views.add(ref(view, self._views.discard))
@@ -267,10 +268,10 @@ class MemoryEngine(Engine):
         has to show them, so those in the returned part of the range are added.
         """
         if stop is not None and stop <= DATA:
-            with self._lock:
+            with holding(self._lock):
                 keys = list(islice(self._bookkeeping.irange(start, stop, (True, False)), _PAGE))
         else:
-            with self._ordering:
+            with holding(self._ordering):
                 # The order is updated only once for each view. A view does not show keys that were
                 # written later, and writers may add them faster than it reads.
                 view = deleted if isinstance(deleted, MemoryView) else None
@@ -281,7 +282,7 @@ class MemoryEngine(Engine):
                 keys = list(islice(order.irange(start, stop, (True, False)), _PAGE))
         is_last = len(keys) < _PAGE
         end = stop if is_last else keys[-1]
-        with self._lock:
+        with holding(self._lock):
             gone = list(deleted.irange(start, end, (True, False)))
         return (sorted({*keys, *gone}) if gone else keys), is_last
 
@@ -290,7 +291,7 @@ class MemoryEngine(Engine):
         order = self._order
         if order is None or len(self._unordered or ()) > max(RUN, len(order) // _REORDER_SHARE):
             return self._build_order()
-        with self._lock:
+        with holding(self._lock):
             changed, self._unordered = self._unordered or (), set()
         for key in changed:
             if key not in self._rows:
@@ -316,7 +317,7 @@ class MemoryEngine(Engine):
     def _build_order(self) -> SortedList[bytes]:
         """Sort all keys while writes go on; a later scan inserts the keys written meanwhile."""
         self._order = None  # if this is interrupted, the next scan begins again
-        with self._lock:
+        with holding(self._lock):
             self._unordered = set()
             keys = list(self._rows)
         self._order = order = SortedList(chain.from_iterable(sorted_parts(keys)))

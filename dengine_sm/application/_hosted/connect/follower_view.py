@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Protocol
 
+from dengine_sm._base.nested_queries import holding
 from dengine_sm.application import Machine
 from dengine_sm.application._containers.containers import Changes
 from dengine_sm.application._model.binding import Limits
@@ -86,7 +87,7 @@ class TailedState(ReadableState):
         """
         view = None
         try:
-            with self._lock:
+            with holding(self._lock):
                 view = self._base()
                 progress = self.progress_in(view.get(STATE))
                 tail = self._tail

@@ -33,6 +33,7 @@ from typing import Any, TypeVar
 
 from dengine_sm._base.clock import PRESENT
 from dengine_sm._base.loop_thread import too_late
+from dengine_sm._base.nested_queries import NESTED, BlockedError, Nested, holding
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm._base.threads import QueryThreads
 from dengine_sm._connect.calls.unreachable_log import add_cause
@@ -116,7 +117,7 @@ class LocalReader:
     ) -> None:
         self._machine, self._directory, self._worker = machine, directory, worker
         self._is_forced, self._may_share = is_forced, may_share
-        self._max_staleness_s = max_staleness_s
+        self._timeout_s, self._max_staleness_s = timeout_s, max_staleness_s
         self._link: PrimaryLink | None = None
         if worker and not directory.has_own_log:
             self._link = PrimaryLink(worker, timeout_s)
@@ -166,8 +167,27 @@ class LocalReader:
             NotLocalError: the primary worker has to answer. A read-only connection never raises
                 this.
         """
+        run = self._run_nested if threading.get_ident() in self.running else self._run
         # The context is copied, so that a signal handler's exception leaves no variable set.
-        return copy_context().run(self._run, since_s, time.monotonic(), query)
+        return copy_context().run(run, since_s, time.monotonic(), query)
+
+    def _run_nested(
+        self, since_s: float | None, began_s: float, query: Callable[[ReadableState], T]
+    ) -> T:
+        """Run the query of a signal handler that has interrupted another query."""
+        NESTED.set(Nested(began_s + self._timeout_s, can_forward=self._worker is not None))
+        try:
+            return self._run(since_s, began_s, query)
+        except BlockedError:
+            if self._worker is not None:
+                raise NotLocalError from None
+            raise ClientError(
+                f"no result within {self._timeout_s:g} s: a signal handler's query has waited for "
+                "the query that it interrupted; make it in a thread, or after the handler",
+                code="DEADLINE_EXCEEDED",
+            ) from None
+        finally:
+            self.running[threading.get_ident()] = None  # the interrupted query still runs
 
     def _run(self, since_s: float | None, began_s: float, query: Callable[[ReadableState], T]) -> T:
         worker, attempts, thread = self._worker, _ATTEMPTS, threading.get_ident()
@@ -239,7 +259,7 @@ class LocalReader:
             raise NotLocalError(error)
         if not isinstance(error, (*_UNREADABLE, ConfigError, PluginError, TooLargeError)):
             raise error
-        with self._lock:
+        with holding(self._lock):
             is_final = isinstance(error, TooLargeError)
             if self._source is source:
                 self.release()
@@ -262,7 +282,7 @@ class LocalReader:
         """
         if not isinstance(error, _UNREADABLE):
             raise error
-        with self._lock:
+        with holding(self._lock):
             if attempts <= 0 or isinstance(error, CorruptionError | RevokedError):
                 path = self._directory.path
                 logger.info("%s: the read-only connection loads a read cache: %s", path, error)
@@ -271,7 +291,7 @@ class LocalReader:
                 self.release()
 
     def _open(self, own: Any) -> None:
-        with self._lock:
+        with holding(self._lock):
             if (source := self._source) is not None and (not own or own is source[0]):
                 return
             if self._worker and self.is_closed:
@@ -328,7 +348,7 @@ class LocalReader:
         state = cache.current()
         share = cache.size_bytes / READ_CACHE_BYTES
         if share < _CLEARED_SHARE if self._is_warned else share >= _WARNED_SHARE:
-            with self._lock:
+            with holding(self._lock):
                 if self._source is None or self._retry_s == math.inf:
                     return state  # another thread has dropped the read cache
                 if share < _CLEARED_SHARE:

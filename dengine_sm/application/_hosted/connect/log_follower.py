@@ -19,6 +19,7 @@ from dengine_sm._base.call_errors import is_lasting
 from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm._base.format_names import application_format
 from dengine_sm._base.loop_thread import LoopThread
+from dengine_sm._base.nested_queries import NESTED, holding
 from dengine_sm._base.retries import sleep
 from dengine_sm._base.scratch import scratch_directory
 from dengine_sm._base.signatures import attribute
@@ -91,9 +92,11 @@ class LogFollower:
         `began_s` is when the query began; the timeout counts from that time.
         """
         if self._barrier_s <= since_s:
-            with self._lock:
+            with holding(self._lock):
                 if self._barrier_s <= since_s:
-                    self._thread.run(self._barrier(began_s))
+                    # An interrupted query may block the thread, and so the barrier's own timeout.
+                    timeout_s = self._timeout_s if NESTED.get() else None
+                    self._thread.run(self._barrier(began_s), timeout_s, began_s=began_s)
 
     def wait_for_change(self) -> None:
         """Wait until a record has been applied since the previous call, but at most a second."""

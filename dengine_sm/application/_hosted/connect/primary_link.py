@@ -10,6 +10,7 @@ from contextlib import closing, suppress
 from typing import Any
 
 from dengine_sm._base.codec import decode, encode
+from dengine_sm._base.nested_queries import NESTED, BlockedError, holding
 from dengine_sm._connect.calls.command_socket import CommandClient
 from dengine_sm._connect.election.worker import WorkerState
 from dengine_sm.application._hosted.connect.errors import NotLocalError, TooLargeError
@@ -60,6 +61,8 @@ class PrimaryLink:
         self._idle: list[CommandClient] = []
         """The connections that earlier read barriers have left."""
         self._lock = threading.RLock()
+        self._asker: int | None = None
+        """The thread that is within a request on `_client`."""
         self.position: tuple[int, bytes] = (0, b"")
         """The log index of the node's state and the id of its last effect, in its latest answer."""
         self._barrier_s = -math.inf
@@ -101,6 +104,8 @@ class PrimaryLink:
             since_s: an earlier read barrier is reused if it began after this time.
             began_s: when the query began; the timeout counts from that time.
         """
+        if self._asker == threading.get_ident():
+            raise BlockedError  # a signal handler would take the answer to the interrupted request
         while self._barrier_s <= since_s:
             with (own := _Barrier()).lock:
                 if (other := self._choose(own, since_s, began_s)) is own:
@@ -109,7 +114,7 @@ class PrimaryLink:
             if other is not None and other.wait(began_s + self._timeout_s):
                 self._barriers.pop(other, None)  # Ctrl-C may have kept its thread from that
         if self._wanted is not self._reached:
-            with self._lock:
+            with holding(self._lock):
                 if (wanted := self._wanted) is not self._reached:
                     self._ask(Request.POSITION, 0, began_s)
                     self._reached = wanted
@@ -119,9 +124,10 @@ class PrimaryLink:
 
         That is one which began after `since_s`, or the oldest if no more may begin, or else `own`.
         """
-        with self._choosing:
-            # A signal handler's query must not wait for the barrier that it has interrupted.
-            others = [one for one in self._barriers.copy() if one.thread != own.thread]
+        with holding(self._choosing):
+            # The query that a signal handler has interrupted may hold up any other barrier.
+            barriers = () if NESTED.get() else self._barriers.copy()
+            others = [one for one in barriers if one.thread != own.thread]
             if self._barrier_s > since_s:
                 return None
             recent = [one for one in others if one.began_s > since_s]
@@ -148,7 +154,7 @@ class PrimaryLink:
         """Wait for a read barrier without the link's lock, which other queries need meanwhile."""
         wanted, before, now_s = self._wanted, self.position, time.monotonic()
         index, base, _ = self._send(client, Request.BARRIER, 0, began_s)
-        with self._lock:
+        with holding(self._lock):
             if self.position is before or self.position == (index, base):
                 self.position = index, base
             else:  # another answer has arrived meanwhile, and either may be the older one
@@ -157,7 +163,7 @@ class PrimaryLink:
 
     def entries_after(self, index: int) -> list[EntryBlock]:
         """Return the entries from after an index up to the node's state, or raise `PurgedError`."""
-        with self._lock:
+        with holding(self._lock):
             blocks = self._ask(Request.ENTRIES, index, time.monotonic())
         if blocks is None:
             raise PurgedError(f"the primary worker does not have the entries after {index}")
@@ -198,8 +204,12 @@ class PrimaryLink:
 
     def _ask(self, kind: Request, number: float, began_s: float) -> Any:
         """Send a request, and note the node's position; the lock is held."""
-        index, base, value = self._send(self._client, kind, number, began_s)
-        self.position = index, base
+        try:
+            self._asker = threading.get_ident()
+            index, base, value = self._send(self._client, kind, number, began_s)
+            self.position = index, base
+        finally:
+            self._asker = None
         return value
 
     def _send(self, client: CommandClient, kind: Request, number: float, began_s: float) -> Any:

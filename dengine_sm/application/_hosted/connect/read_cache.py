@@ -17,6 +17,7 @@ from typing import Any, TypeAlias, cast
 
 from dengine_sm._backup.reader import despite_expiry
 from dengine_sm._base.greenlets import separate_loops
+from dengine_sm._base.nested_queries import NESTED, BlockedError, holding
 from dengine_sm._base.scratch import scratch_directory
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm._base.threads import start_in_empty_context
@@ -144,7 +145,7 @@ class ReadCache:
             TooLargeError, StorageError, SnapshotError, ConfigError: the state cannot be loaded.
         """
         attempts = _LOADS
-        with self._lock:
+        with holding(self._lock):
             while True:
                 try:
                     application, tail = loaded = self._loaded or self._wait_for_load()
@@ -168,6 +169,8 @@ class ReadCache:
         If the caller is interrupted, as by a timeout, the thread goes on, and the next query waits
         for the same load.
         """
+        if (nested := NESTED.get()) and nested.can_forward:
+            raise BlockedError  # the interrupted query is loading or updating the state
         if (loading := self._loading) is None:
             loading = Future()
             separate_loops()
@@ -176,7 +179,12 @@ class ReadCache:
             )
             start_in_empty_context(thread)
             self._loading = loading
-        loading.exception()
+        try:
+            loading.exception(nested.wait_s() if nested else None)
+        except TimeoutError as exc:
+            if nested is None:  # a signal handler has raised it
+                raise
+            raise BlockedError from exc
         self._loading = None
         return loading.result()
 
@@ -213,7 +221,7 @@ class FedReadCache(ReadCache):
 
     def current(self) -> ApplicationState:
         """Return the state; load it again if it is ahead of the node's state, or has diverged."""
-        with self._lock:
+        with holding(self._lock):
             state = super().current()
             # After a shared log was restored, the same index may stand for another entry.
             progress, (index, base) = state.progress, self._link.position
