@@ -325,6 +325,16 @@ class ReportQueriesResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
+class MeasureLoadRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class MeasureLoadResponse(_message.Message):
+    __slots__ = ("parallel_queries",)
+    PARALLEL_QUERIES_FIELD_NUMBER: _ClassVar[int]
+    parallel_queries: int
+    def __init__(self, parallel_queries: _Optional[int] = ...) -> None: ...
+
 class ListJobsRequest(_message.Message):
     __slots__ = ("kind", "after")
     KIND_FIELD_NUMBER: _ClassVar[int]

@@ -170,6 +170,7 @@ _NEEDED: Mapping[str, Callable[[Any], Iterable[Right]]] = {
     "/dengine_sm.v1.NodeService/WatchQuery": lambda request: [_of_operation(request.query)],
     "/dengine_sm.v1.NodeService/Status": no_rights,
     "/dengine_sm.v1.NodeService/Metrics": no_rights,
+    "/dengine_sm.v1.NodeService/MeasureLoad": no_rights,
 }
 """For the paths of the server's own methods, a function that returns the rights for a request."""
 _LOGIN = "/etcdserverpb.Auth/Authenticate"

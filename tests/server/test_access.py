@@ -161,6 +161,7 @@ SAMPLES: dict[str, dict[str, Any]] = {
 }
 """Requests that ask for something. Others are empty, which is everything for a scan."""
 FOR_ALL_USERS = {"GetClusterMetadata", "DiscoverLeader", "Metrics", "Status", "WatchMembership"}
+FOR_ALL_USERS |= {"MeasureLoad"}
 
 
 async def test_every_call_asks_who_calls_and_for_a_role(address: str) -> None:

@@ -181,7 +181,7 @@ ROUTES = {
     "WatchQuery": (CALLS, {}),
     "ListJobs ChangeJobs": (CALLS, {"kind": "tasks", "action": "retry"}),
     "ReportQueries": (CALLS, {}),
-    "Metrics": (ALL, {}),
+    "Metrics MeasureLoad": (ALL, {}),
     "Query": (NONE, {}),
     "ApplyInSession": (ALL - BUILT_IN, {}),
     "AuthEnable AuthDisable AuthStatus UserAdd UserGet UserList UserDelete UserChangePassword "

@@ -13,7 +13,7 @@ from typing import TypeVar
 
 from dengine_sm._base.loop_thread import too_late
 from dengine_sm._base.overload.rule import Attempt, Overload, after_attempt
-from dengine_sm._base.overload.shed import LIMIT, is_spared, shed_error
+from dengine_sm._base.overload.shed import LIMIT, Judge, is_spared, shed_error
 from dengine_sm._base.waiters import Waiter, tell
 from dengine_sm.errors import ClientError, CommitLogError, NotRunningError, ProposalOutcomeUnknown
 
@@ -33,6 +33,7 @@ class Ticket:
     waiter: Waiter
     """Gets True when the request may begin, and False when it is shed."""
     parallel = 0
+    judge: Judge | None = None
 
     def __init__(self, gate: Gate, limit_s: float, size: int, trivial: int = 0) -> None:
         self._gate, self.limit_s, self.size = gate, limit_s, size
@@ -72,10 +73,14 @@ class Gate:
         self._answers = 0
         """The number of answered calls. It is only for estimates, so it needs no lock."""
 
-    def run(self, call: Callable[[A, float], T], limit_s: float, argument: A) -> T:
+    def run(
+        self, call: Callable[[A, float], T], limit_s: float, argument: A, judge: Judge | None = None
+    ) -> T:
         """Wait for room, and return `call(argument, waited_s)`; raise if it is shed or late."""
         if self.overload is not None:
-            return self._run_in_overload(call, Ticket(self, limit_s, 1), argument)
+            ticket = Ticket(self, limit_s, 1)
+            ticket.judge = judge
+            return self._run_in_overload(call, ticket, argument)
         # A ticket would slow every query down, so only a call that the rule has to see gets one.
         token, began_s, answers = object(), time.monotonic(), self._answers
         try:
@@ -84,19 +89,25 @@ class Gate:
             self._passed.discard(token)
         except BaseException as exc:
             self._passed.discard(token)
-            self._leave_unticketed(limit_s, began_s, answers, exc)
+            self._leave_unticketed(limit_s, began_s, answers, judge, exc)
             raise
         if self.overload is None:
             self._answers += 1
         else:
-            self._leave_unticketed(limit_s, began_s, answers, None)
+            self._leave_unticketed(limit_s, began_s, answers, judge, None)
         return result
 
     def _leave_unticketed(
-        self, limit_s: float, began_s: float, answers: int, error: BaseException | None
+        self,
+        limit_s: float,
+        began_s: float,
+        answers: int,
+        judge: Judge | None,
+        error: BaseException | None,
     ) -> None:
         ticket = Ticket(self, limit_s, 1)
         ticket.began_s, ticket.sent_s, ticket.answers = began_s, began_s, answers
+        ticket.judge = judge
         self.leave(self.count(ticket), error)
 
     def _run_in_overload(self, call: Callable[[A, float], T], ticket: Ticket, argument: A) -> T:
@@ -176,6 +187,7 @@ class Gate:
         is_late = not is_answered and now_s - ticket.began_s >= _LATE_SHARE * ticket.limit_s
         is_unreachable = isinstance(error, ClientError) and error.code == "UNAVAILABLE"
         is_outage = is_late and bool(is_unreachable or self._is_outage())
+        parallel = ticket.judge(is_late) if ticket.judge else ticket.parallel
         with self._lock:
             size = ticket.measured if ticket in self._admitted else 0
             if not self._remove(ticket):
@@ -186,7 +198,7 @@ class Gate:
             pending = len(self._passed) + self._riders + self._admitted_size + self._waiting_size
             counts = size, self._answers - ticket.answers, pending
             flags = is_answered, is_late, is_outage
-            attempt = Attempt(ticket.sent_s, now_s, *counts, *flags, ticket.parallel)
+            attempt = Attempt(ticket.sent_s, now_s, *counts, *flags, parallel)
             self.overload = after_attempt(self.overload, attempt, ticket.limit_s)
             shed = self._take_surplus()
             self._admit()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Protocol
@@ -20,12 +20,17 @@ SPARED_HEADER = "dengine-sm-spared"
 SPARED = ContextVar("spared", default=False)
 """Whether the calls of this context are spared, though no task makes them."""
 
+Judge = Callable[[bool], int]
+"""Takes whether a call has timed out, and returns its `Attempt.parallel`."""
+
 
 class Limit(Protocol):
     """What the code that runs a call knows of the gate that the call has passed."""
 
     parallel: int
     """The call's `Attempt.parallel`, which the code that runs the call may set."""
+    judge: Judge | None
+    """Takes the place of `parallel` if the caller sends the call to the node."""
 
     @property
     def is_overloaded(self) -> bool:

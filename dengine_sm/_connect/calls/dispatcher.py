@@ -14,6 +14,7 @@ from dengine_sm._base.unawaited import note_sending
 from dengine_sm._base.waiters import Deadlines
 from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.command_socket import SocketPool
+from dengine_sm._connect.calls.node_load import NodeLoad
 from dengine_sm._connect.calls.router import FINISH_S, Router
 from dengine_sm._connect.calls.unreachable_log import add_cause
 from dengine_sm.contract import ApplyResult
@@ -88,6 +89,7 @@ class Dispatcher(LoopThread):
         self.query_sockets = SocketPool(path, router.timeout_s, _QUERY_SOCKETS)
         self.gate = Gate(self._queue.shed.add, self._sender.is_outage)
         """Every query with a time limit passes this gate, which limits them in an overload."""
+        self.load = NodeLoad(router, self)
         self.start()
         self.call_soon(router.start)
 

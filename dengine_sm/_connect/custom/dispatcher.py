@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from dengine_sm._base.loop_thread import too_late
-from dengine_sm._base.overload.shed import is_spared
+from dengine_sm._base.overload.shed import LIMIT, is_spared
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm._base.threads import QueryThreads
 from dengine_sm._base.waiters import Waiter, tell
@@ -64,11 +64,12 @@ class CustomDispatcher(Dispatcher):
             it. The barrier is the round trip that lets the node catch up with a shared log. A query
             that skips it still sees this connection's earlier calls: either the same node has
             answered them, or a new node has caught up at its start.
+        is_serial: whether the machine runs one query at a time, so that any slow one delays others.
     """
 
     router: CustomRouter
 
-    def __init__(self, router: CustomRouter, max_staleness_s: float) -> None:
+    def __init__(self, router: CustomRouter, max_staleness_s: float, *, is_serial: bool) -> None:
         self._threads = QueryThreads()
         self._asking: set[Waiter] = set()
         """The waiters of the queries that this process's own node has yet to answer."""
@@ -76,6 +77,7 @@ class CustomDispatcher(Dispatcher):
         self._local_queries: tuple[object, LocalQueries | None] = None, None
         """A cached pair: the machine that the last local query found, and what asks it."""
         super().__init__(router, _Guests() if router.has_local_queries else None)
+        self._judge = None if is_serial else self.load.parallel
 
     def query(self, query: bytes) -> bytes:
         """Return the machine's answer to a query, blocking the caller until it arrives."""
@@ -84,7 +86,7 @@ class CustomDispatcher(Dispatcher):
         outcome = None if self.local is None else self._query_here(query, may_be_stale, began_s)
         if outcome is None:
             outcome = self.gate.run(
-                self._ask, self.router.timeout_s, (query, may_be_stale, began_s)
+                self._ask, self.router.timeout_s, (query, may_be_stale, began_s), self._judge
             )
         return self._answer_of(outcome, may_be_stale, began_s)
 
@@ -114,6 +116,8 @@ class CustomDispatcher(Dispatcher):
         return await self.gate.run_async(partial(self._ask_async, query), self.router.timeout_s)
 
     async def _ask_async(self, query: bytes) -> bytes:
+        if self._judge and (limit := LIMIT.get()):
+            limit.judge = self._judge
         began_s, outcome = time.monotonic(), None
         may_be_stale = 0 <= began_s - self._barrier_s < self._max_staleness_s
         route = self._begin(query, may_be_stale, asyncio.get_running_loop().create_future)

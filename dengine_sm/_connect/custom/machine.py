@@ -95,7 +95,8 @@ class CustomMachine:
         # Stale queries are only for a shared log. With an embedded log they would save nothing, and
         # of several servers, the next one that is asked may lag behind.
         is_shared = worker is not None and not worker.directory.has_own_log
-        return CustomDispatcher(router, settings.max_staleness_s if is_shared else 0.0)
+        max_staleness_s = settings.max_staleness_s if is_shared else 0.0
+        return CustomDispatcher(router, max_staleness_s, is_serial=self.has_thread)
 
     def builder(self, directory: Directory) -> NodeBuilder:
         """Return the builder of the machine's node."""

@@ -133,7 +133,7 @@ class Reads:
         clock: LogClock,
     ) -> None:
         self._clock = clock
-        self._queries, self._gets = QueryThreads(), QueryThreads()
+        self._queries, self._gets = QueryThreads(are_independent=True), QueryThreads()
         """The thread pools for queries and for other reads. They are separate, so that queries
         whose callers have given up delay no other read.
         """

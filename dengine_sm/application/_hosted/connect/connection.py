@@ -22,7 +22,7 @@ from typing import (
     overload,
 )
 
-from dengine_sm._base.overload.shed import is_spared
+from dengine_sm._base.overload.shed import LIMIT, is_spared
 from dengine_sm._base.threads import in_daemon
 from dengine_sm._base.unawaited import watched_call, watched_command
 from dengine_sm._connect.base_connection import AsyncBase, BaseConnection, BlockingBase
@@ -249,7 +249,8 @@ class Connection(_Base[M], BlockingBase):
         """Run a query; it sees every command that has returned, in any process.
 
         A local query runs in the caller's thread, without a time limit. An exception from a signal
-        handler, such as a framework's timeout, interrupts it and reaches the caller unchanged.
+        handler, such as a framework's timeout, interrupts it and reaches the caller unchanged. A
+        handler may also make a query, which waits at most `timeout_s` for the interrupted one.
 
         The process that runs the node answers if the query cannot run locally, if this code is too
         old for the data, or if the state is damaged. The query then does not see the caller's
@@ -417,6 +418,8 @@ class AsyncConnection(_Base[M], AsyncBase):
             schema_error = exc.schema_error
         call, asked = self._forwarded_query(call, args, kwargs, schema_error)
         dispatcher = self._dispatcher()
+        if limit := LIMIT.get():
+            limit.judge = dispatcher.load.parallel
         work = dispatcher.router.query(*asked, is_spared())
         return self._answered(dispatcher, call, await dispatcher.run_async(work, self._timeout_s))
 

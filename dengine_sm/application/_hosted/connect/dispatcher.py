@@ -43,7 +43,8 @@ class MachineDispatcher(Dispatcher):
 
     def query(self, query: bytes, decode: Decode, schema_error: Exception | None) -> ApplyResult:
         """Have the node run a query, and block until it has a result; see `MachineRouter.query`."""
-        return self.gate.run(self._ask, self.router.timeout_s, (query, decode, schema_error))
+        asked = query, decode, schema_error
+        return self.gate.run(self._ask, self.router.timeout_s, asked, self.load.parallel)
 
     def _ask(self, asked: tuple[bytes, Decode, Exception | None], waited_s: float) -> ApplyResult:
         query, decode, schema_error = asked

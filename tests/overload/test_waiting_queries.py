@@ -1,0 +1,81 @@
+"""Queries that the node runs side by side are an overload only while its process computes."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+
+import pytest
+from connect.variants import BytesCounter, finished
+from support.polling import until
+from support.variants import usually
+
+from dengine_sm import ClientError, Machine, connect, connect_async, query
+from dengine_sm._base import threads
+from dengine_sm._base.overload import gate, idle, rule
+from dengine_sm._connect.calls import node_load
+
+may_end = threading.Event()
+
+
+class Shop(Machine, strict=True, needs_serve=True):
+    @query
+    def report(self) -> None:
+        may_end.wait(60)
+
+
+class OwnHandler(BytesCounter):
+    def handle_query(self, query):
+        may_end.wait(60)
+        return b""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_idle", [True, False], ids=["idle", "busy"])
+@pytest.mark.parametrize(
+    "way",
+    usually(
+        [f"{how} {to}" for how in ("async", "blocking") for to in ("server", "worker", "own")],
+        "async server",
+        "blocking worker",
+    ),
+)
+@pytest.mark.parametrize("machine", usually([Shop, OwnHandler], Shop))
+def test_timeouts_limit_the_queries_only_of_a_busy_node(
+    tmp_path, monkeypatch, machine, way, is_idle
+):
+    def after_attempt(state, attempt, limit_s):
+        state = rule.after_attempt(state, attempt, limit_s)
+        if attempt.is_late and (is_idle or threading.current_thread().name.startswith("user")):
+            verdicts.append(state)
+        return state
+
+    def reload():
+        while not may_end.is_set():
+            with suppress(ClientError):
+                finished(shop.query(Shop.report if machine is Shop else b""))
+
+    verdicts, connecting = [], connect_async if "async" in way else connect
+    may_end.clear()
+    monkeypatch.setattr(gate, "after_attempt", after_attempt)
+    monkeypatch.setattr(node_load, "_OVERDUE_S", 60)
+    for module in threads, idle:
+        monkeypatch.setattr(module, "_was_idle", lambda *_: is_idle)
+    with ExitStack() as stack:
+        where = tmp_path
+        if "own" not in way:
+            service = stack.enter_context(connect(machine, tmp_path).serve())
+            if "server" in way:
+                where = f"unix:{service._dispatcher().worker.directory.socket}"
+        options = {} if "server" in way or machine is OwnHandler else {"local_queries": False}
+        shop = connecting(machine, where, timeout_s=0.5, **options)
+        stack.callback(lambda: finished(shop.close()))
+        if "own" in way:
+            shop.serve()
+        users = stack.enter_context(ThreadPoolExecutor(4, "user"))
+        stack.callback(may_end.set)
+        for _ in range(4):
+            users.submit(reload)
+
+        until(lambda: any(verdicts) or (is_idle and len(verdicts) >= 12))
+
+        assert any(verdicts) != is_idle
