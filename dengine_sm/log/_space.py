@@ -34,6 +34,8 @@ _WARNING_RATIO = 0.7
 the records normally take up to two thirds of `max_bytes`. This share is higher, so that normal use
 causes no warning.
 """
+_USABLE_RATIO = 0.85
+"""The share of its size limit that a store has for commands; it may reserve the rest."""
 _POLL_S = 1.0
 _MEASURE_S = 30.0
 _STEP_RATIO = 0.02
@@ -110,6 +112,14 @@ class StoreSpace:
     def used_ratio(self) -> float:
         """The part of its limit that the store has used; 0 if that is not known."""
         return _ratio(self.measured)
+
+    async def room_bytes(self) -> float:
+        """Return how much the store could take at most, if it deleted all of its history."""
+        space, published = await measure(self._client.store), self._follower.published
+        needed = self._follower.decoder.stored_since(
+            published[0].position.index if published else 0
+        )
+        return max(0, _USABLE_RATIO * space.limit_bytes - needed) if space else math.inf
 
     async def watch(self) -> None:
         """Measure the store periodically; if it is nearly full, delete history or else warn."""

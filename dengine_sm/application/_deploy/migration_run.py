@@ -127,6 +127,7 @@ class MigrationRun:
         if problems:
             raise ConversionFailed.of(problems[:_MOST_PROBLEMS], _ADVICE)
         self._method.written |= {*self._written_fields(scope)}
+        del scope.machine  # This ends a reference cycle, which would keep all rows in memory.
 
     def _error_of(self, scope: Scope, page: Sequence[_Item]) -> str:
         """Migrate some items atomically; return why that has failed, or else ""."""

@@ -39,6 +39,9 @@ def migration(field: str, /) -> Callable[[F], F]:
     used. The method may run several times before its result commits, so it must have no side
     effects. `after_commit` fails the deploy, because each restore would repeat the task.
 
+    Before the deploy, a query with `readonly=True` runs the migrations in memory, and does so again
+    whenever the data has changed.
+
     Args:
         field: the stored name of a field of the machine, or the path to a field of its records,
             such as `"customers.home.street"`. A path does not name the lists, dicts and unions

@@ -574,6 +574,8 @@ class Evaluator:
         effect may still commit.
         """
         *parts, last = effect.entries(self._node, self._context.max_entry_bytes)
+        if parts and self._deployer.is_migrating:
+            self._evaluation.rows.take()  # This frees the rows before applying decodes them again.
         # The early parts commit no command, so only the last entry can have an unknown outcome.
         for part in parts:
             if not (result := await self._append(part)).succeeded:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from typing import Any
 
 from dengine_sm.errors import DEngineError
@@ -69,6 +70,11 @@ class NodeContext:
         if polling is not None and index > self._applier.applied.index:
             polling.hurry()
         await self._applier.wait_applied(index)
+
+    async def log_room_bytes(self) -> float:
+        """Return how much the log could take at most before its next snapshot, if that is known."""
+        log = self._core.log_abilities.cluster
+        return await log.store_space().room_bytes() if log else math.inf
 
     async def reaches_log(self) -> bool:
         """Tell whether the shared log answers promptly; if so, wait until it is all applied."""
