@@ -242,7 +242,7 @@ def run(
     with ExitStack() as stack:
         urls: list[str] = []
         if {"url", "url-index"} & {*parts}:
-            from benchmarks.replicas import postgres  # the measured processes need no ORM
+            from benchmarks.local_postgres import postgres  # the measured processes need no ORM
 
             names = (f"shop{rows}" for rows in row_counts)
             urls += stack.enter_context(postgres(directory, *names))

@@ -33,6 +33,7 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from benchmarks.arrivals import Latencies, play, schedule, summary
+from benchmarks.local_postgres import postgres
 from benchmarks.measure import (
     ROUNDS,
     answers,
@@ -45,7 +46,6 @@ from benchmarks.measure import (
 )
 from benchmarks.orm import OrmStore, Shop, ShopStore
 from benchmarks.proxy import serve_proxy
-from benchmarks.replicas import postgres
 from dengine_sm import connect
 
 ROUND_S = 1.0

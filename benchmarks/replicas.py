@@ -13,18 +13,14 @@ from __future__ import annotations
 import argparse
 import os
 import random
-import socket
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import partial
 from itertools import count
 from multiprocessing.connection import Connection as Pipe
 from pathlib import Path
-from urllib.parse import urlsplit
 
-from dengine_sm_postgres._local import LocalServer
-
+from benchmarks.local_postgres import postgres
 from benchmarks.measure import ask, command_line, compare_each, process
 from benchmarks.orm import OrmStore, Shop, ShopStore
 from dengine_sm import connect
@@ -82,22 +78,6 @@ def _compare_calls(root: Path, url: str, orders: int, round_s: float) -> None:
             ours = {name: partial(ask, [pipe], [kind]) for name, pipe in pipes.items()}
             compare_each(ours, peer, "SQLAlchemy on PostgreSQL")
     orm.close()
-
-
-@contextmanager
-def postgres(directory: Path, *names: str) -> Iterator[list[str]]:
-    """Start a server, and yield the URLs of some new databases in it."""
-    directory.chmod(0o711)  # under root, the server runs as another user
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
-    server = LocalServer(directory / "postgres", port)
-    server.create()
-    server.start()
-    try:
-        server.sql(*(f"CREATE DATABASE {name}" for name in names))
-        yield [urlsplit(server.dsn())._replace(path=name).geturl() for name in names]
-    finally:
-        server.stop()
 
 
 def run(directory: Path, orders: int = ORDERS, round_s: float = ROUND_S) -> None:

@@ -30,8 +30,8 @@ from multiprocessing.connection import Connection as Pipe
 from pathlib import Path
 from typing import Any
 
+from benchmarks.local_postgres import postgres
 from benchmarks.measure import ROUNDS, command_line, compare, process
-from benchmarks.replicas import postgres
 from benchmarks.tpcc_machine import MachineStore
 from benchmarks.tpcc_orm import OrmStore
 from benchmarks.tpcc_workload import MIX, TABLES, Call, Inputs, UnknownItem
