@@ -72,7 +72,7 @@ class Watchdog:
             self.running = None
 
     def note_progress(self) -> None:
-        """Measure the time of the running code anew, because it has shown that it does not hang."""
+        """Measure the time of the running code from now on, since it has made progress."""
         if running := self.running:
             self.running = running[0], running[1]
 
