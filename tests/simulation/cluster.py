@@ -228,10 +228,13 @@ class Cluster(logging.Handler):
 
     async def ask(self, work):
         """Await `work(host)` on one random host after the other, until one answers."""
+        end_s = now() + _LONGEST_S / 6
         while True:
-            with suppress(DEngineError, ConnectionError, TimeoutError):
+            try:
                 async with asyncio.timeout(15):
                     return await work(dice().choice(self.hosts))
+            except (DEngineError, ConnectionError, TimeoutError) as exc:
+                Promise.RECOVERS.check(now() < end_s, f"a call that keeps failing with {exc!r}")
             await asyncio.sleep(0.5)
 
     def note(self, text):

@@ -129,7 +129,7 @@ class Faults:
             await asyncio.sleep(dice().uniform(0, 5))
 
     KINDS = lose_requests, deafen, cut_off, outage, pause, restart, kill, kill_all
-    KINDS += set_clock, set_servers_clock, burst, deploy
+    KINDS += set_clock, set_servers_clock, burst, burst, deploy, deploy
 
 
 async def run_with_faults(workload_class, cluster):

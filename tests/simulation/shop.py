@@ -16,6 +16,7 @@ from simulation.world import current, dice, now
 
 from dengine_sm import (
     Machine,
+    Part,
     RateLimit,
     Rejected,
     RetryAfter,
@@ -23,6 +24,7 @@ from dengine_sm import (
     command,
     current_task,
     every,
+    migration,
     on_failure,
     query,
     task,
@@ -85,7 +87,7 @@ def exhaust_memory() -> None:
     world.sleep(1)
 
 
-class Orders(Machine, strict=True, key_retention=KEY_S * SECOND):
+class Orders(Part):
     placed: dict[int, tuple[int, float]]
     events: list[tuple[str, int, float]]
     deadlines: dict[int, float]
@@ -100,6 +102,7 @@ class Orders(Machine, strict=True, key_retention=KEY_S * SECOND):
             Promise.TIMERS_FIRST.check(not overdue, f"overdue timers of the orders {overdue}")
         if order not in self.placed:
             self.placed[order] = len(self.placed) + 1, now()
+            self._set_price(order)
             self.call_later(HOLD_S * SECOND, Orders.release, order)
             self.cancel(self.call_later(SECOND, Orders.release, -order))
             if order % 2:
@@ -177,12 +180,42 @@ class Orders(Machine, strict=True, key_retention=KEY_S * SECOND):
         return [(one.name, one.state) for one in pending_tasks(self) if one.state != "failed"]
 
 
+_OPTIONS = {"strict": True, "data_name": "Shop", "key_retention": KEY_S * SECOND}
+
+
+class InEuros(Orders, Machine, **_OPTIONS):
+    euros: dict[int, int]
+
+    def _set_price(self, order):
+        self.euros[order] = order
+
+    @query
+    def prices(self) -> dict[int, int]:
+        return {order: 100 * euros for order, euros in self.euros.items()}
+
+
+class InCents(Orders, Machine, **_OPTIONS):
+    cents: dict[int, int]
+
+    @migration("euros")
+    def to_cents(self, order: int, old: int) -> None:
+        world.sleep(0.2)  # so that faults can meet the migration
+        self.cents[order] = self.cents.get(order, 0) + 100 * old
+
+    def _set_price(self, order):
+        self.cents[order] = 100 * order
+
+    @query
+    def prices(self) -> dict[int, int]:
+        return dict(self.cents)
+
+
 def tasks_on(host):
     return host.service.node._core.manager.machine.state.tasks
 
 
 class Shop(Workload):
-    releases = (Orders,)
+    releases = InEuros, InCents
 
     def __init__(self, cluster):
         super().__init__(cluster)
@@ -282,6 +315,8 @@ class Shop(Workload):
             Promise.SAME_STATE.check(is_same, f"another state on {host.name}")
             placed, events = later
         Promise.DURABLE.check_equal(self._answers, {k: one[0] for k, one in placed.items()})
+        prices = await self.cluster.ask(lambda host: host.query("prices"))
+        Promise.DEPLOY.check_equal({order: 100 * order for order in placed}, prices)
         times = defaultdict(lambda: defaultdict(list))
         for what, number, at_s in events:
             times[what][number].append(at_s)
