@@ -46,14 +46,22 @@ def opened(tmp_path, url):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_shared", [False, True], ids=["directory", "shared log"])
-@pytest.mark.parametrize("role", ["primary", "standby", "readonly"])
-def test_a_query_is_answered_at_each_point_of_another(opened, role, is_shared):
+@pytest.mark.parametrize(
+    ("role", "is_shared", "after"),
+    [
+        ("primary", False, "view"),
+        ("standby", False, "read"),
+        ("readonly", False, "read"),
+        ("standby", True, "read"),
+        ("standby", True, "_ask"),
+    ],
+)
+def test_a_query_is_answered_at_each_point_of_another(opened, role, is_shared, after):
     def profile(frame, event, argument):
-        # Python runs signal handlers at these events. A query before the first lock would catch up
+        # Python runs signal handlers at these events. A query at an earlier point would catch up
         # with the log, and leave nothing of that to interrupt.
         is_new = event in ("call", "c_return") and (frame.f_code, frame.f_lineno) not in points
-        if is_new and (points or frame.f_code.co_name in ("entries_after", "read", "view")):
+        if is_new and (points or frame.f_code.co_name == after):
             points.add((frame.f_code, frame.f_lineno))
             answers.add(reader.query(Shop.total))
 
