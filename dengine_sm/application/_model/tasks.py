@@ -432,6 +432,10 @@ def task(
     In a cluster, one node runs all tasks. Another takes over about 5 s after it dies, or to run a
     task that only newer code has. After an outage of the log, the node has 10 s to reconnect first.
 
+    An attempt's outcome commits after the commands that it has sent through the service's
+    connection, so it waits in a busy node. No task begins while 256 outcomes wait, because a crash
+    would repeat them. A task that has a free slot when a stop comes still begins.
+
     If the process dies during a task, that is no failed attempt, but the node counts the crash:
 
     - After the first, it logs the names of the interrupted tasks, and runs them again.
@@ -463,7 +467,7 @@ def task(
         max_retry_delay: the longest pause; unless given, 5 minutes or a longer `retry_delay`.
         concurrency: gives the function so many slots of its own, in the whole cluster. It is no
             lock: an attempt may run on after its `timeout` or its `shutdown_grace`, and while its
-            node is cut off.
+            node is cut off, paused, or runs one command for over 2 s.
         rate_limit: spaces the starts of attempts, over all functions that have the same object.
         shutdown_grace: how long a stopping node waits for a running attempt; 2 s unless given. Like
             `timeout`, it is real time in a sandbox too. When `auto_restore` hands the service to
