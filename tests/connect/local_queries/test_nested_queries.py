@@ -36,8 +36,10 @@ def opened(tmp_path, url):
         where = url if is_shared else tmp_path / "data"
         reader = primary = stack.enter_context(connect(Shop, where).serve())
         primary.execute(Shop.order)
-        if role != "primary":
-            reader = stack.enter_context(connect(Shop, where, readonly=role == "readonly"))
+        if role == "standby":
+            reader = stack.enter_context(connect(Shop, where).serve())
+        elif role == "readonly":
+            reader = stack.enter_context(connect(Shop, where, readonly=True))
         assert reader.query(Shop.total) == 1
         return primary, reader
 
