@@ -50,7 +50,9 @@ class TaskCalls:
         coroutines.
         """
         self.sending: set[object] = set()
-        """The task's commands and batches that a connection has accepted, and not answered yet."""
+        """The task's commands that a connection has accepted, and has not answered yet. The task's
+        outcome goes straight to the node, and must not overtake the connection's queue.
+        """
         self._dropped: list[Call] = []
         self._has_ended = False
         self._lock = threading.RLock()
@@ -98,18 +100,6 @@ class TaskCalls:
 
 
 TASK_CALLS: ContextVar[TaskCalls | None] = ContextVar("task calls", default=None)
-
-
-def note_sending(command: object) -> Callable[[], None] | None:
-    """Note that a task gives a command to a connection; return what notes the end of that call.
-
-    The task's outcome goes straight to the node, and must not overtake the connection's queue.
-    Outside of a task, the result is None.
-    """
-    if (calls := TASK_CALLS.get()) is None:
-        return None
-    calls.sending.add(command)
-    return partial(calls.sending.discard, command)
 
 
 class _StandIn:

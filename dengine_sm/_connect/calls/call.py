@@ -7,6 +7,7 @@ from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, ClassVar
 
 from dengine_sm._base.overload.shed import is_spared
+from dengine_sm._base.unawaited import TASK_CALLS
 from dengine_sm._base.waiters import Waiter
 
 if TYPE_CHECKING:
@@ -41,6 +42,8 @@ class Call(ABC):
     """Whether the call comes from a task. The election of the primary worker ranks processes that
     send commands above those that only read, and the commands of tasks do not count for that.
     """
+    sending: set[object] | None = None
+    """For a task's call: its `TaskCalls.sending`, which the call has to leave at its end."""
     is_typed: ClassVar[bool] = False
     """Whether this is a command of a `Machine`. Its rejections have a known encoding, so the queue
     can recognize those that call for a retry, such as an expired session.
@@ -52,6 +55,12 @@ class Call(ABC):
         """Whether an overload neither holds the call back nor sheds it. That is so for a task's
         call, a row of a batch, and a call that is sent again because it may have run.
         """
+
+    def hold_outcome(self) -> None:
+        """Keep the outcome of the running task, if there is one, from overtaking this call."""
+        if (task := TASK_CALLS.get()) is not None:
+            self.sending = task.sending
+            self.sending.add(self)
 
     @abstractmethod
     def encoded(self) -> bytes:

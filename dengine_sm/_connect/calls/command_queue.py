@@ -143,10 +143,14 @@ class CommandQueue:
         with self._lock:
             if self.is_closing:
                 raise closed(is_known=not call.may_have_run)
+            if call.is_spared:
+                call.hold_outcome()
             self._append([call])
 
     def add_to(self, series: Series, call: Call) -> None:
         """Queue a call behind the other calls of a series, unless that has stopped."""
+        if call.is_spared:
+            call.hold_outcome()
         call.series, call.is_spared = series, True
         with self._lock:
             series.is_stopped |= self.is_closing
@@ -175,6 +179,8 @@ class CommandQueue:
             call.is_abandoned = True
             self._spared.pop(call, None)
             self._waiting.pop(call, None)
+        if call.sending:
+            call.sending.discard(call)
 
     def stop(self, series: Series, calls: Iterable[Call]) -> None:
         """Abandon the calls of a series that have no outcome yet, and send no later ones."""

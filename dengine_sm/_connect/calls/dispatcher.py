@@ -10,7 +10,6 @@ from typing import Any, Protocol
 
 from dengine_sm._base.loop_thread import LoopThread, limit_of, too_late
 from dengine_sm._base.overload.gate import Gate
-from dengine_sm._base.unawaited import note_sending
 from dengine_sm._base.waiters import Deadlines
 from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.command_socket import SocketPool
@@ -108,7 +107,6 @@ class Dispatcher(LoopThread):
                 self._command_socket.put_back(socket)
         if outcome is None:
             call.waiter = waiter = queue.SimpleQueue[Any]()
-            note_end = call.is_spared and note_sending(call)
             try:
                 self._queue.add(call)
                 left_s = call.began_s + self._limit_s - time.monotonic()
@@ -121,8 +119,8 @@ class Dispatcher(LoopThread):
             finally:
                 if outcome is None:
                     self._queue.abandon(call)
-                if note_end:
-                    note_end()
+                elif call.sending:
+                    call.sending.discard(call)
         if isinstance(outcome, ApplyResult):
             return outcome
         raise self.for_caller(outcome or too_late(self.router.timeout_s, call.may_have_run))
@@ -130,7 +128,7 @@ class Dispatcher(LoopThread):
     async def execute_async(self, call: Call) -> ApplyResult:
         """Commit a command at most once, without blocking the caller's event loop."""
         call.waiter = waiter = asyncio.get_running_loop().create_future()
-        outcome, note_end = None, call.is_spared and note_sending(call)
+        outcome = None
         try:
             self._queue.add(call)
             outcome = await self._deadlines.wait(waiter)
@@ -140,8 +138,8 @@ class Dispatcher(LoopThread):
         finally:
             if outcome is None:
                 self._queue.abandon(call)
-            if note_end:
-                note_end()
+            elif call.sending:
+                call.sending.discard(call)
         if isinstance(outcome, ApplyResult):
             return outcome
         raise self.for_caller(outcome or too_late(self.router.timeout_s, call.may_have_run))

@@ -89,6 +89,8 @@ class Series:
                 self.is_stopped, self.stopped_by = True, self.stopped_by or call
         elif not isinstance(final, ResultLostError | TypeError):
             self.is_stopped = True
+        if call.sending:  # the caller may be stuck in its input, and collect nothing
+            call.sending.discard(call)
         self.ended.append((call, final))  # last, because the caller's thread reads `stopped_by`
         self._has_progressed = True
 
@@ -100,6 +102,8 @@ class Series:
                 text = f"{cause}; a retry would have put the command behind a later one"
                 outcome = failure(text, "ABORTED", is_known=not call.may_have_run)
                 self.is_stopped = True
+            if call.sending:
+                call.sending.discard(call)
             self.ended.append((call, outcome))
         self._repeated.clear()
         self._has_progressed = True

@@ -10,7 +10,6 @@ from queue import Empty, SimpleQueue
 from typing import Any
 
 from dengine_sm._base.loop_thread import limit_of, too_late
-from dengine_sm._base.unawaited import note_sending
 from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.dispatcher import Dispatcher
 from dengine_sm._connect.calls.errors import failure
@@ -107,7 +106,6 @@ class SeriesCaller:
     @contextmanager
     def _running(self) -> Iterator[None]:
         """Let a close wait for the block. If the block is interrupted, send no more commands."""
-        note_end = note_sending(self._series)
         try:
             self._dispatcher.running_series.add(self._series)
             yield
@@ -117,8 +115,6 @@ class SeriesCaller:
             raise
         finally:
             self._dispatcher.running_series.discard(self._series)
-            if note_end:
-                note_end()
 
     def _may_read(self) -> bool:
         series = self._series
@@ -182,6 +178,7 @@ class SeriesCaller:
         """Give an error to each call that has no outcome, and that the queue will not send."""
         self._collect()
         for call, position in self._open.items():
+            self._queue.abandon(call)
             self._outcomes[position] = self._dispatcher.for_caller(error_of(call))
         self._open.clear()
 

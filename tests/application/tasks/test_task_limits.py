@@ -444,3 +444,17 @@ def test_an_outcome_waits_for_a_command_in_the_connections_queue(
         until(lambda: service.query(app.App.left) == [("failed", 1)])
 
     assert first_report == {}
+
+
+def test_a_task_whose_batch_waits_for_its_input_times_out(app_of, tmp_path):
+    def rows():
+        yield (0,)
+        app.gate.acquire()
+
+    app = app_of(bulk="attempts=1, timeout=timedelta(seconds=0.2)", is_open=True)
+    app.step = lambda _: service.execute_many(app.App.add, rows())
+    with connect(app.App, tmp_path) as service, service.serve():
+        service.execute(app.App.add, 1)
+
+        assert until(lambda: service.query(app.App.left) == [("failed", 1)])
+        app.gate.release()
