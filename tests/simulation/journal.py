@@ -52,7 +52,7 @@ class Journal(Workload):
     def __init__(self, cluster):
         super().__init__(cluster)
         cluster.snapshot_bytes = 3000
-        self._numbers, self._positions = count(1), {}
+        self._numbers, self._positions, self._longest = count(1), {}, []
 
     async def step(self):
         async def propose(node):
@@ -64,8 +64,10 @@ class Journal(Workload):
             result = await dice().choice(self.cluster.hosts).call(propose)
             self._positions[number] = int(result.value)
         known = max(self._positions.values(), default=0)
-        seen = len(await self.cluster.ask(_lines_on))
-        Promise.FRESH_READ.check(seen >= known, f"{seen} of {known} lines")
+        seen = await self.cluster.ask(_lines_on)
+        Promise.FRESH_READ.check(len(seen) >= known, f"{len(seen)} of {known} lines")
+        shorter, self._longest = sorted([seen, self._longest], key=len)
+        Promise.SAME_STATE.check(shorter == self._longest[: len(shorter)], "different lines")
 
     async def write(self, host):
         await host.call(lambda node: node.propose(b"compute"))

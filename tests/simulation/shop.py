@@ -284,7 +284,7 @@ class Shop(Workload):
         await host.execute("compute", 0.2)
 
     async def finish(self):
-        await asyncio.sleep(5)
+        await asyncio.sleep(12)  # a former holder of the task lease waits before it reports
         await self.cluster.ask(self.check_crash_counts)
         self._is_finishing = True
         for _ in range(50):

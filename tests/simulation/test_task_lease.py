@@ -35,10 +35,10 @@ async def test_a_running_task_stays_on_its_host(cluster, load, at):
 async def test_tasks_start_at_their_rate_on_a_busy_host(cluster):
     [host] = await open_office(cluster, 1, lambda _: asyncio.sleep(0.1))
 
-    await asyncio.gather(host.execute("add", "paced_job", 150), burst(host, 40, 0.1))
+    await asyncio.gather(host.execute("add", "paced_job", 300), burst(host, 70, 0.1))
 
-    assert len(cluster.begun) == 150
-    assert 2.9 < cluster.begun[-1][1] - cluster.begun[0][1] < 3.1
+    assert len(cluster.begun) == 300
+    assert 5.9 < cluster.begun[-1][1] - cluster.begun[0][1] < 6.1
 
 
 @scenario
@@ -77,7 +77,7 @@ async def test_a_holder_that_returns_takes_its_counts_back(cluster, fault):
         [holder] = [one for one in cluster.hosts if f"/{one.name}-" in name]
         with getattr(holder, fault)():
             await asyncio.sleep(7)
-        await asyncio.sleep(5)
+        await asyncio.sleep(15)
         assert name != tasks_on(holder).runner()[0]
         assert [deaths for _, deaths, _ in tasks_on(holder).deaths()] == [1]
     cluster.begun.clear()
@@ -106,6 +106,39 @@ async def test_a_task_that_silences_its_process_is_quarantined(cluster, name, co
     [survivor] = [host for host in hosts if host.service not in victims]
     assert [stored[3] for _, stored in tasks_on(survivor).items()] == [{"number": count // 2}]
     assert tasks_on(survivor).describe()["parked"] == name
+
+
+@scenario
+async def test_so_is_a_task_that_stalls_its_process_before_it_kills_it(cluster):
+    async def work(_):
+        service = current().process
+        cluster.loop.call_soon_threadsafe(cluster.loop.call_later, 7, service.thaw)
+        service.freeze()
+        await asyncio.sleep(8)
+        service.host.kill()
+
+    hosts = await open_office(cluster, 4, work)
+
+    with suppress(ConnectionError):
+        await hosts[0].execute("add", "lone_job", 1)
+    await asyncio.sleep(30)
+
+    [survivor] = [host for host in hosts if host.service.is_ready]
+    assert tasks_on(survivor).describe()["parked"] == "lone_job"
+
+
+@scenario
+async def test_a_stop_during_a_burst_repeats_no_finished_task(cluster):
+    [host] = await open_office(cluster, 1, lambda _: asyncio.sleep(0.1))
+    await host.execute("add", "paced_job", 8)
+    busy = asyncio.create_task(burst(host, 30, 0.2))
+    await asyncio.sleep(2)
+
+    await asyncio.gather(host.stop(), busy)
+    await host.start()
+    await asyncio.sleep(1)
+
+    assert len(cluster.begun) == 8
 
 
 @pytest.mark.parametrize(("name", "free"), [("blocking_job", 2), ("lone_job", 1), ("paced_job", 1)])

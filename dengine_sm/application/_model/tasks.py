@@ -433,8 +433,9 @@ def task(
     task that only newer code has. After an outage of the log, the node has 10 s to reconnect first.
 
     An attempt's outcome commits after the commands that it has sent through the service's
-    connection, so it waits in a busy node. No task begins while 256 outcomes wait, because a crash
-    would repeat them. A task that has a free slot when a stop comes still begins.
+    connection, so it waits in a busy node. No task begins while 256 outcomes wait, or 4,096 under
+    a `rate_limit`, because a crash would repeat them. A task that has a free slot when a stop comes
+    still begins.
 
     If the process dies during a task, that is no failed attempt, but the node counts the crash:
 
@@ -452,8 +453,8 @@ def task(
     save a commit, it does not record a task's first start, so the first crash may go uncounted. A
     process that exits normally, or closes its connection, has not crashed. One that a signal ends
     has, but that only delays the task. A node that loses the task lease counts as crashed until it
-    reports again. Soon after a takeover, a crash also counts for the tasks that a `rate_limit`
-    would have started within a second.
+    reports again, which it does when the attempts have ended, or 10 s after its return. Soon after
+    a takeover, a crash also counts for the tasks that a `rate_limit` would start within a second.
 
     To find a function that has moved, the node imports the module that it was in, and the modules
     that commands import in their bodies.

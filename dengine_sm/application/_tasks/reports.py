@@ -8,6 +8,8 @@ it takes or renews the lease, and announces tasks. One report of each kind can b
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
 from typing import Any, NamedTuple, Protocol
@@ -20,6 +22,11 @@ from dengine_sm.application._tasks.slots import Slots
 from dengine_sm.contract import EvaluationContext
 
 Commit = Callable[[bytes], Awaitable[object]]
+
+_SURVIVAL_S = 10.0
+"""How long a former holder of the lease has to live on before it takes back the counts of running
+attempts. A task that exhausts the memory first stalls its process, and kills it soon afterwards.
+"""
 
 
 class _SupportsOvertaking(Protocol):
@@ -62,6 +69,8 @@ class Reports:
         self._of_lease: _LeaseReport | None = None
         self._charged: set[Any] = set()
         """The keys of the tasks that the log may charge with a death of this process."""
+        self._lost_s = math.inf
+        """When this node has noticed that it owes counts."""
 
     @property
     def is_lease_pending(self) -> bool:
@@ -78,6 +87,21 @@ class Reports:
                 self._slots.end_report(())
                 raise
 
+    def queue_all_outcomes(self) -> None:
+        """Report all outcomes now, for a stop; a repeated outcome finds its task gone."""
+        if self._of_outcomes and self._of_outcomes[0].cancel():  # it commits all the same
+            self._of_outcomes = None
+        self.settle()
+        self.send_outcomes()
+
+    def _has_survived(self) -> bool:
+        """Tell whether this node owes counts, and may take them back now."""
+        if not self.owes_counts():
+            self._lost_s = math.inf
+            return False
+        self._lost_s = min(self._lost_s, time.monotonic())
+        return time.monotonic() - self._lost_s >= _SURVIVAL_S or not self._slots.charge()[1]
+
     def owes_counts(self) -> bool:
         """Tell whether another node has taken the lease, and counts this process as dead."""
         return bool(self._charged) and not self._lease.is_own()
@@ -92,13 +116,13 @@ class Reports:
         if not self._node:
             return False
         is_holder = self._lease.is_held and self._lease.is_own()
-        return self._slots.charge()[0] != tasks.deaths() if is_holder else self.owes_counts()
+        return self._has_survived() or (is_holder and self._slots.charge()[0] != tasks.deaths())
 
     def send_lease(self, tasks: Tasks) -> None:
         """Report about the lease, and announce the attempts that wait for that."""
         lease, (deaths, charged) = self._lease, self._slots.charge()
         retried = [key for key in self._slots.unannounced() if state_of(key) == "parked"]
-        survived = [*self._charged] if self.owes_counts() else []
+        survived = [*self._charged] if self._has_survived() else []
         gives_up, lease.gives_up = lease.gives_up, False
         # Parking a task again commits its next back-off, before its retry may kill the process.
         report = encode([self._node, [(key, "", key[0]) for key in retried]])

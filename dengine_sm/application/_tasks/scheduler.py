@@ -278,6 +278,7 @@ class TaskRunner:
             await asyncio.sleep(_FINISH_POLL_S)
         self._slots.stop_charging()
         with suppress(DEngineError):
+            self._reports.queue_all_outcomes()  # a busy node commits them before it closes
             await self._end_lease()
 
     async def _end_lease(self) -> None:

@@ -21,6 +21,8 @@ from dengine_sm.application._tasks.turns import Demand, choose, next_start_ms
 
 MOST_UNREPORTED = 256
 """No task begins while so many outcomes wait for the next report, since a crash repeats them."""
+_MOST_UNREPORTED_AT_A_RATE = 4096
+"""The same limit for the tasks with a rate limit, which have to keep their rate through a burst."""
 _AHEAD = timedelta(seconds=1)
 """How far ahead a report announces the starts under a rate limit. With one commit for each start, a
 busy node could not keep the rate.
@@ -183,7 +185,10 @@ class Slots:
             return [key for key, one in self.attempts.items() if one.stage is Stage.UNANNOUNCED]
 
     def charge(self) -> tuple[list[list[Any]], set[Any]]:
-        """Return the counts of deaths to commit, and the keys that they charge in advance."""
+        """Return the counts of deaths to commit, and the keys that they charge in advance.
+
+        No other task counts as announced afterwards, because the next report takes its charge back.
+        """
         with self.lock:
             charged = {
                 key: one.code
@@ -235,11 +240,14 @@ class Slots:
 
     def _give_slot(self, now_ms: int) -> Attempt | None:
         quarantine, unreported = self._quarantine, len(self.outcomes) - self._reported
-        is_full = unreported >= MOST_UNREPORTED or len(self.attempts) >= quarantine.most_running
-        if is_full or self.is_finishing:
+        if len(self.attempts) >= quarantine.most_running or self.is_finishing:
             return None
         while True:
             fronts, demands = self._demands()
+            if unreported >= MOST_UNREPORTED:
+                if not self._allowed_ms or unreported >= _MOST_UNREPORTED_AT_A_RATE:
+                    return None
+                demands = [d if d.rate_limit else d._replace(ready_ms=math.inf) for d in demands]
             if not demands or (at := choose(demands, now_ms)) is None:
                 return None
             lane, key, task = fronts[at]
