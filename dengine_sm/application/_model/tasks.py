@@ -422,8 +422,9 @@ def task(
     slot goes to the function with the fewest running tasks.
 
     Each attempt begins with no context variables but its trace and the service's `decimal` context.
-    Django's database connections are renewed around each attempt, as around a request. Each running
-    task has connections of its own, also an async one.
+    Django's database connections are renewed around each attempt, as around a request. Async tasks
+    share the connections of Django's async ORM. One that has expired stays open while it has a
+    cursor or a transaction, and also while other async tasks run, unless a statement has failed.
 
     Under `connect`, async tasks share an event loop of their own, so one that blocks delays only
     other async tasks. Their timeouts count from when they begin. Under `serve(share_loop=True)`,

@@ -60,7 +60,6 @@ class Workers:
         self._verdicts = Verdicts(is_strict=state.newest.__is_strict__)
         self._decimal_context = service_context()
         self._loop, self._task_loop = asyncio.get_running_loop(), TaskLoop()
-        self._orm_threads = django_connections.OrmThreads()
         self.missing: dict[Any, tuple[str, str]] = {}
         """The name of each task that this program cannot run, and the reason, by task key. Trying
         such a task does not count as an attempt.
@@ -198,7 +197,7 @@ class Workers:
                 attempt.began_s, attempt.waits_for_loop = time.monotonic(), False
                 attempt.cancel = cancel
             try:
-                await self._orm_threads.lend_to(work)
+                await django_connections.renewing(work)
             except BaseException as exc:
                 ended.put(self._error_on_loop(exc))
                 if isinstance(exc, KeyboardInterrupt | GeneratorExit):
@@ -235,7 +234,7 @@ class Workers:
         try:
             with span:
                 if inspect.isawaitable(result := self._call(attempt, stored)):
-                    await self._orm_threads.lend_to(result)
+                    await django_connections.renewing(result)
         except GeneratorExit:
             raise  # the garbage collector has found this coroutine, after its loop was closed
         except BaseException as exc:  # also `SystemExit`, which would end the event loop

@@ -66,59 +66,94 @@ import asyncio, sys
 import django, psycopg
 from asgiref.sync import sync_to_async
 from django.conf import settings
-from django.db import connection
-from dengine_sm import Machine, after_commit, command, connect_async, task
+from django.db import Error, connection, connections, transaction
+from dengine_sm import Machine, after_commit, command, connect_async, query, task
+from dengine_sm.application import pending_tasks
 
 options = psycopg.conninfo.conninfo_to_dict(sys.argv[1])
 database = {"ENGINE": "django.db.backends.postgresql", "NAME": options.pop("dbname")}
-settings.configure(DATABASES={"default": database | {"OPTIONS": options}})
+memory = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
+settings.configure(DATABASES={"default": database | {"OPTIONS": options}, "memory": memory})
 django.setup()
-pids = []
+PID, KILL = "SELECT pg_backend_pid()", "SELECT pg_terminate_backend(pg_backend_pid())"
+results, running = [], []
 
 @sync_to_async
-def note_session():
-    with connection.cursor() as cursor:
-        cursor.execute("SELECT pg_backend_pid()")
-        pids.append(cursor.fetchone()[0])
+def sql(statement, alias="default"):
+    try:
+        with connections[alias].cursor() as cursor:
+            cursor.execute(statement)
+            return cursor.description and cursor.fetchone()[0]
+    except Error:
+        return "failed"
 
-async def noted(count):
-    while len(pids) < count:
-        await asyncio.sleep(0.005)
+@sync_to_async
+def open_cursor():
+    (cursor := connection.chunked_cursor()).execute("SELECT 7")
+    return cursor
 
 @task
 async def long() -> None:
-    await note_session()
-    await noted(7)
-    await note_session()
+    running.append(await sql(PID))
+    while running:
+        await asyncio.sleep(0.005)
 
-@task(concurrency=1)
-async def short() -> None:
-    await noted(1)
-    await note_session()
+@task
+async def short(statement: str, alias: str) -> None:
+    results.append(await sql(statement, alias))
 
-@task(concurrency=1)
-def wrapped() -> None:
-    return short()
+@task
+def wrapped(statement: str, alias: str) -> None:
+    return short(statement, alias)
 
 class Shop(Machine, needs_serve=True):
     @command
-    def order(self) -> None:
-        for one in [long, *[short, wrapped] * 3]:
-            after_commit(one)
+    def order(self, name: str, arguments: list[str]) -> None:
+        after_commit(globals()[name], *arguments)
+
+    @query
+    def pending(self) -> int:
+        return len([*pending_tasks(self)])
+
+async def run(statement, alias="default", name="short"):
+    await shop.execute(Shop.order, name, [statement, alias])
+    while await shop.query(Shop.pending) > len(running):
+        await asyncio.sleep(0.005)
+    return results.pop()
 
 async def main():
-    shop = connect_async(Shop, sys.argv[2])
     async with shop.serve(share_loop=sys.argv[3] == "True"):
-        await shop.execute(Shop.order)
-        await noted(8)
-    print(len({*pids}), pids[0] == pids[-1])
+        await sql("CREATE TABLE stock AS SELECT 5", "memory")
+        assert await run("SELECT * FROM stock", "memory") == 5, "tasks share the program's thread"
+        for name in "short", "wrapped":
+            assert await run(PID, name=name) != await run(PID, name=name), "a session expires"
 
+        await sync_to_async((atomic := transaction.atomic()).__enter__)()
+        assert await sql(PID) == await run(PID), "a transaction keeps its session"
+        await sync_to_async(atomic.__exit__)(None, None, None)
+
+        cursor = await open_cursor()
+        assert await run("SELECT nothing") == "failed"
+        assert await sync_to_async(cursor.fetchone)() == (7,), "a cursor keeps its session"
+        assert await run(KILL) == "failed" != await run(PID), "but not a broken one"
+
+        await shop.execute(Shop.order, "long", [])
+        while not running:
+            await asyncio.sleep(0.005)
+        assert [await run(PID)] == running, "tasks that overlap need only one session"
+        await run("SET default_transaction_read_only = on")
+        write = "CREATE TEMPORARY TABLE receipts ()"
+        assert await run(write) == "failed" != await run(write), "a session that fails is replaced"
+        running.clear()
+    print("passed")
+
+shop = connect_async(Shop, sys.argv[2])
 asyncio.run(main())
 """
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("shares", [True, pytest.param(False, marks=pytest.mark.exhaustive)])
-def test_each_async_task_has_one_session_of_its_own(postgres_dsn, tmp_path, shares):  # noqa: F811
+def test_async_tasks_share_a_session_that_is_renewed_when_free(postgres_dsn, tmp_path, shares):  # noqa: F811
     with python("-c", OVERLAPPING, postgres_dsn, str(tmp_path), str(shares)) as service:
-        assert service.stdout.read() == "7 True\n"
+        assert service.stdout.read() == "passed\n"
