@@ -24,7 +24,7 @@ T = TypeVar("T")
 _USUAL_THREADS, _MOST_THREADS = 4, 256
 _WAIT_S, _QUICK_S = 0.05, 0.005
 _QUERY = "dengine-sm-query"
-_IDLE_SHARE = 0.1
+_IDLE_SHARE, _SAMPLE_S = 0.1, 0.25
 _BUSY_SHARE, _STUCK_S = 0.25, 1.0
 """In an overload, the pool grows only if the process uses less than this part of a core, or if no
 query has ended for this time.
@@ -179,6 +179,13 @@ def _was_idle(since_s: float, cpu_s: float) -> bool:
     """Tell whether this process has hardly computed for a while, given both times back then."""
     took_s = time.monotonic() - since_s
     return took_s > 4 * _WAIT_S and time.process_time() - cpu_s < _IDLE_SHARE * took_s
+
+
+async def measure_parallel() -> int:
+    """Return how many queries can run without slowing each other; 0 while the process computes."""
+    began = time.monotonic(), time.process_time()
+    await asyncio.sleep(_SAMPLE_S)
+    return _MOST_THREADS if _was_idle(*began) else 0
 
 
 class QueryThreads:

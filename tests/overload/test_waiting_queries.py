@@ -11,7 +11,7 @@ from support.variants import usually
 
 from dengine_sm import ClientError, Machine, connect, connect_async, query
 from dengine_sm._base import threads
-from dengine_sm._base.overload import gate, idle, rule
+from dengine_sm._base.overload import gate, rule
 from dengine_sm._connect.calls import node_load
 
 may_end = threading.Event()
@@ -58,8 +58,7 @@ def test_timeouts_limit_the_queries_only_of_a_busy_node(
     may_end.clear()
     monkeypatch.setattr(gate, "after_attempt", after_attempt)
     monkeypatch.setattr(node_load, "_OVERDUE_S", 60)
-    for module in threads, idle:
-        monkeypatch.setattr(module, "_was_idle", lambda *_: is_idle)
+    monkeypatch.setattr(threads, "_was_idle", lambda *_: is_idle)
     with ExitStack() as stack:
         where = tmp_path
         if "own" not in way:

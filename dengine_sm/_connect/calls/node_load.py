@@ -11,7 +11,7 @@ import time
 from contextlib import suppress
 
 from dengine_sm._base.loop_thread import LoopThread
-from dengine_sm._base.overload.idle import measure_parallel
+from dengine_sm._base.threads import measure_parallel
 from dengine_sm._connect.calls.router import Router
 from dengine_sm.api import node_pb2 as node_pb
 from dengine_sm.client._client import call_service
