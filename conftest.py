@@ -10,10 +10,11 @@ import sys
 import sysconfig
 from collections.abc import Iterator
 from functools import cache
+from importlib import import_module
 from importlib.util import find_spec
 from itertools import filterfalse
 from pathlib import Path
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 
 import hypothesis
 import pytest
@@ -108,6 +109,17 @@ def _shared_directory(
     """Name the directory that all workers of this run share, for the code of earlier releases."""
     own = tmp_path_factory.getbasetemp()
     os.environ["SHARED_BY_TESTS"] = str(own.parent if hasattr(pytestconfig, "workerinput") else own)
+
+
+@pytest.fixture
+def virtual_time() -> Iterator[ModuleType]:
+    """Let the clock jump whenever an async test and its nodes all wait; there are no sockets.
+
+    Name it in `usefixtures`, so that it precedes the event loop. Its value is `simulation.world`,
+    whose `Event` and `sleep` take the place of the real ones in a machine or a task.
+    """
+    with import_module("support.virtual_time").simulated() as world:
+        yield world
 
 
 class _Sys(SimpleNamespace):

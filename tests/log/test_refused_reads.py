@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 import trustme
-from conformance.stores import Unsynced
 from support.polling import until_async
 from support.shared_nodes import PUT, node_of
+from support.virtual_time import VirtualStore
 
 from dengine_sm import CommitLogError, CorruptionError, DataLossError
 from dengine_sm.log import _logins
@@ -17,7 +17,7 @@ from dengine_sm.log.store import MissingLogError
 from dengine_sm.plugin_support import LoginBackoff, TlsFiles
 
 
-class Refusing(Unsynced):
+class Refusing(VirtualStore):
     """Raises `error` from the methods that `refused` names, and notes each refusal."""
 
     error = None
@@ -45,6 +45,7 @@ class Refusing(Unsynced):
         return super().read_blob(reference)
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_a_refused_read_ends_a_start(tmp_path):
     node = node_of(tmp_path, "a", Refusing)
     node._core.log.store.refused = {"read"}
@@ -54,6 +55,7 @@ async def test_a_refused_read_ends_a_start(tmp_path):
 
 
 @pytest.mark.parametrize("kind", [MissingLogError, DataLossError, CorruptionError])
+@pytest.mark.usefixtures("virtual_time")
 async def test_a_lost_or_damaged_log_stops_a_running_node(tmp_path, kind):
     await (node := node_of(tmp_path, "a", Refusing)).start()
     store = node._core.log.store
@@ -65,13 +67,12 @@ async def test_a_lost_or_damaged_log_stops_a_running_node(tmp_path, kind):
 
 
 @pytest.mark.slow
-async def test_a_node_that_falls_behind_a_purge_outlasts_each_refusal(tmp_path, monkeypatch):
-    monkeypatch.setattr("dengine_sm.node._commands.applier._RETRY_S", 0.01)
-    monkeypatch.setattr("dengine_sm.log._follower.LONGEST_PAUSE_S", 0.01)
+@pytest.mark.usefixtures("virtual_time")
+async def test_a_node_that_falls_behind_a_purge_outlasts_each_refusal(tmp_path):
     async with node_of(tmp_path, "a", Refusing) as node:
         store = node._core.log.store
         store.refused = {"read", "read_manifest", "read_blob"}
-        async with node_of(tmp_path, "b") as other:
+        async with node_of(tmp_path, "b", VirtualStore) as other:
             other._core.log.store.members = lambda: asyncio.sleep(0, [])  # waits for no checksum
             for _ in range(3):
                 await other.propose(PUT)

@@ -6,28 +6,30 @@ import asyncio
 from contextlib import aclosing
 
 import pytest
-from conformance.stores import Unsynced
 from support.applications import builder
 from support.polling import until_async
 from support.shared_nodes import FOR_EVER_S, PUT, node_of
 from support.tickets import Tickets
+from support.virtual_time import VirtualStore
 
 from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm.log.shared import SharedLog
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]
 
 
-class Lingering(Unsynced):
+class Lingering(VirtualStore):
     """Lists a node during its restart, however long that takes."""
 
     async def members(self):
-        await self.sql("UPDATE members SET seen_ms = seen_ms + 60000")
-        return await super().members()
+        return [one for one, _ in self.servers.members.values()]
 
 
 async def test_a_snapshot_is_published_while_the_other_node_writes_an_earlier_one(tmp_path):
-    async with node_of(tmp_path, "a") as node, node_of(tmp_path, "b") as busy:
+    async with (
+        node_of(tmp_path, "a", VirtualStore) as node,
+        node_of(tmp_path, "b", VirtualStore) as busy,
+    ):
         await node.propose(PUT)
 
         async with busy._core.snapshotter._writing, asyncio.timeout(60):
@@ -56,7 +58,7 @@ async def test_a_snapshot_is_published_when_an_application_joins_after_the_mark(
 
 
 async def test_a_snapshot_is_published_when_the_other_node_restarts_past_the_mark(tmp_path):
-    other = SharedLog(tmp_path / "b", Unsynced(tmp_path / "log.db"))
+    other = SharedLog(tmp_path / "b", VirtualStore(tmp_path / "log.db"))
 
     async with node_of(tmp_path, "a", Lingering) as node, asyncio.timeout(60):
         await other.open(LogClock(SystemClock()), is_new=True)
@@ -75,10 +77,10 @@ async def test_a_snapshot_is_published_when_the_other_node_restarts_past_the_mar
         assert (await node._core.log.store.read_manifest())[0]
 
 
-async def test_a_read_that_hangs_is_cancelled(tmp_path, monkeypatch):
+async def test_a_read_that_hangs_is_cancelled(tmp_path):
     hangs, is_cancelled = [], asyncio.Event()
 
-    class Hanging(Unsynced):
+    class Hanging(VirtualStore):
         async def read(self, after):
             if hangs and hangs.pop():
                 try:
@@ -87,13 +89,7 @@ async def test_a_read_that_hangs_is_cancelled(tmp_path, monkeypatch):
                     is_cancelled.set()
             return await super().read(after)
 
-    with monkeypatch.context() as patch:
-        patch.setattr("dengine_sm.log._store_client.ANSWER_S", 0.5)
-        node = node_of(tmp_path, "a", Hanging, timeout_s=2)
-    # Only reads keep the short limit, and they are repeated.
-    node._core.log._client.timeout_s = FOR_EVER_S
-
-    async with node, asyncio.timeout(60):
+    async with node_of(tmp_path, "a", Hanging, timeout_s=2) as node, asyncio.timeout(60):
         hangs.append(True)
         await is_cancelled.wait()
 

@@ -5,9 +5,9 @@ from contextlib import AsyncExitStack, suppress
 from functools import partial
 
 import pytest
-from conformance.stores import Unsynced
 from support.polling import until_async
 from support.sums import Hundreds, Sum
+from support.virtual_time import VirtualStore
 from support.wallets import crash, node_of, wallet
 
 from dengine_sm import CommitLogError, DEngineError
@@ -20,6 +20,8 @@ from dengine_sm.log.store import Place, Space, StoreFullError
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._role import Role
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 MONTH, LOWER = HistorySection("30d"), HistorySection("30d", 1)
 ALL = [5, 4, 3, 2, 1]
 repeat = partial(pytest.param, marks=pytest.mark.exhaustive)
@@ -29,7 +31,7 @@ class KeepingError(StoreFullError):
     keeps_history = True
 
 
-class Limited(Unsynced):
+class Limited(VirtualStore):
     """A third party's store, which refuses all writes at 100 %."""
 
     percent = 0
@@ -47,12 +49,10 @@ class Limited(Unsynced):
 
 @pytest.fixture
 async def start(tmp_path, monkeypatch):
-    monkeypatch.setattr("dengine_sm.log._space._POLL_S", 0.01)
-    monkeypatch.setattr("dengine_sm.log._space._MEASURE_S", 0)
     monkeypatch.setattr(Limited, "percent", 0)
 
     async def start(name, machine=Sum, role=None, **sections):
-        log = SharedLog(tmp_path / name / "log", Limited(tmp_path / "log.db"))
+        log = SharedLog(tmp_path / name / "log", Limited(tmp_path / "log"))
         node = node_of(machine, tmp_path / name, log, role or Role(), **sections)
         stack.push_async_callback(crash, node)
         await node.start()

@@ -1,44 +1,35 @@
 """A host of a shared log stays ready during one slow command, but not while it catches up."""
 
 import asyncio
-import threading
 from collections import defaultdict
 from contextlib import AsyncExitStack
 
 import pytest
 from node.snapshotting_nodes import Prompt
-from support.polling import skip_time, until_async
+from simulation.world import Event, sleep
+from support.polling import until_async
 from support.sums import Sum
 from support.wallets import Wallet, crash, node_of, wallet
 
 from dengine_sm.errors import CorruptionError
 from dengine_sm.log.shared import SharedLog
-from dengine_sm.log.store import StoreUnavailableError
 from dengine_sm.node import _readiness
 from dengine_sm.node._internal import core_of
 from dengine_sm.server._http import Traffic
 from dengine_sm.server._monitoring import Monitoring
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 CATCHING_UP = "commands wait: the state machine is busy, and has not caught up with the log"
 NO_ANSWER = "commands are not committed now: the log does not answer"
-ON_TIME_S = 1000
-
-
-class Link(Prompt):
-    is_cut = False
-
-    async def run(self, work, *arguments):
-        if self.is_cut:
-            raise StoreUnavailableError("the link is cut")
-        return await super().run(work, *arguments)
 
 
 class Host:
     """A node whose machine waits at each word in `held`, until the test releases it."""
 
     def __init__(self, directory, has_four_methods):
-        self.held, self.reached = defaultdict(threading.Event), set()
-        self.store, host = Link(directory.parent / "log.db"), self
+        self.held, self.reached = defaultdict(Event), set()
+        self.store, host = Prompt(directory.parent / "log.db"), self
 
         class Slow(Sum):
             def apply(self, command):
@@ -63,7 +54,7 @@ class Host:
             assert self.held[word].wait(100)
 
     def hold(self, *words):
-        self.held.update({word: threading.Event() for word in words})
+        self.held.update({word: Event() for word in words})
 
     async def reach(self, word):
         await until_async(lambda: word in self.reached)
@@ -73,10 +64,7 @@ class Host:
             event.set()
 
     async def problem(self):
-        """Ask with a limit that only a node which is not ready reaches."""
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(_readiness, "PROBE_S", 0.1)
-            return await _readiness.why_not_ready(self.core)
+        return await _readiness.why_not_ready(self.core)
 
     async def is_ready(self):
         monitoring = Monitoring(self.node, Traffic())
@@ -86,7 +74,7 @@ class Host:
 
 
 @pytest.fixture
-async def start(tmp_path, monkeypatch):
+async def start(tmp_path):
     async def start(*, has_four_methods=True):
         hosts = [Host(tmp_path / name, has_four_methods) for name in ("writer", "slow")]
         for host in hosts:
@@ -95,16 +83,8 @@ async def start(tmp_path, monkeypatch):
             await host.node.start()
         return hosts[0].node, hosts[1]
 
-    monkeypatch.setattr(_readiness, "_LONGEST_S", ON_TIME_S)
-    for name, value in {"PROBE_S": 60, "_POLL_S": 0.01, "_ON_TIME_S": ON_TIME_S}.items():
-        monkeypatch.setattr(_readiness, name, value)
     async with AsyncExitStack() as stack:
         yield start
-
-
-def let_time_pass(host):
-    """Make what is committed older than a command may be when the host takes it up."""
-    host.core.clock.observe(0, host.core.clock.elapsed_ms() + 2000 * ON_TIME_S)
 
 
 @pytest.mark.slow
@@ -115,28 +95,26 @@ async def test_ready_during_a_slow_command_but_not_in_a_late_one(start, has_four
     await writer.propose(b"1")
     await slow.reach(b"1")
     await writer.propose(b"2")
-    let_time_pass(slow)
+    await asyncio.sleep(2 * _readiness._ON_TIME_S)
 
     assert await slow.is_ready()
 
     slow.held[b"1"].set()
     await slow.reach(b"2")
     assert await slow.problem() == CATCHING_UP
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(_readiness, "PROBE_S", 0)
-        assert not slow.node.status().ready
+    assert not slow.node.status().ready
 
     slow.release()
     assert await slow.is_ready()
 
 
-async def test_not_ready_once_a_command_seems_to_hang(start, monkeypatch):
+async def test_not_ready_once_a_command_seems_to_hang(start):
     writer, slow = await start()
     slow.hold(b"1")
     await writer.propose(b"1")
     await slow.reach(b"1")
 
-    monkeypatch.setattr(_readiness, "_LONGEST_S", 0)
+    await asyncio.sleep(_readiness._LONGEST_S)
 
     assert (await slow.problem(), slow.node.status().ready) == (CATCHING_UP, False)
 
@@ -156,13 +134,12 @@ async def test_ready_while_commands_wait_for_a_slow_save(start):
     await saving
 
 
-async def test_ready_after_a_command_has_blocked_the_event_loop_during_a_probe(start, monkeypatch):
-    monkeypatch.setattr(_readiness, "PROBE_S", 10)
+async def test_ready_after_a_command_has_blocked_the_event_loop_during_a_probe(start):
     _, slow = await start()
     probing = asyncio.create_task(_readiness.why_not_ready(slow.core))
     await asyncio.sleep(0)
 
-    skip_time(11)
+    sleep(_readiness.PROBE_S + 1)
 
     assert await probing is None
 
@@ -174,8 +151,7 @@ async def test_unready_when_it_falls_back_within_a_chunk(start):
     await slow.reach(b"1")
     assert await slow.is_ready()
 
-    runner = slow.core.manager.target().runner
-    runner.clock = lambda earlier=runner.clock: earlier() + 2 * ON_TIME_S
+    await asyncio.sleep(2 * _readiness._ON_TIME_S)
     slow.held[b"1"].set()
     await slow.reach(b"2")
 

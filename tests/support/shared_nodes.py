@@ -1,4 +1,4 @@
-"""Nodes that share a log in one SQLite file."""
+"""Nodes that share a log, by default in one SQLite file."""
 
 from __future__ import annotations
 
@@ -19,12 +19,13 @@ from support.applications import builder
 class Cluster:
     """Starts each node with an empty directory and a new name, as a container would."""
 
-    def __init__(self, directory):
+    def __init__(self, directory, store=Unsynced):
         self.directory, self.nodes, self._numbers = directory, [], count()
+        self._store = store
 
     async def start(self, machine, *, is_temporary=False, clock=None):
         data_dir = self.directory / f"node-{next(self._numbers)}"
-        log = SharedLog(data_dir / "log", Unsynced(self.directory / "log.db"), timeout_s=10)
+        log = SharedLog(data_dir / "log", self._store(self.directory / "log.db"), timeout_s=10)
         building = builder(machine, data_dir).commit_log(log)
         node = build_as(
             Role(is_temporary=is_temporary), building.clock(clock) if clock else building

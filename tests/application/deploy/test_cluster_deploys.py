@@ -9,26 +9,34 @@ from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 import pytest
-from application.cluster_releases import cluster as cluster
 from application.cluster_releases import release, state_of, tasks_of, with_task
+from conformance.stores import Unsynced
 from support.applications import rows_of
 from support.deploys import seeds
 from support.polling import until_async
+from support.shared_nodes import Cluster
+from support.virtual_time import VirtualStore
 
 from dengine_sm import DeployPending, ManualClock, Rejected
 from dengine_sm._base.codec import encode
 from dengine_sm.application._containers.layout import TASK_DEATHS
-from dengine_sm.application._deploy import peers
 from dengine_sm.application._internal import Limits, plan_of
-from dengine_sm.application._model import periodic, schema_agreement, task_retry_delay, tasks
+from dengine_sm.application._model import periodic, schema_agreement, tasks
 from dengine_sm.application._model.operations import result_of
-from dengine_sm.application._model.tasks import Tasks
-from dengine_sm.application._tasks import scheduler, workers
+from dengine_sm.application._tasks import workers
 from dengine_sm.client import Client
 from dengine_sm.node._session import until_deployed
 from dengine_sm.server import NodeServer
 
 pytestmark = pytest.mark.slow
+in_virtual_time = pytest.mark.usefixtures("virtual_time")
+
+
+@pytest.fixture
+async def cluster(tmp_path, request):
+    store = VirtualStore if "virtual_time" in request.fixturenames else Unsynced
+    async with Cluster(tmp_path, store) as cluster:
+        yield cluster
 
 
 async def indexes_in(node):
@@ -38,6 +46,7 @@ async def indexes_in(node):
 
 
 @pytest.mark.parametrize("seed", seeds(1))
+@in_virtual_time
 async def test_no_call_fails_through_deploys_rollbacks_and_restarts(cluster, seed):
     rng, expected = random.Random(seed), {}
     fields = [(), ("a",), ("a", "b"), ("a", "b", "c")]
@@ -72,6 +81,7 @@ async def test_no_call_fails_through_deploys_rollbacks_and_restarts(cluster, see
                 assert found == sorted(id for id in expected if expected[id][index] == value)
 
 
+@in_virtual_time
 async def test_a_node_goes_on_when_newer_code_overtakes_its_deploy(cluster):
     first, second, third = (release(fields=one).Site for one in ("", "a", "ab"))
     _, idle, newest = [await cluster.start(one) for one in (first, second, third)]
@@ -82,6 +92,7 @@ async def test_a_node_goes_on_when_newer_code_overtakes_its_deploy(cluster):
     assert vars((await newest.query(third.all))[1]) == {"name": "y", "a": 2, "b": 1}
 
 
+@in_virtual_time
 async def test_an_argument_of_older_code_keeps_a_newer_field(cluster):
     old, new = release(), release(fields="a")
     behind, ahead = await cluster.start(old.Site), await cluster.start(new.Site)
@@ -93,6 +104,7 @@ async def test_an_argument_of_older_code_keeps_a_newer_field(cluster):
     assert await ahead.query(new.Site.all) == {1: new.User("z", 7)}
 
 
+@in_virtual_time
 async def test_an_index_goes_with_the_last_node_that_declares_it(cluster):
     old, new = release(indexes=["name"]).Site, release(fields="a", indexes="a").Site
     behind, ahead = await cluster.start(old), await cluster.start(new)
@@ -118,7 +130,8 @@ VERSION = """
 
 
 @pytest.mark.parametrize("ending", ["stop", "kill"])
-async def test_a_version_waits_only_as_long_as_older_code_runs(cluster, monkeypatch, ending):
+@in_virtual_time
+async def test_a_version_waits_only_as_long_as_older_code_runs(cluster, ending):
     old, new = release().Site, release(fields="a", body=VERSION).Next
     behind = await cluster.start(old)
     with state_of(behind).pinned() as rows:
@@ -134,13 +147,13 @@ async def test_a_version_waits_only_as_long_as_older_code_runs(cluster, monkeypa
     waiting = asyncio.create_task(ahead.once("key").execute(new.visit))
     await behind.execute(old.put, 1, "x")
     assert not waiting.done()
-    monkeypatch.setattr(peers, "_GONE_S", 0.5)  # earlier, a paused node could count as gone
     await (behind.stop() if ending == "stop" else cluster.kill(behind))
 
     assert await waiting == 1
     assert len(schema_agreement.live(state_of(ahead).rows)) == 1
 
 
+@in_virtual_time
 async def test_a_node_that_stops_withdraws_its_offer(cluster):
     staying, leaving = [await cluster.start(release().Site) for _ in range(2)]
     await leaving.stop()
@@ -148,6 +161,7 @@ async def test_a_node_that_stops_withdraws_its_offer(cluster):
     assert [*schema_agreement.live(state_of(staying).rows)] == [staying._core.shared.node_name]
 
 
+@in_virtual_time
 async def test_an_addition_beside_a_drop_waits(cluster):
     old = release(body="    coupons: int = 0").Site
     new = release(fields="a", bases=", dropped=['coupons']").Site
@@ -173,6 +187,7 @@ def scheduled(**hours):
     return release(body=body).Site
 
 
+@in_virtual_time
 async def test_a_schedule_stays_while_a_live_node_declares_it(cluster):
     def hours_in(node):
         return {k: int(text[6]) for k, text in periodic.stored_in(state_of(node).rows).items()}
@@ -187,6 +202,7 @@ async def test_a_schedule_stays_while_a_live_node_declares_it(cluster):
     await until_async(lambda: hours_in(ahead) == {"edited": 2, "added": 2})
 
 
+@in_virtual_time
 async def test_old_code_leaves_a_timer_to_a_node_that_knows_it(cluster):
     old, new, clock = scheduled(), scheduled(tick=1), ManualClock()
     behind, ahead = await cluster.start(old, clock=clock), await cluster.start(new, clock=clock)
@@ -201,6 +217,7 @@ async def test_old_code_leaves_a_timer_to_a_node_that_knows_it(cluster):
     assert (await ahead.query(new.all))[0].name == "tick"
 
 
+@in_virtual_time
 async def test_a_busy_runner_hands_over_a_task_that_it_does_not_know(cluster, monkeypatch):
     old, new = with_task("known"), with_task("newer")
     behind = await cluster.start(old.Site)
@@ -221,9 +238,11 @@ async def test_a_busy_runner_hands_over_a_task_that_it_does_not_know(cluster, mo
             await behind.execute(old.Site.order, [0])
 
 
-async def test_a_pending_deploy_is_no_failure_of_a_task(cluster):
+@in_virtual_time
+async def test_a_pending_deploy_is_no_failure_of_a_task(cluster, virtual_time):
     body = "if len(RUNS) < 2 or not GO_ON.wait(): raise DeployPending('wait')"
     code = with_task("early", body, "attempts=1")
+    code.GO_ON = virtual_time.Event()
     node = await cluster.start(code.Site)
 
     await node.execute(code.Site.order, [1])
@@ -245,16 +264,10 @@ async def take_over(cluster, code):
     return node
 
 
-@pytest.fixture
-def quick_tasks(monkeypatch):
-    monkeypatch.setattr(scheduler, "_POLL_S", 0.02)
-    monkeypatch.setattr(scheduler, "_FINISH_S", 0.02)
-
-
-@pytest.mark.usefixtures("quick_tasks")
-async def test_a_task_that_kills_its_node_is_quarantined_without_a_disk(cluster, monkeypatch):
-    monkeypatch.setattr(task_retry_delay, "_FIRST_QUARANTINE_MS", hour_ms := 3_600_000)
+@in_virtual_time
+async def test_a_task_that_kills_its_node_is_quarantined_without_a_disk(cluster, virtual_time):
     code = with_task("risky", "number in HARMLESS or GO_ON.wait()")
+    code.GO_ON = virtual_time.Event()
     code.HARMLESS = {3}
     node = await cluster.start(code.Site)
     await node.execute(code.Site.order, [3])
@@ -280,17 +293,16 @@ async def test_a_task_that_kills_its_node_is_quarantined_without_a_disk(cluster,
     assert [stored[3] for _, stored in tasks_of(node).items()] == [{"number": 1}]
     assert tasks_of(node).describe()["parked"] == "risky"
     code.HARMLESS.add(1)
-    due = Tasks.due_in_quarantine
-    monkeypatch.setattr(Tasks, "due_in_quarantine", lambda self, now: due(self, now + hour_ms))
     await until_async(lambda: not state_of(node).has_tasks())
     assert code.RUNS == [2, 1]
     assert TASK_DEATHS not in rows_of(node)
     code.GO_ON.set()
 
 
-@pytest.mark.usefixtures("quick_tasks")
-async def test_orderly_restarts_count_no_death(cluster):
+@in_virtual_time
+async def test_orderly_restarts_count_no_death(cluster, virtual_time):
     code = with_task("long", "GO_ON.wait()")
+    code.GO_ON = virtual_time.Event()
     node = await cluster.start(code.Site)
     await node.execute(code.Site.order, [1])
 

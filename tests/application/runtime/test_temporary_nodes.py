@@ -5,12 +5,13 @@ from __future__ import annotations
 import pytest
 from support.applications import MINUTE, Inventory, program, rows_of
 from support.shared_nodes import Cluster
+from support.virtual_time import VirtualStore
 
 from dengine_sm import ManualClock, NotRunningError, Rejected
 from dengine_sm._admin import purge
 from dengine_sm.application._containers.layout import NODES, SCHEDULES, SCHEMA
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]
 
 BRANCH = program("""
     from dengine_sm import every
@@ -39,7 +40,7 @@ BRANCH = program("""
 
 async def test_a_temporary_node_runs_commands_but_no_deploy(tmp_path):
     clock = ManualClock()
-    async with Cluster(tmp_path) as cluster:
+    async with Cluster(tmp_path, VirtualStore) as cluster:
         service = await cluster.start(Inventory, clock=clock)
         await service.execute(Inventory.add, "tea", 5)
         await service.execute(Inventory.reserve, "order", "tea", 2, MINUTE)
@@ -78,7 +79,7 @@ SEAT = """
 async def test_a_temporary_node_runs_no_timer_and_no_command_before_a_due_one(tmp_path):
     deployed, edited = (program(SEAT.format(who)).Seat for who in ("service", "tool"))
     clock = ManualClock()
-    async with Cluster(tmp_path) as cluster:
+    async with Cluster(tmp_path, VirtualStore) as cluster:
         service = await cluster.start(deployed, clock=clock)
         await service.execute(deployed.hold)
         await service.stop()
@@ -95,7 +96,7 @@ async def test_a_temporary_node_runs_no_timer_and_no_command_before_a_due_one(tm
 
 
 async def test_a_temporary_node_does_not_begin_a_log(tmp_path):
-    async with Cluster(tmp_path) as cluster:
+    async with Cluster(tmp_path, VirtualStore) as cluster:
         temporary = await cluster.start(Inventory, is_temporary=True)
         with pytest.raises(NotRunningError, match="no node has deployed"):
             await temporary.execute(Inventory.add, "tea")
@@ -104,7 +105,7 @@ async def test_a_temporary_node_does_not_begin_a_log(tmp_path):
 
 
 async def test_a_temporary_node_deletes_history_only_for_a_purge(tmp_path):
-    async with Cluster(tmp_path) as cluster:
+    async with Cluster(tmp_path, VirtualStore) as cluster:
         await cluster.start(Inventory)
         await cluster.nodes[0].stop()
         temporary = await cluster.start(Inventory, is_temporary=True)

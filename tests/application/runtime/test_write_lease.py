@@ -16,6 +16,7 @@ from support.applications import application_of
 from support.polling import until, until_async
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.shared_nodes import Cluster
+from support.virtual_time import VirtualStore
 
 from dengine_sm import CommandFailed, connect
 from dengine_sm.application._runtime import effects, write_lease
@@ -67,12 +68,6 @@ def records(monkeypatch):
     return appended
 
 
-@pytest.fixture
-def always_busy(monkeypatch):
-    monkeypatch.setattr(write_lease, "_BUSY_S", 3600)
-    monkeypatch.setattr(write_lease, "SILENT_S", 3600)
-
-
 def turns_of(node):
     return application_of(node).state.progress.turns
 
@@ -82,8 +77,9 @@ async def view(node, count):
         await node.execute(Game.view)
 
 
-async def test_a_lone_writer_appends_one_entry_for_each_commit(tmp_path, records, always_busy):
-    async with Cluster(tmp_path) as cluster:
+@pytest.mark.usefixtures("virtual_time")
+async def test_a_lone_writer_appends_one_entry_for_each_commit(tmp_path, records):
+    async with Cluster(tmp_path, VirtualStore) as cluster:
         _, node = await cluster.start(Game), await cluster.start(Game)
         records.clear()
 
@@ -92,8 +88,9 @@ async def test_a_lone_writer_appends_one_entry_for_each_commit(tmp_path, records
         assert [*map(len, records)] == [1] * 10
 
 
-async def test_busy_nodes_queue_with_their_effects(tmp_path, records, always_busy):
-    async with Cluster(tmp_path) as cluster:
+@pytest.mark.usefixtures("virtual_time")
+async def test_busy_nodes_queue_with_their_effects(tmp_path, records):
+    async with Cluster(tmp_path, VirtualStore) as cluster:
         nodes = [await cluster.start(Game) for _ in range(3)]
         records.clear()
 
@@ -104,8 +101,9 @@ async def test_busy_nodes_queue_with_their_effects(tmp_path, records, always_bus
         await until_async(lambda: not any(map(turns_of, nodes)))  # unused places are given up
 
 
-async def test_a_turn_carries_the_calls_that_came_while_it_waited(tmp_path, always_busy):
-    async with Cluster(tmp_path) as cluster:
+@pytest.mark.usefixtures("virtual_time")
+async def test_a_turn_carries_the_calls_that_came_while_it_waited(tmp_path):
+    async with Cluster(tmp_path, VirtualStore) as cluster:
         node = await cluster.start(Game)
         append = node._core.proposer.submit
         await append(effects.wait_entry("other"))

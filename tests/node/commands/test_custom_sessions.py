@@ -23,6 +23,7 @@ from support.counter import InMemory, OnDisk
 from support.polling import until
 from support.ports import free_port
 from support.variants import usually
+from support.virtual_time import VirtualStore
 
 from dengine_sm import (
     ClientError,
@@ -43,7 +44,6 @@ from dengine_sm._history.archive import unpack_backup
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.config import LogSection, NodeSection
 from dengine_sm.files import storage_errors
-from dengine_sm.log import _membership
 from dengine_sm.log._embedded.writer import FileLog
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log.shared import SharedLog
@@ -61,10 +61,10 @@ def config_of(path, **sections):
     return NodeConfig(node=NodeSection(data_dir=path), **sections)
 
 
-def node_at(path, machine=OnDisk, *, store=None, clock=None):
+def node_at(path, machine=OnDisk, *, store=None, kind=Unsynced, clock=None):
     builder = NodeBuilder(config_of(path)).state_machine(machine)
     if store is not None:
-        builder.commit_log(SharedLog(path / "log", Unsynced(store)))
+        builder.commit_log(SharedLog(path / "log", kind(store)))
     return (builder.clock(clock) if clock else builder).build()
 
 
@@ -253,12 +253,12 @@ async def test_a_log_of_plain_bytes_is_refused_by_name(tmp_path):
 
 
 @pytest.mark.slow
-async def test_no_session_opens_beside_a_node_that_does_not_answer(tmp_path, monkeypatch):
-    monkeypatch.setattr(_membership, "_ROLL_CALL_S", 0.1)
+@pytest.mark.usefixtures("virtual_time")
+async def test_no_session_opens_beside_a_node_that_does_not_answer(tmp_path):
     store = tmp_path / "log.db"
     async with (
-        node_at(tmp_path / "a", store=store) as new,
-        node_at(tmp_path / "b", store=store) as old,
+        node_at(tmp_path / "a", store=store, kind=VirtualStore) as new,
+        node_at(tmp_path / "b", store=store, kind=VirtualStore) as old,
     ):
         core_of(old).log._membership._is_asked = lambda node: False
         with pytest.raises(CommitLogError, match=r"/b-.* runs a release before 0\.4\.0"):

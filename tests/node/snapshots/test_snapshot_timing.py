@@ -4,12 +4,9 @@ import asyncio
 import multiprocessing
 import os
 import shutil
-import threading
-import time
 
 import pytest
 from node.snapshotting_nodes import FOR_EVER_S, Prompt, published, settled
-from node.snapshotting_nodes import _short_polls as _short_polls
 from node.snapshotting_nodes import start as start
 from support.polling import until_async
 from support.sums import Sum
@@ -22,13 +19,15 @@ from dengine_sm.kv import Put, encode_command
 from dengine_sm.node._internal import core_of
 from dengine_sm.snapshots import SnapshotStore, digest_of
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 
 @pytest.fixture
-def machine(tmp_path):
+def machine(tmp_path, virtual_time):
     class Watched(Sum):
         """Notes the nodes whose state is saved, and those that apply a command."""
 
-        calls, may_save = ([], []), threading.Event()
+        calls, may_save = ([], []), virtual_time.Event()
 
         def note(self, calls):
             if self.directory.is_relative_to(tmp_path) and "snapshots" not in self.directory.parts:
@@ -76,10 +75,13 @@ async def work(*nodes, seconds=FOR_EVER_S):
 # Due by work
 
 
-async def test_slow_commands_cause_a_snapshot_that_bounds_the_replay(start, machine, monkeypatch):
-    monkeypatch.setattr("dengine_sm.node._snapshots.when_due._REPLAY_S", 0)
+async def test_slow_commands_cause_a_snapshot_that_bounds_the_replay(start, machine, virtual_time):
+    def apply(self, command, quick=machine.apply):
+        virtual_time.sleep(6)
+        return quick(self, command)
+
+    machine.apply = apply
     node = await start("a", machine, is_shared=False)
-    core_of(node).snapshotter.cost_s = 0
 
     await settled(node, (await node.propose(b"add 1")).index)
     await crash(node)
@@ -88,19 +90,18 @@ async def test_slow_commands_cause_a_snapshot_that_bounds_the_replay(start, mach
     assert applied_by(machine) == ["a"]
 
 
-async def test_a_slow_snapshot_is_due_only_after_more_work(start, machine, monkeypatch):
+async def test_a_slow_snapshot_is_due_only_after_more_work(start, machine):
     node = await start("a", machine, is_shared=False)
-    now_s = time.perf_counter
     machine.may_save.clear()
     index = await work(node)
     await until_async(lambda: saved_by(machine))
-    monkeypatch.setattr(time, "perf_counter", lambda: now_s() + 1000)
+    await asyncio.sleep(10)
     machine.may_save.set()
     await settled(node, index)
 
-    await work(node, seconds=3000)
+    await work(node, seconds=30)
     assert not core_of(node).snapshot_schedule.reason()
-    await settled(node, await work(node, seconds=2000))
+    await settled(node, await work(node, seconds=20))
 
 
 async def test_work_causes_no_snapshot_of_a_state_on_disk(start):
@@ -240,7 +241,7 @@ async def test_one_host_takes_a_periodic_snapshot_while_the_others_answer(start,
     assert saved_by(machine) == [taker]
 
 
-async def test_a_silent_host_keeps_its_turn_only_for_a_while(start, machine, monkeypatch):
+async def test_a_silent_host_keeps_its_turn_only_for_a_while(start, machine):
     doomed, other = [await start(name, machine) for name in "ab"]
     turns, name = core_of(doomed).snapshotter.turns, core_of(doomed).log.node_name
     async with turns.turn(turns.log):
@@ -249,7 +250,6 @@ async def test_a_silent_host_keeps_its_turn_only_for_a_while(start, machine, mon
     index = await work(other)
     await until_async(lambda: core_of(other).snapshotter.turns._silent_s.get(name, 0) > 0.05)
     assert saved_by(machine) == []
-    monkeypatch.setattr("dengine_sm.node._snapshots.turns._SILENCE_S", 0)
 
     await settled(other, index)
 
@@ -400,8 +400,7 @@ async def test_new_nodes_apply_no_old_command_while_an_old_node_is_live(start, s
     assert [await total(one) for one in nodes] == [7, 7]
 
 
-async def test_a_new_node_replays_if_the_old_one_dies_in_the_handover(start, caplog, monkeypatch):
-    monkeypatch.setattr("dengine_sm.log._snapshot_exchange._SILENCE_S", 0)
+async def test_a_new_node_replays_if_the_old_one_dies_in_the_handover(start, caplog):
     old = await start("old", wallet(1))
     await old.propose(b"7")
 

@@ -1,15 +1,13 @@
 """The hosts of a custom machine compare their answers through the shared log."""
 
 import asyncio
-import sqlite3
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack
 from unittest.mock import AsyncMock
 
 import pytest
-from conformance.stores import Unsynced
-from support.departures import prompt_departures  # noqa: F401 - a fixture
 from support.polling import until_async
 from support.tills import Dearer, Mistyped, Picky, Raised, Till, WithReset
+from support.virtual_time import VirtualStore
 from support.wallets import crash, node_of
 
 from dengine_sm import ProposalOutcomeUnknown
@@ -21,15 +19,16 @@ from dengine_sm.log._answer_comparison import Told
 from dengine_sm.log._records import pack_answers
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.log.store import Place, StoreFullError, StoreUnavailableError
-from dengine_sm.node._commands import remedy as _remedy
 from dengine_sm.node._core import NodeCore
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._role import DEFAULT_ROLE, Role
 from dengine_sm.node._snapshots.when_due import Reason
 from dengine_sm.server._monitoring import Monitoring
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
 
-class Store(Unsynced):
+
+class Store(VirtualStore):
     refusal, refused, until_back, tails = None, 0, None, 0
 
     async def read(self, after):
@@ -44,15 +43,12 @@ class Store(Unsynced):
         self.tails += self.until_back is not None
         return await super().tail(after)
 
-    def insert(self, key, kind, data, after):
-        """Store a `state` record also after a place that was trimmed, as NATS does."""
-        last = Place(self.bounds(Place())[1])
-        return super().insert(key, kind, data, last if kind == "state" else after)
-
     async def append(self, key, kind, data, after):
         if self.refusal and b"answers/1" in data:
             self.refused += 1
             raise self.refusal
+        if kind == "state":  # NATS stores it also after a place that was trimmed
+            after = Place(len(self.servers.records))
         return await super().append(key, kind, data, after)
 
 
@@ -64,19 +60,19 @@ class Hosts(AsyncExitStack):
         self.directory = directory
 
     async def start(self, name, machine=Till, role=DEFAULT_ROLE, **sections):
-        log = SharedLog(self.directory / name / "log", Store(self.directory / "log.db"))
+        log = SharedLog(self.directory / name / "log", Store(self.directory / "log"))
         node = node_of(machine, self.directory / name, log, role, **sections)
         return await self.enter_async_context(node)
 
     def told(self):
-        with closing(sqlite3.connect(self.directory / "log.db")) as db:
-            rows = db.execute("SELECT data FROM records WHERE kind = 'state' ORDER BY position")
-            records = [decode(data) for (data,) in rows]
+        servers = Store.logs[self.directory / "log"]
+        kept = servers.records[servers.trimmed :]
+        records = [decode(one.data) for one in kept if one.kind == "state"]
         return [(*one[:2],) for _, kind, told in records if kind == "answers/1" for one in told]
 
 
 @pytest.fixture
-async def hosts(tmp_path, monkeypatch, prompt_departures):  # noqa: F811
+async def hosts(tmp_path, monkeypatch):
     monkeypatch.setattr(_answer_exchange, "_TELL_S", 1e6)
     async with Hosts(tmp_path) as hosts:
         yield hosts
@@ -135,7 +131,7 @@ async def test_equal_answers_are_told_once_and_an_idle_host_appends_nothing(host
 
 
 async def test_a_host_tells_its_answers_by_itself(hosts, monkeypatch):
-    monkeypatch.setattr(_answer_exchange, "_TELL_S", 0.01)
+    monkeypatch.undo()  # so that the timers fire
     old, new = await hosts.start("old"), await hosts.start("new", Dearer)
 
     await old.propose(b"100")
@@ -210,9 +206,8 @@ async def test_a_replay_that_raises_finds_the_answer_that_it_has_read_ahead(host
 
 
 @pytest.mark.slow
-async def test_a_host_that_raises_waits_for_the_answer_of_a_live_one(hosts, caplog, monkeypatch):
+async def test_a_host_that_raises_waits_for_the_answer_of_a_live_one(hosts, caplog):
     old, new = await hosts.start("old"), await hosts.start("new", Mistyped)
-    monkeypatch.setattr(_remedy, "_SEARCH_S", 100)
 
     await old.propose_many([b"101", b"5"])
     await until_async(lambda: core_of(old).log._follower.decoder.raised_at)
@@ -230,8 +225,6 @@ async def test_no_lines_are_printed_while_a_host_is_silent(hosts, caplog, monkey
         return answers.pop() if answers else []
 
     old, new = await hosts.start("old"), await hosts.start("new", Mistyped)
-    monkeypatch.setattr(_remedy, "_SEARCH_S", 0.2)
-    monkeypatch.setattr(_answer_exchange, "_POLL_S", 0.01)
     if vanishes:
         answers = [await (client := core_of(new).log._client).members()]
         monkeypatch.setattr(client, "members", members)
@@ -244,9 +237,8 @@ async def test_no_lines_are_printed_while_a_host_is_silent(hosts, caplog, monkey
 
 
 @pytest.mark.slow
-async def test_hosts_that_all_raise_print_the_lines(hosts, caplog, monkeypatch):
+async def test_hosts_that_all_raise_print_the_lines(hosts, caplog):
     nodes = [await hosts.start(name) for name in "ab"]
-    monkeypatch.setattr(_remedy, "_SEARCH_S", 100)
 
     with pytest.raises(ProposalOutcomeUnknown):
         await nodes[0].propose(b"ten")
@@ -372,13 +364,13 @@ async def test_a_purge_also_deletes_a_checksum_that_arrives_meanwhile(hosts, mon
 
 
 @pytest.mark.slow
-async def test_a_host_that_was_cut_off_during_a_purge_keeps_the_erased_answers(hosts, monkeypatch):
+async def test_a_host_that_was_cut_off_during_a_purge_keeps_the_erased_answers(hosts):
     node, away = await hosts.start("a"), await hosts.start("b")
     await away.propose(b"1234")
     store, is_back = core_of(away).log.store, asyncio.Event()
     store.until_back = is_back.wait
     await purge(node)
-    monkeypatch.setattr(_answer_exchange, "_STALE_S", 0)
+    await asyncio.sleep(_answer_exchange._STALE_S)
 
     telling = asyncio.create_task(core_of(away).manager.exchange._tell())
     await until_async(lambda: telling.done() or store.tails)

@@ -5,9 +5,8 @@ from contextlib import AsyncExitStack, suppress
 from functools import partial
 
 import pytest
-from conformance.stores import Unsynced
-from node.snapshotting_nodes import _short_polls as _short_polls
 from support.polling import until_async
+from support.virtual_time import VirtualStore
 from support.wallets import crash, node_of, total, wallet
 
 from dengine_sm import Survives, UpgradeRequiredError
@@ -15,6 +14,8 @@ from dengine_sm.log.shared import SharedLog
 from dengine_sm.log.store import Member
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._role import Role
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
 
 LIMIT_S = 50
 """Below the limits of the waits, which a failing test would sit out."""
@@ -24,17 +25,17 @@ machine = partial(wallet, has_reproducible_snapshots=False)
 """Without compared snapshots, no uploader waits for a stopped member that `Lasting` lists."""
 
 
-class Lasting(Unsynced):
+class Lasting(VirtualStore):
     """Keeps a node among the members, as any store does if a successor starts within seconds."""
 
     async def members(self):
-        return [Member(*row) for row in await self.sql("SELECT name, '', position, 0 FROM members")]
+        return [Member(one.name, "", one.position, 0) for one, _ in self.servers.members.values()]
 
 
 @pytest.fixture
 async def host(tmp_path):
     def host(name, code):
-        log = SharedLog(tmp_path / name / "log", Lasting(tmp_path / "log.db"))
+        log = SharedLog(tmp_path / name / "log", Lasting(tmp_path / "log"))
         node = node_of(code, tmp_path / name, log, Role(is_service=True))
         stack.push_async_callback(crash, node)
         return node
@@ -79,21 +80,19 @@ async def test_an_upgrade_does_not_wait_for_a_replaced_host(host, version, is_ki
 
 
 @pytest.mark.slow
-async def test_it_says_whom_it_waits_for_until_that_host_is_gone(host, monkeypatch, caplog):
-    monkeypatch.setattr("dengine_sm._base.progress._LONG_WAIT_S", 0)
+async def test_it_says_whom_it_waits_for_until_that_host_is_gone(host, caplog):
     old, new = await silent(host("b", machine(1))), host("a", machine(2))
     name, starting = core_of(old).log.node_name, asyncio.create_task(new.start())
     await until_async(lambda: f" s for {name!r} to answer through the log" in caplog.text)
 
     await crash(old)
-    await core_of(new).log.store.sql("DELETE FROM members WHERE name = ?", name)
+    del core_of(new).log.store.servers.members[name]
     await asyncio.wait_for(starting, LIMIT_S)
 
     assert (await total(new), caplog.text.count("to answer through the log")) == (1, 1)
 
 
-async def test_the_first_session_does_not_wait_for_a_replaced_host(host, monkeypatch):
-    monkeypatch.setattr("dengine_sm.log._membership._ROLL_CALL_S", LIMIT_S)
+async def test_the_first_session_does_not_wait_for_a_replaced_host(host):
     old = await silent(host("b", machine(1)))
     await (asking := host("a", machine(1))).start()
     calling = asyncio.create_task(core_of(asking).log.require_envelope_readers())

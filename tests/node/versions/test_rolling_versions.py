@@ -4,8 +4,8 @@ import asyncio
 from contextlib import AsyncExitStack, suppress
 
 import pytest
-from conformance.stores import Unsynced
 from support.polling import until_async
+from support.virtual_time import VirtualStore
 from support.wallets import crash, node_of, rows, total, wallet
 
 from dengine_sm import NotRunningError, ProposalOutcomeUnknown, Survives
@@ -14,17 +14,15 @@ from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._role import Role
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]
 both = pytest.mark.parametrize("survives", [Survives.NOTHING, Survives.KILL])
 
 
 @pytest.fixture
-async def start(tmp_path, monkeypatch):
-    monkeypatch.setattr("dengine_sm.log._membership._BEAT_S", 0.1)
-    monkeypatch.setattr("dengine_sm.log._snapshot_exchange._SILENCE_S", 0)
+async def start(tmp_path):
 
     async def start(name, machine, *, is_temporary=False):
-        log = SharedLog(tmp_path / name / "log", Unsynced(tmp_path / "log.db"))
+        log = SharedLog(tmp_path / name / "log", VirtualStore(tmp_path / "log"))
         node = node_of(machine, tmp_path / name, log, Role(is_temporary=is_temporary))
         stack.push_async_callback(crash, node)  # which is faster than a stop
         await node.start()

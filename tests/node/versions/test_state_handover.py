@@ -4,7 +4,6 @@ import asyncio
 from contextlib import suppress
 
 import pytest
-from node.snapshotting_nodes import _short_polls as _short_polls
 from node.snapshotting_nodes import published, settled
 from node.snapshotting_nodes import start as start
 from support.polling import until_async
@@ -12,6 +11,10 @@ from support.wallets import Wallet, crash, total, wallet
 
 from dengine_sm import DEngineError, SnapshotError, Survives
 from dengine_sm.node._internal import core_of
+from dengine_sm.node._snapshots import when_due
+from dengine_sm.node._versions import upgrade
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
 
 in_memory_and_on_disk = pytest.mark.parametrize("survives", [Survives.NOTHING, Survives.KILL])
 
@@ -71,12 +74,12 @@ async def test_a_host_saves_once_a_snapshot_covers_its_replay(start):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sign", [None, "declared", "runs long", "follows commands"])
-async def test_a_node_that_joins_saves_unless_it_is_a_script(start, monkeypatch, sign):
-    if sign == "runs long":
-        monkeypatch.setattr("dengine_sm.node._snapshots.when_due._SCRIPT_S", 0)
+async def test_a_node_that_joins_saves_unless_it_is_a_script(start, sign):
     service = await start("service", wallet(1))
     joined = await start("joined", wallet(1), serves=sign == "declared")
     await (service if sign == "follows commands" else joined).propose(b"1")
+    if sign == "runs long":
+        await asyncio.sleep(when_due._SCRIPT_S)
 
     await joined.stop()
 
@@ -135,7 +138,6 @@ async def test_a_host_that_is_busy_with_a_snapshot_is_asked_again(start):
 
 @pytest.mark.slow
 async def test_so_is_the_next_one_if_the_uploader_dies(start, monkeypatch):
-    monkeypatch.setattr("dengine_sm.log._snapshot_exchange._SILENCE_S", 0)
     nodes = [await start(name, wallet(1)) for name in "ab"]
     await nodes[0].propose(b"5000")
     uploaders = []
@@ -176,20 +178,19 @@ async def test_under_writes_the_new_version_applies_no_old_command(start, names)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cause", ["save fails", "only a client"])
-async def test_the_upgrade_proceeds_if_no_snapshot_can_come(start, monkeypatch, caplog, cause):
+async def test_the_upgrade_proceeds_if_no_snapshot_can_come(start, caplog, cause):
     async def save(self, directory, last_included):
         if self.len():
             raise SnapshotError("the disk is full")
         return await Wallet.generate_snapshot_data(self, directory, last_included)
 
-    monkeypatch.setattr("dengine_sm.node._versions.upgrade._REHEARSAL_S", 3600)
     if cause == "save fails":
         old = await start("a", wallet(1, generate_snapshot_data=save))
     else:
-        monkeypatch.setattr("dengine_sm.log._snapshot_exchange._DUTIES_S", 0)
         await (await start("a", wallet(1))).stop()
         old = await start("client", wallet(1), is_temporary=True)
     await old.propose(b"7")
 
-    assert await total(await start("b", wallet(2))) == 7
+    async with asyncio.timeout(upgrade._REHEARSAL_S / 2):
+        assert await total(await start("b", wallet(2))) == 7
     assert "takes over without trying its load" in caplog.text
