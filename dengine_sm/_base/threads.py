@@ -127,13 +127,14 @@ class Worker:
         """Whether every function that was given to `run` has returned."""
         return not self._unsettled
 
-    def unblock(self, most_threads: int) -> None:
+    def unblock(self, most_threads: int) -> bool:
         """Add a thread if a submitted function is waiting because all threads are busy.
 
-        The pool may then exceed its normal size, up to `most_threads`.
+        The pool may then exceed its normal size, up to `most_threads`. Return whether it has grown.
         """
-        if len(self._threads) < min(self._unsettled, most_threads):
+        if (before := len(self._threads)) < min(self._unsettled, most_threads):
             self._add_thread()
+        return len(self._threads) > before
 
     def _add_thread(self) -> None:
         pid = os.getpid()
@@ -246,8 +247,8 @@ class QueryThreads:
                 loop.call_later(_WAIT_S, unblock)
             elif limit and limit.is_overloaded and self._is_computing():
                 loop.call_later(_STUCK_S, unblock)
-            else:
-                worker.unblock(_MOST_THREADS)
+            elif worker.unblock(_MOST_THREADS):
+                loop.call_later(_WAIT_S, unblock)  # the new thread may take an earlier query
 
         loop, limit = asyncio.get_running_loop(), None if must_run else LIMIT.get()
         worker = self._few if limit and limit.is_overloaded else self._worker

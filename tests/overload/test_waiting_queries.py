@@ -1,5 +1,6 @@
 """Queries that the node runs side by side are an overload only while its process computes."""
 
+import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
@@ -78,3 +79,18 @@ def test_timeouts_limit_the_queries_only_of_a_busy_node(
         until(lambda: any(verdicts) or (is_idle and len(verdicts) >= 12))
 
         assert any(verdicts) != is_idle
+
+
+async def test_a_query_gets_another_thread_if_an_earlier_one_takes_its_own(monkeypatch):
+    monkeypatch.setattr(threads, "_USUAL_THREADS", 1)
+    pool, has_ended = threads.QueryThreads(), threading.Event()
+    monkeypatch.setattr(threads, "_WAIT_S", 3600)  # the earlier queries put off adding threads
+    slow = [asyncio.create_task(pool.run(has_ended.wait)) for _ in range(2)]
+    await asyncio.sleep(0)
+    monkeypatch.setattr(threads, "_WAIT_S", 0.001)
+    try:
+        assert await asyncio.wait_for(pool.run(lambda: "quick"), 20) == "quick"
+    finally:
+        has_ended.set()
+        await asyncio.gather(*slow)
+        pool.close()
