@@ -19,8 +19,19 @@ from typing import Any
 EXIT_S = 1.0
 """The time that an exit may take from the shutdown of the pools to the `atexit` handlers."""
 _POLL_S = 0.1
+_BLOCKED_S = 5.0
+"""After this time, the exit no longer waits for an event loop that does not respond."""
 
 _Finish = Callable[[], Coroutine[Any, Any, None]]
+
+
+def _responds(loop: asyncio.AbstractEventLoop) -> bool:
+    has_run = threading.Event()
+    try:
+        loop.call_soon_threadsafe(has_run.set)
+    except RuntimeError:  # the loop is closed
+        return False
+    return loop.is_running() and has_run.wait(_BLOCKED_S)
 
 
 class ExitHook:
@@ -54,7 +65,7 @@ class ExitHook:
                 if pid == os.getpid() and loop.is_running()
             ]
             for loop, future in running:
-                while loop.is_running() and not future.done():
+                while not future.done() and _responds(loop):
                     futures.wait([future], _POLL_S)
         finally:
             self._ended_s = time.monotonic()

@@ -61,3 +61,33 @@ def test_tasks_run_and_fail_in_a_program_that_outlives_its_main_thread(tmp_path)
     ending = f"order(), order(), threading.Thread(target={wait}).start()"
 
     assert output_of(ending, tmp_path) == ["uploaded", "['failed 1']"]
+
+
+BLOCKED_NODE = """
+import asyncio, pathlib, sys, threading
+from dengine_sm import Machine
+from dengine_sm.application._tasks import process_exit
+from support.applications import node_of
+
+class Shop(Machine):
+    stock: int = 0
+
+async def main():
+    async with node_of(Shop, pathlib.Path(sys.argv[1])):
+        while not process_exit.exit_hook()._loops:
+            await asyncio.sleep(0.005)
+        is_blocked.set()
+        threading.Event().wait()
+
+is_blocked, process_exit._BLOCKED_S = threading.Event(), 0.01
+threading.Thread(target=asyncio.run, args=[main()], daemon=True).start()
+is_blocked.wait()
+"""
+
+
+def test_a_blocked_event_loop_in_a_daemon_thread_does_not_keep_the_process(tmp_path):
+    with python("-c", BLOCKED_NODE, str(tmp_path)) as service:
+        try:
+            assert service.wait(30) == 0
+        finally:
+            service.kill()
