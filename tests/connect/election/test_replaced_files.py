@@ -13,6 +13,7 @@ from support.programs import Programs
 from support.variants import usually
 
 from dengine_sm._base import module_digests
+from dengine_sm._compat import modules
 from dengine_sm._connect.election import loaded_code
 
 MACHINE = """
@@ -156,3 +157,15 @@ def test_another_import_hook_may_ask_all_the_others_too(monkeypatch):
     monkeypatch.setattr(sys, "meta_path", [*sys.meta_path, finder])
 
     assert importlib.util.find_spec("late_and_missing") is None
+
+
+def test_importing_the_package_anew_does_not_multiply_the_searches(monkeypatch):
+    asked = []
+    finder = SimpleNamespace(find_spec=lambda name, *_: asked.append(name))
+    monkeypatch.setattr(sys, "meta_path", [*sys.meta_path, finder])
+    monkeypatch.setattr(modules, "note_earlier_imports", lambda: None)
+    for _ in range(5):
+        modules.install()
+
+    assert importlib.util.find_spec("late_and_missing") is None
+    assert asked.count("late_and_missing") <= 2
