@@ -11,6 +11,7 @@ from time import perf_counter
 from typing import Any, TypeVar
 
 from dengine_sm._base.clock import PRESENT
+from dengine_sm._base.nested_queries import NESTED
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm.application._containers.containers import Changes
 from dengine_sm.application._containers.layout import SCHEMA
@@ -171,7 +172,9 @@ class ReadableState:
         The view stays at the newest version of the class that all live nodes have, unless the state
         is this process's own copy.
         """
-        with self._rehearsal().lock, self.errors("read"):
+        # An interrupted query may hold the kept dry run, and be in the middle of updating it.
+        rehearsal = Rehearsal(self.newest, self.limits) if NESTED.get() else self._rehearsal()
+        with rehearsal.lock, self.errors("read"):
             view = self.view()
             try:
                 version = (
@@ -179,7 +182,7 @@ class ReadableState:
                     if self.is_private
                     else schema_agreement.next_version(view, self.offer)
                 )
-                return PatchedView(view, self.rehearsed(view, Target(version)))
+                return PatchedView(view, rehearsal.changes(view, Target(version)))
             except BaseException:
                 view.close()
                 raise

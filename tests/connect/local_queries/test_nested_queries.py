@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 from support.urls import url as url
 
-from dengine_sm import ClientError, Machine, command, connect, query
+from dengine_sm import ClientError, Machine, command, connect, migration, query
 
 hooks = []
 
@@ -100,3 +100,30 @@ def test_a_nested_query_outlasts_a_lock_that_stays_held(opened, role):
         assert reader.query(Shop.total) == 1
 
     assert outcomes == [1 if role == "standby" else "DEADLINE_EXCEEDED", True]
+
+
+def test_a_query_within_the_dry_run_of_another_leaves_no_stale_preview(opened, tmp_path):
+    class Shop(Machine, strict=True, needs_serve=True):
+        sold: dict[int, int]
+
+        @migration("orders")
+        def move(self, key: int, old: int) -> None:
+            if hooks:
+                hooks.pop()()
+            self.sold[key] = old
+
+        @query
+        def total(self) -> int:
+            return sum(self.sold.values())
+
+    def handler():
+        with ThreadPoolExecutor(1) as other:
+            other.submit(primary.execute, globals()["Shop"].order).result()
+        answers.append(reader.query(Shop.total))
+
+    (primary, _), answers = opened("primary", False), []
+    with connect(Shop, tmp_path / "data", readonly=True) as reader:
+        hooks.append(handler)
+        answers += reader.query(Shop.total), reader.query(Shop.total)
+
+    assert answers == [2, 1, 2]
