@@ -1,6 +1,6 @@
 """A large job in batches: bill every account once, while other commands keep running.
 
-This worker opens 20,000 accounts, bills them for a month, and prints the progress:
+This worker opens 5,000 accounts, bills them for a month, and prints the progress:
 
     python batches.py data/ 2030-01
 
@@ -84,7 +84,7 @@ class Billing(Machine, strict=True, needs_serve=True):
 def main(location: str, month: str) -> None:
     """Serve until the month is billed."""
     with connect(Billing, location) as billing, billing.serve():
-        for first in range(0, 20_000, 1000):
+        for first in range(0, 5000, 1000):
             if not billing.query(Billing.has_account, first):
                 fees = dict.fromkeys(range(first, first + 1000), 500)
                 billing.execute(Billing.open_accounts, fees)

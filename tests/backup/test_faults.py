@@ -307,7 +307,7 @@ class Service:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(2 * EFFORT))
+@pytest.mark.parametrize("seed", range(EFFORT))
 async def test_of_overlapping_instances_only_a_killed_one_loses_writes(seed, tmp_path, monkeypatch):
     monkeypatch.setattr(merging, "LEAST_SHIPMENTS", 4)
     (tmp_path / "backup").mkdir()

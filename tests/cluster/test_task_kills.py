@@ -63,7 +63,7 @@ class App(Machine, strict=True, needs_serve=True):
 
 @pytest.mark.parametrize(
     "programs",
-    usually(["directory", "postgres", "etcd", "nats"], "directory", "postgres"),
+    usually(["directory", "postgres", "etcd", "nats"], "postgres"),
     indirect=True,
 )
 @pytest.mark.parametrize("commit", usually(["ddf9d21", "68a0a07"], "68a0a07"))

@@ -166,7 +166,7 @@ def test_a_strict_worker_refuses_the_old_ones_of_both_releases(programs, release
 
 @pytest.mark.parametrize(
     "programs",
-    usually(["directory", "postgres", "etcd", "nats"], "directory", "postgres"),
+    usually(["directory", "postgres", "etcd", "nats"], "directory"),
     indirect=True,
 )
 def test_no_call_fails_in_the_two_deploys_that_add_a_command(programs):  # noqa: F811

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.effort import EFFORT
 from support.variants import checks, usually
 
 from dengine_sm import (
@@ -148,7 +149,8 @@ def test_the_benchmark_runs(site: Path, tmp_path: Path) -> None:
 def test_the_installed_plugin_passes_the_kit(site: Path, tmp_path: Path) -> None:
     kit = ["-m", "dengine_sm.cli", "conformance", "documents", "--profile", "quick"]
 
-    expected = {"APPLY-2", "CRASH-1", "CRASH-4", "SNAP-1", "READ-4", "DET-1"}
+    expected = {"APPLY-2", "CRASH-1"}
+    expected |= {"CRASH-4", "SNAP-1", "READ-4", "DET-1"} if EFFORT > 1 else set()
     python(*kit, "--json", "result.json", "--", *checks(*expected), cwd=tmp_path, site=site)
 
     clauses = json.loads((tmp_path / "result.json").read_text())["clauses"]

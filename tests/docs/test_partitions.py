@@ -13,6 +13,7 @@ from recipes.partitions import Partitions
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.programs import programs  # noqa: F401 - a fixture
+from support.variants import usually
 
 from dengine_sm import ConfigError, DataLossError, connect
 
@@ -138,7 +139,7 @@ def bank_program(count, new_field):
 
 
 @pytest.mark.slow
-@on_both_logs
+@pytest.mark.parametrize("programs", usually(["directory", "postgres"], "directory"), indirect=True)
 def test_each_transfer_arrives_once_through_kills_and_a_deploy(programs, monkeypatch):  # noqa: F811
     monkeypatch.setenv("BANKS", f"{programs.location}_{{}}")
     monkeypatch.setenv("PYTHONPATH", str(RECIPES), prepend=":")

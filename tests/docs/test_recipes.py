@@ -410,7 +410,7 @@ def test_a_job_bills_each_account_once_through_kills(location, start):
         until(lambda: billing.query(Billing.progress, str(month)) == "done")
         billing.execute(Billing.bill, str(month))
 
-    assert debts_at(location) == [500 * month] * 20_000
+    assert debts_at(location) == [500 * month] * 5000
 
 
 @pytest.mark.slow

@@ -228,6 +228,7 @@ def test_the_installed_plugin_passes_the_kit(shell):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive  # the kit checks this plugin, and two other examples run on three nodes
 def test_three_nodes_search_alike_after_kills_and_a_restore(shell, index):
     ports = runpy.run_path(str(ROOT / "examples/three_nodes/local_cluster.py"))["free_ports"]
     commands, nodes, stack = history(300), {}, ExitStack()

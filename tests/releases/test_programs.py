@@ -1,6 +1,7 @@
 """Programs that were written against a release run unchanged."""
 
 import os
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -8,7 +9,7 @@ from pathlib import Path
 import pytest
 from support.effort import EFFORT
 from support.postgres import skip_without_postgres
-from support.variants import with_repeats
+from support.variants import short_checks, with_repeats
 
 PROGRAMS = Path(__file__).with_name("programs")
 IMPORTED = PROGRAMS, PROGRAMS.with_name("data"), PROGRAMS.parents[1]
@@ -33,6 +34,8 @@ def test_a_program_runs_to_its_end(name, tmp_path):
     environ = {key: value for key, value in os.environ.items() if not key.startswith("DENGINE_SM")}
     environ["DENGINE_SM_EFFORT"] = str(EFFORT)
     environ["PYTHONPATH"] = os.pathsep.join([*map(str, IMPORTED), environ.get("PYTHONPATH", "")])
+    if name == "117e0d6/backup_target.py":  # today's targets go through the kit's long checks
+        environ["PYTEST_ADDOPTS"] = shlex.join(short_checks())
 
     done = subprocess.run(
         [sys.executable, PROGRAMS / name],

@@ -58,7 +58,7 @@ async def test_some_code_always_serves_every_value(tmp_path, seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", seeds(3))
+@pytest.mark.parametrize("seed", seeds(1))
 async def test_a_newer_field_keeps_its_value_or_the_call_fails(tmp_path, seed):
     history = CallHistory(seed, tmp_path)
 

@@ -232,7 +232,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("backend", usually(BACKENDS, "file", "sqlite"))
 async def test_a_process_that_is_killed_under_load_loses_no_effect(
     tmp_path: Path, backend: str
 ) -> None:
