@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import logging
 import os
-import re
 import signal
 import sys
 import sysconfig
@@ -60,13 +59,7 @@ def pytest_collection() -> None:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Mark the kit's long checks, and those that match the `repeats` of their class.
-
-    A test class cannot mark what it inherits.
-    """
-    pattern = getattr(getattr(item, "cls", None), "repeats", None)
-    if pattern and re.search(pattern, item.name):
-        item.add_marker(pytest.mark.exhaustive)
+    """Move the kit's long checks to the slow tier; a test class cannot mark what it inherits."""
     if item.name in ("test_clause[nodes]", "test_a_restored_node_equals_its_twin"):
         item.add_marker(pytest.mark.slow)
 

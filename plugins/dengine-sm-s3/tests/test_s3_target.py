@@ -36,8 +36,6 @@ def target_of(s3):
 
 @pytest.mark.slow
 class TestContract(BackupTargetTests):
-    repeats = "its_twin"  # of `test_real_server.py`
-
     @pytest.fixture
     def open_backup_target(self, s3):
         return lambda name: ObjectStoreTarget(s3.url(name))
