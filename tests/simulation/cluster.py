@@ -49,6 +49,10 @@ class Service(world.Process):
         self._thread = world.Thread(lambda: world.run(self._serve()), process=self)
         self._thread.start()
 
+    @property
+    def failure(self):
+        return self.node._core.failure
+
     async def _serve(self):
         host, self._loop, self._exits = self.host, asyncio.get_running_loop(), asyncio.Event()
         snapshots = SnapshotSection(min_log_bytes=host.cluster.snapshot_bytes)
@@ -139,7 +143,7 @@ class Host:
         self.service.end()
 
     def check_node(self):
-        failure = self.service.node._core.failure
+        failure = self.service.failure
         # An old process cannot load the snapshot of a new one, and waits for its own deploy.
         is_old = self.service.machine != self.machine and type(failure) is UpgradeRequiredError
         Promise.OUTLASTS.check(

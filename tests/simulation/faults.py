@@ -8,6 +8,7 @@ from simulation.promises import Promise
 from simulation.world import dice, now
 
 from dengine_sm import DEngineError
+from dengine_sm.errors import DataLossError
 
 _FAULTY_S = 40
 
@@ -32,6 +33,13 @@ class Workload:
 
     async def finish(self):
         """Wait for the work in the background, and check the final state."""
+
+    async def damage(self):
+        """End the run with a fault that nodes must not outlast."""
+        del self.cluster.servers.records[len(self.cluster.servers.records) // 2 :]
+        await asyncio.sleep(3)
+        for service in (host.service for host in self.cluster.hosts if host.service.is_ready):
+            Promise.LOSS_STOPS.check(type(service.failure) is DataLossError, repr(service.failure))
 
 
 async def _a_while():
@@ -157,6 +165,7 @@ async def run_with_faults(workload_class, cluster):
     for host in cluster.hosts:
         if host.service.is_ready:
             host.check_node()
+    await workload.damage()
 
 
 async def _check_recovery(workload, host):

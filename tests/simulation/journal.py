@@ -11,7 +11,7 @@ from simulation.faults import Workload
 from simulation.promises import Promise
 from simulation.world import dice
 
-from dengine_sm import DEngineError, SimpleStateMachine
+from dengine_sm import DEngineError, SimpleStateMachine, StateDivergenceError
 
 
 class Lines(SimpleStateMachine, strict=True):
@@ -22,6 +22,8 @@ class Lines(SimpleStateMachine, strict=True):
     def apply(self, command):
         if command == b"compute":
             world.sleep(0.05)
+        elif command == b"differ":
+            self.lines = [*self.lines, *[None] * (world.current().process.host.name == "c")]
         else:
             entry = self.entry
             self.lines = [*self.lines, [int(command), entry.time_ms, entry.elapsed_ms]]
@@ -83,3 +85,16 @@ class Journal(Workload):
         for host in self.cluster.hosts:
             alarm = host.service.node._core.shared.divergence
             Promise.SAME_STATE.check(not alarm, alarm)
+
+    async def damage(self):
+        services = [host.service for host in self.cluster.hosts]
+        await services[0].call(lambda node: node.take_snapshot())  # so that none is due soon
+        await asyncio.sleep(5)
+        await services[0].call(lambda node: node.propose(b"differ"))
+        await asyncio.sleep(15)
+        for one in services:
+            Promise.ANSWER_ALARM.check(one.node._core.shared.divergence and not one.failure)
+        await services[0].call(lambda node: node.take_snapshot())
+        await asyncio.sleep(5)
+        failures = [one.failure and type(one.failure) for one in services]
+        Promise.MINORITY_STOPS.check(failures == [None, None, StateDivergenceError], failures)

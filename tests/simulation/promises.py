@@ -16,6 +16,9 @@ class Promise(Enum):
     OUTLASTS = "a running node outlasts the faults of its log and of other nodes"
     RECOVERS = "every node writes again within 10 s after the faults have ended"
     CUT_OFF = "a node that cannot reach the log reports that"
+    LOSS_STOPS = "a node stops if the servers have lost a record that it has read"
+    ANSWER_ALARM = "hosts that answer differently raise an alarm, and keep serving"
+    MINORITY_STOPS = "of replicas that differ, the minority stops"
     DEPLOY = "a rolling deploy takes effect, and keeps every value"
 
     KEY_KEPT = "an idempotency key gives the same answer until its retention has passed"

@@ -1,7 +1,6 @@
 """Runs an ordinary async test in the simulation's world; see the fixture `virtual_time`."""
 
 import asyncio
-import sys
 import time
 from collections import defaultdict
 from contextlib import contextmanager
@@ -10,13 +9,8 @@ from types import SimpleNamespace
 import pytest
 from simulation.store import Servers, Store
 
-from dengine_sm.node._snapshots.at_stop import LastSnapshot
-from dengine_sm.node._state.machine_manager import _Rebuild
-
 _LIMIT_S = 300
 """As pytest's limit in real time, so that a test cannot pass by sitting out a long timeout."""
-_BOUND_CLOCKS = (LastSnapshot, "_began_s"), (_Rebuild, "began_s")
-"""The fields whose default attrs has bound to the real `time.monotonic`."""
 
 
 class VirtualStore(Store):
@@ -48,9 +42,6 @@ def simulated():
         patch.setattr(
             VirtualStore, "logs", defaultdict(lambda: Servers(world.wall_s, world.dice()))
         )
-        for cls, name in _BOUND_CLOCKS:
-            clock = sys.modules[cls.__module__].time.monotonic
-            patch.setitem(cls.__init__.__globals__, f"__attr_factory_{name}", clock)
         world.current().process.skew_s = time.time() - world.EPOCH_S  # files have real times
         world.Thread(limit).start()
         yield world

@@ -65,7 +65,7 @@ class LastSnapshot:
     not take a snapshot when it stops. The set stays empty in a process that is declared as the
     service, as by `serve()`.
     """
-    _began_s: float = attrs.Factory(time.monotonic)
+    _began_s: float = attrs.Factory(lambda: time.monotonic())
 
     async def note_start(self) -> None:
         """Remember how far the node has replayed the log, and which other nodes are running.

@@ -80,7 +80,7 @@ class _Rebuild:
     """The log index that the rebuilt state has to reach. It then replaces the old state, which is
     deleted.
     """
-    began_s: float = attrs.field(factory=time.monotonic)
+    began_s: float = attrs.field(factory=lambda: time.monotonic())
     progress: ProgressLog = attrs.field(factory=lambda: ProgressLog(logger))
 
 
