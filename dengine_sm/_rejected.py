@@ -140,10 +140,15 @@ def is_not_deployed(answer: bytes | None) -> bool:
     return not origin and bool(_NOT_DEPLOYED.fullmatch(fields.get("message", "")))
 
 
-def is_deploy_pending(answer: bytes | None) -> bool:
-    """Tell whether a rejected call's answer is a `DeployPending`, or one of a subclass."""
+def is_deploy_pending(answer: bytes | None, name: str = "DeployPending") -> bool:
+    """Tell whether a rejected call's answer is a `DeployPending`, or its subclass `name`."""
     if not answer or b"DeployPending" not in answer:
         return False
     (kind, _), origin = decode_pair(answer)
     classes = [[kind, origin[0]], *origin[1:]] if kind and origin else []
-    return ["DeployPending", _STORED_MODULE] in classes
+    return [name, _STORED_MODULE] in classes
+
+
+def awaits_migration(result: Any) -> bool:
+    """Tell whether an `ApplyResult` refuses a call because a field waits for a migration."""
+    return not result.succeeded and is_deploy_pending(result.value, "_MigrationPending")

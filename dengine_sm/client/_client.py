@@ -410,7 +410,8 @@ class Client:
         require(Query, call)
         with spans.of_call(call, "caller"):
             send = partial(self._query, call.to_bytes(args, kwargs))
-            return cast("R", result_of(call, await until_deployed(send, self.servers.timeout_s)))
+            result = await until_deployed(send, self.servers.timeout_s, is_query=True)
+            return cast("R", result_of(call, result))
 
     async def _query(self, query: bytes) -> ApplyResult:
         request = node_pb.CallMachineRequest(query=query)

@@ -107,7 +107,7 @@ class Table(MappingContainer[K, V]):
     without those that were deleted since.
     """
 
-    __slots__ = ("_identity_map", "_in_force", "_keys", "_orders", "_unenforced")
+    __slots__ = ("_identity_map", "_in_force", "_keys", "_on_set", "_orders", "_unenforced")
 
     def __init__(
         self,
@@ -125,6 +125,7 @@ class Table(MappingContainer[K, V]):
         super().__init__(rows, key, values, pending)
         self._keys, self._orders, self._in_force = keys, orders, in_force
         self._identity_map, self._unenforced = loans, unenforced
+        self._on_set: Callable[[Any, Any], None] | None = None  # a migration watches the keys
         if loans is not None:
             loans.orders[key] = orders
 
@@ -306,6 +307,8 @@ class Table(MappingContainer[K, V]):
         except WRONG_VALUE as exc:
             self._name_wrong(exc, key)
             raise
+        if self._on_set is not None:
+            self._on_set(self, key)
         if identity_map is not None:
             identity_map.put((self._key, sort), Tracked(value, packed, self._values, self._save))
             if self._in_force:

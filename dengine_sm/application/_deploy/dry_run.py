@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 from typing import Any, TypeAlias
 
+from dengine_sm._base.clock import PRESENT
 from dengine_sm._base.codec import encode
 from dengine_sm._base.password_masking import MASK
 from dengine_sm.application._containers.containers import Changes
@@ -31,17 +32,19 @@ from dengine_sm.application._containers.layout import (
     NODES,
     SCHEMA,
     SERVICE,
+    TIMER_COUNT,
     shortened,
 )
 from dengine_sm.application._containers.table import Table
 from dengine_sm.application._deploy.index_build import IndexBuild
 from dengine_sm.application._deploy.migration_run import MigrationRun
+from dengine_sm.application._deploy.progress import logger
 from dengine_sm.application._model import migration
 from dengine_sm.application._model.binding import Binding, Limits
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import Target
 from dengine_sm.application._model.schema import fields_by_stored_name
-from dengine_sm.application._model.scope import label_of
+from dengine_sm.application._model.scope import Scope, label_of
 from dengine_sm.application._runtime.effects import Progress, keys_in
 from dengine_sm.application._types.stored_sort_keys import key_of, sortable_at
 from dengine_sm.application._types.values import NewerDataError
@@ -103,7 +106,11 @@ class Rehearsal:
         self._written: deque[tuple[int, int, list[bytes]]] = deque()
         self.checked: Progress | None = None
         """The log position of the rows that were checked last; None before the first check."""
-        self.has_converted = False
+        self.has_converted = self._has_used_time = False
+        self.warnings: list[str] = []
+        """The warnings of the migrations that have run; each is logged once."""
+        self._times: tuple[int, ...] = ()
+        """The times for the next run of migrations; if empty, those of the query or the log."""
         self._scans: dict[str, _Scan] = {}
         self._last: tuple[Target, Changes] | None = None
 
@@ -135,6 +142,14 @@ class Rehearsal:
         if self.checked is None:
             return None
         return max(self.checked.index, self._written[-1][1] if self._written else 0)
+
+    def set_times(self, *times: int) -> None:
+        """Give migrations the times of the deploy's commit, as for `Scope.set_times`.
+
+        Migrations that have used the time of an earlier check then run again.
+        """
+        with self.lock:
+            self._times, self._last = times, None if self._has_used_time else self._last
 
     def changes(self, rows: Rows, target: Target, report: Report = lambda *_: None) -> Changes:
         """Run the deploy on `rows` without storing anything; return the rows that it would write.
@@ -207,7 +222,14 @@ class Rehearsal:
 
         for run in [MigrationRun(one, binding, before) for one in outline.migrations]:
             earlier, self.has_converted = {}, True
-            run.run(rows, report, build_early)
+            scope, last = Scope(binding, rows), Progress.unpack(rows.get(STATE))
+            scope.set_times(*self._times or (PRESENT.get()[0] or last.time_ms, last.elapsed_ms))
+            scope.seed = (*last.base,)
+            run.run(scope, report, build_early)
+            self._has_used_time |= scope.has_read_time or TIMER_COUNT in rows.changes
+            for text in [one for one in run.warnings if one not in self.warnings]:
+                self.warnings.append(text)
+                logger.warning("%s", text)
         converted = {name for cls in outline.versions for name in cls.converters}
         self.has_converted |= bool(converted)
         scans = {}

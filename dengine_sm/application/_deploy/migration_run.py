@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from functools import wraps
+from functools import partial, wraps
 from itertools import islice
 from typing import Any, TypeAlias
 
 from dengine_sm.application._containers import layout
-from dengine_sm.application._containers.layout import TASK_COUNT, field_key, last_key_row
+from dengine_sm.application._containers.layout import field_key, last_key_row
 from dengine_sm.application._containers.table import Table
 from dengine_sm.application._inspect.schema_reader import MASK, fields_in, is_marked, json_in
 from dengine_sm.application._model import schema
@@ -17,13 +17,13 @@ from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.migration_methods import Migration
 from dengine_sm.application._model.scope import Scope
 from dengine_sm.application._runtime.commit_metadata import marks_in, marks_of
-from dengine_sm.application._runtime.effects import Progress
-from dengine_sm.application._types.field_paths import paths_of, records_at
+from dengine_sm.application._types.field_paths import has_field, paths_of, records_at
+from dengine_sm.application._types.pydantic_support import is_secret
 from dengine_sm.application._types.shapes import Shape, serialize_shape
 from dengine_sm.application._types.values import Merge, Type
-from dengine_sm.application.failures import ConversionFailed
+from dengine_sm.application.failures import ConversionFailed, place_of
 from dengine_sm.storage._overlay import Overlay
-from dengine_sm.storage._rows import STATE, Rows
+from dengine_sm.storage._rows import Rows
 
 _Item: TypeAlias = tuple[int, tuple[Any, Shape, Any]]
 """The position of a stored item, with the data of its key, and the shape and data of its value."""
@@ -76,14 +76,19 @@ class MigrationRun:
         key_shapes = source.key_shape.reachable() if source.key_shape else []
         self._hides_keys = any(map(is_marked, key_shapes)) or method.has_secret_parameter
         self._hides_keys |= bool(marks_in(*keys))
-        read = [
-            record.fields[key]
-            for *path, key in paths_of(old.graph({}))
-            for record in records_at(source.shape, path)
-            if key in record.fields
-        ]
-        is_secret = any(map(is_marked, [source.shape, *read])) or bool(marks_in(old))
-        self.reads_secrets = self._hides_keys or is_secret
+        self.warnings: list[str] = []
+        read = [source.shape]
+        for *path, key in paths_of(old.graph({})):
+            records = records_at(source.shape, path)
+            read += [one.fields[key] for one in records if key in one.fields]
+            if records and not has_field(source.shape, [*path, key]):
+                self.warnings.append(
+                    f"{method.name}: the data has no {'.'.join([source.name, *path, key])}, so "
+                    f"{old} gives its default; check the field's name and its StoredAs"
+                )
+        classes = [cls for one in method.types for part in one.reachable() for cls in part.classes]
+        marks = [self._hides_keys, *map(is_marked, read), *marks_in(old), *map(is_secret, classes)]
+        self.reads_secrets = any(marks)
 
     def _decoder(self, type_: Type, stored: Any, merge: Merge) -> Callable[[Any], Any]:
         method, cls = self._method, self._binding.cls
@@ -98,36 +103,38 @@ class MigrationRun:
         schema.refuse(cls, merge.problems, "Give the migration the types that the data has")
         return type_.codec(shape).decode
 
-    def run(
-        self, rows: Overlay, report: Callable[[str, int, int], None], build: Callable[[], None]
-    ) -> None:
-        """Change `rows`, which have the new schema; raise `ConversionFailed` if an item fails.
+    def run(self, scope: Scope, report: Callable[..., None], build: Callable[[], None]) -> None:
+        """Change the rows of a scope with the new schema; raise `ConversionFailed` if items fail.
 
         `build` builds the new indexes, in case the method looks something up in one.
         """
-        scope, progress = Scope(self._binding, rows), Progress.unpack(rows.get(STATE))
-        scope.is_migration = True
-        scope.set_times(progress.time_ms, progress.elapsed_ms)
-        scope.seed = (*progress.base, *self._method.name.encode())
-        source, problems = self._source, list[str]()
-        items, total = enumerate(source.items()), source.size
-        with self._retiring_keys(scope):
-            while len(problems) < _MOST_PROBLEMS and (page := [*islice(items, _PAGE)]):
-                report(self._method.removed, page[0][0], total)
+        scope.is_migration, scope.seed = True, (*scope.seed, *self._method.name.encode())
+        rows, source, problems = scope.rows, self._source, list[str]()
+        items = enumerate(source.items())
+        self._report, self._total = partial(report, self._method.removed), source.size
+        unfilled, skipped = self._retire_keys(scope), self._watch_skipped(scope.machine)
+        while len(problems) < _MOST_PROBLEMS and (page := [*islice(items, _PAGE)]):
+            error = self._error_of(scope, page)
+            if rows.has_missed_index:
+                rows.has_missed_index = False
+                build()
                 error = self._error_of(scope, page)
-                if rows.has_missed_index:
-                    rows.has_missed_index = False
-                    build()
-                    error = self._error_of(scope, page)
-                if error:
-                    # The page is rolled back. Its items run again singly, to name those that fail.
-                    errors = [(one, self._error_of(scope, [one])) for one in page]
-                    named = [f"{self._place(one)}: {text}" for one, text in errors if text]
-                    problems += named or [f"{source.name}: {error}"]
+            if error:
+                # The page is rolled back. Its items run again singly, to name those that fail.
+                errors = [(one, self._error_of(scope, [one])) for one in page]
+                named = [f"{self._place(one)}: {text}" for one, text in errors if text]
+                problems += named or [f"{source.name}: {error}"]
         if problems:
             raise ConversionFailed.of(problems[:_MOST_PROBLEMS], _ADVICE)
+        rows.update(unfilled)
+        # Only the author knows whether the method was written for such a field, so it is no error.
+        self.warnings += [
+            f"{self._method.name} runs, but {name} does not, because this data has no {one.removed}"
+            f". If the first was written to fill that field, let it pass its values to self.{name}"
+            for name, one in skipped.items()
+        ]
         self._method.written |= {*self._written_fields(scope)}
-        del scope.machine  # This ends a reference cycle, which would keep all rows in memory.
+        vars(scope.machine).clear()  # This ends reference cycles, which would keep all rows.
 
     def _error_of(self, scope: Scope, page: Sequence[_Item]) -> str:
         """Migrate some items atomically; return why that has failed, or else ""."""
@@ -135,11 +142,13 @@ class MigrationRun:
 
         @wraps(function)
         def migrate(machine: Any) -> None:
-            for _, (key, shape, data) in page:
+            for position, (key, shape, data) in page:
+                self._report(position, self._total)
+                self._old_key = key
                 keys = [decode(key) for decode in self._keys]
                 if function(machine, *keys, self._values[shape](data)) is not None:
                     raise _MisuseError("returns a value: store it in self instead")
-            if rows.has_changed(TASK_COUNT):
+            if rows.has_changed(layout.TASK_COUNT):
                 raise _MisuseError("calls after_commit, whose task each restore would repeat")
             if rows.has_missed_index:  # The method has caught `IndexNotReady`.
                 raise _MisuseError("needs an index that is not built")
@@ -151,8 +160,11 @@ class MigrationRun:
         except (Exception, SystemExit) as exc:
             if rows.failure is not None:
                 raise rows.failure from None
-            text = f"{type(exc).__name__}: {MASK if self.reads_secrets else exc}"
-            return f"{self._method.name}: {text:.300}"
+            # Any exception's text may quote a stored value, so only a missing name is shown.
+            name = exc.name if isinstance(exc, AttributeError) else vars(exc).get("_unknown_field")
+            _, file, line = place_of(exc, inspect.unwrap(function))
+            missing = f": there is no attribute {name!r}" if name else ""
+            return f"{self._method.name}: {type(exc).__name__} at {file}:{line}{missing}"
         return ""
 
     def _place(self, item: _Item) -> str:
@@ -163,33 +175,45 @@ class MigrationRun:
             return f"{source.name}[{MASK}], at position {position}"
         return f"{source.name}[{json_in(source.key_shape, key)!r:.80}]"
 
-    @contextmanager
-    def _retiring_keys(self, scope: Scope) -> Iterator[None]:
+    def _watch_skipped(self, machine: Any) -> dict[str, Migration]:
+        """Return the later migrations whose field the data has never had; a call removes each."""
+        methods = self._binding.cls.__migration_methods__
+        later = methods[methods.index(self._method) + 1 :] if self._source.size else ()
+        skipped = {one.name: one for one in later if not schema.has_had(self._before, one)}
+
+        def call(method: Migration, /, *args: Any, **kwargs: Any) -> Any:
+            skipped.pop(method.name, None)
+            return method.function(machine, *args, **kwargs)
+
+        vars(machine).update({key: partial(call, one) for key, one in skipped.items()})
+        return skipped
+
+    def _retire_keys(self, scope: Scope) -> dict[bytes, bytes | None]:
         """Keep the tables that replace a removed table from generating a key that it has used.
 
-        Only the run shows which tables these are, and it may itself generate keys. So all empty
-        tables skip the used keys, and that is undone for those that stay empty.
+        The run may itself generate keys. So all new tables skip the used keys beforehand. After
+        the run, the result has the rows that undo this for the tables that were not filled.
         """
         source, rows, binding = self._source, scope.rows, self._binding
         if self._method.path or source.kind != "Table" or str(source.key_shape) != "int":
-            yield
-            return
+            return {}
         highest = next(reversed(Table[int, Any](Overlay(self._before), field_key(source.name))), 0)
         last = max(highest, layout.read(self._before, last_key_row(field_key(source.name)), 0))
-        tables = []
-        for name, field in binding.cls.fields.items():
-            if field.container is Table and (table := binding.container(name, rows))._has_numbers():
-                row = last_key_row(table._key)
-                tables.append((name, field, table, len(table), {row: rows.get(row)}))
-                table._retire(0 if table else last)
-        yield
-        for name, field, table, size, earlier in tables:
-            is_filled = name in vars(scope.machine) and (len(table) > size or highest in table)
-            may_replace = not source.size and field.stored_as not in self._stored
-            if is_filled or may_replace or name == source.name:
+        unfilled: dict[bytes, bytes | None] = {}
+
+        def note_set(table: Table[int, Any], key: int) -> None:
+            unfilled.pop(last_key_row(table._key), None)
+            # A key that the table has just generated equals the old key only by chance.
+            if key == self._old_key and key != table._last_key():
                 table._retire(last)
-            elif not size and table._last_key() == last:
-                rows.update(earlier)
+
+        for name, field in binding.cls.fields.items():
+            if field.container is Table:
+                (table := getattr(scope.machine, name))._on_set = note_set
+                if field.stored_as not in self._stored:
+                    unfilled[last_key_row(table._key)] = rows.get(last_key_row(table._key))
+                    table._retire(last)
+        return unfilled if source.size else {}
 
     def _written_fields(self, scope: Scope) -> Iterator[str]:
         """Yield the stored names of the existing fields whose rows the deploy has changed."""

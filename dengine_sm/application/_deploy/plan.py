@@ -73,7 +73,9 @@ def plan_of(newest: MachineClass, rows: Rows, limits: Limits, report: Report) ->
             if MigrationRun(one, binding, rows).reads_secrets
         ]
         began_s = time.perf_counter()
-        changes = Rehearsal(newest, limits).changes(rows, target, report)
+        (rehearsal := Rehearsal(newest, limits)).set_times(time.time_ns() // 10**6, 0)
+        changes = rehearsal.changes(rows, target, report)
+        plan.warnings += rehearsal.warnings
         if outline.migrations:
             decode_any(encode(changes))  # A node does this too, to log and to apply the rows.
             plan.pause_s = time.perf_counter() - began_s

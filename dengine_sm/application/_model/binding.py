@@ -82,6 +82,8 @@ class Binding:
         methods = newest.__migration_methods__ if self.waits_for_drop() else ()
         self.migrations = [one for one in methods if one.is_needed_by(self.stored["fields"])]
         """The migrations that the deploy of this class has yet to run."""
+        self.has_drops = rows.get(layout.FINISHED_DROPS) is not None
+        """Whether any class with a drop or a migration has been deployed on this data."""
         self.keys: dict[str, bytes] = {}
         self.pending: dict[str, str] = {}
         self.columns: dict[str, list[Column]] = {}
@@ -122,13 +124,15 @@ class Binding:
         """
         return not self.unknown and any(one.kind == "drop" for one in self.changes)
 
-    def waits_for_migration(self, name: str) -> bool:
-        """Tell whether the deploy with the pending migrations changes a field."""
-        key = self.cls.fields[name].stored_as
-        is_edited = any(
-            f"{one.place}.".startswith((f"{name}.", f"{name}[")) for one in self.changes
-        )
-        return is_edited or any(key in one.written for one in self.migrations)
+    def waits_for_migration(self, name: str, is_query: bool) -> bool:
+        """Tell whether a call has to wait for the pending migrations before it uses a field.
+
+        A query may read the old value of a field that they write. A command waits, because they
+        could overwrite its changes.
+        """
+        key, within = self.cls.fields[name].stored_as, (f"{name}.", f"{name}[")
+        is_edited = any(f"{one.place}.".startswith(within) for one in self.changes)
+        return is_edited or (not is_query and any(key in one.written for one in self.migrations))
 
     def _columns(self, name: str, shapes: Sequence[Shapes], own: dict[str, Any]) -> list[Column]:
         field, limits = self.cls.fields[name], self.limits

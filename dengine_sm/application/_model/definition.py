@@ -149,11 +149,7 @@ def bodies_of(cls: type) -> list[Body]:
     for base in reversed(cls.__mro__):
         if "__body__" in vars(base):
             bodies.append(vars(base)["__body__"])
-        elif marked := [
-            name
-            for name, one in vars(base).items()
-            if isinstance(one, Operation) or is_migration(one)
-        ]:
+        elif marked := [name for name, one in vars(base).items() if _is_marked(one)]:
             raise TypeError(
                 f"{base.__name__}.{marked[0]}: expected a class that is a Machine or a part of "
                 f"one: write class {base.__name__}(Part)"
@@ -162,6 +158,10 @@ def bodies_of(cls: type) -> list[Body]:
         if first.cls not in second.cls.__mro__:
             _require_disjoint(cls, first, second, bodies)
     return bodies
+
+
+def _is_marked(member: object) -> bool:
+    return isinstance(member, Operation) or is_migration(member)
 
 
 def _require_disjoint(cls: type, first: Body, second: Body, bodies: Sequence[Body]) -> None:
@@ -311,7 +311,13 @@ def migrations_of(cls: MachineClass, bodies: Sequence[Body]) -> tuple[Migration,
             elif cls.version and one.source not in removed:  # A part need not have the field.
                 known = ", ".join(sorted(fields)) or "none"
                 raise TypeError(f"no field is stored as {one.source!r}; the class has {known}")
-    return (*found.values(),)
+    return (*(found[name] for name in dict.fromkeys(_migration_names(cls))),)
+
+
+def _migration_names(cls: type) -> list[str]:
+    """Name the migrations of each base, in the order of the bases, and then those of the class."""
+    inherited = [name for base in cls.__bases__ for name in _migration_names(base)]
+    return [*inherited, *getattr(vars(cls).get("__body__"), "migrations", ())]
 
 
 def operations_of(cls: MachineClass, bodies: Sequence[Body]) -> dict[str, Operation[Any, Any, Any]]:

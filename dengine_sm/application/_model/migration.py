@@ -14,6 +14,7 @@ has written the row, old code neither sees nor sets the key.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
+from itertools import takewhile
 from typing import Any, TypeAlias
 
 import attrs
@@ -107,7 +108,14 @@ class Outline:
         sort order changes. They may keep duplicates, which release 0.2.0 may have let in.
         """
         self.rekeyed: set[str] = set()
-        self.warnings: list[str] = []
+        # Data with drops may have been created by a class that already had the migration. A
+        # migration that runs gives the warnings for those after it.
+        self.warnings = [
+            f"{one.name} does not run, because this data has no {one.removed}. To move that "
+            "field's default, first deploy a release that has the field"
+            for one in takewhile(lambda one: one not in self.migrations, cls.__migration_methods__)
+            if binding.changes and not binding.has_drops and one.source in self._stored
+        ]
         self.code_warnings = [*dict.fromkeys(binding.merge.code_warnings)]
         if cls.__is_strict__:
             refusals = [refusal(kind.text(place)) for kind, place in self.code_warnings]

@@ -27,17 +27,23 @@ def migration(field: str, /) -> Callable[[F], F]:
 
     If the data still has the field, the deploy calls the method for each item of `customers`, and
     commits the result together with the drop of the field. Migrations run in the order of their
-    declaration, bases first. None runs again in a rollback.
+    declaration: first those of the bases, from left to right. None runs again in a rollback. If
+    several fields hold the same class of record, each needs a migration, which may do nothing.
 
     The method takes `(self, key, old)` for a dict or table, and otherwise `(self, old)`. For a
     list, it may take `(self, position, old)`. `old` is the item as it was before the deploy,
     without the changes of other migrations. Its type needs only the fields that the method reads,
     but has to declare or drop every part of the removed field. `self` has the new class, and
-    `self.now` is the time of the log's last entry.
+    `self.now` is the time of the deploy; a check before the commit may see an earlier time.
 
-    A table that the method fills from a removed table generates no key that the removed table has
-    used. The method may run several times before its result commits, so it must have no side
-    effects. `after_commit` fails the deploy, because each restore would repeat the task.
+    A table that is new in this deploy continues after a removed table's last key if the method
+    fills it, or if the removed table is empty. An existing table does so once the method stores an
+    item in it under the item's old key.
+
+    The method may run several times before its result commits, so it must have no side effects.
+    `after_commit` fails the deploy, because each restore would repeat the task. A failure shows the
+    exception's class and line, but not its text, which may have stored values. In a cluster, the
+    commit fails if one item takes 30 s, plus 0.1 ms for each row of the state.
 
     Before the deploy, a query with `readonly=True` runs the migrations in memory, and does so again
     whenever the data has changed.
@@ -78,9 +84,8 @@ class Migration:
             raise TypeError("expected a plain method as a migration, without async or yield")
         hints = get_type_hints(function, None, dict(names))
         parameters = [*inspect.signature(function).parameters.values()][1:]
-        if len(parameters) not in (1, 2) or not all(
-            one.name in hints and one.kind <= one.POSITIONAL_OR_KEYWORD for one in parameters
-        ):
+        fit = all(one.name in hints and one.kind <= one.POSITIONAL_OR_KEYWORD for one in parameters)
+        if len(parameters) not in (1, 2) or not fit:
             raise TypeError("expected (self, key, old) or (self, old), with types")
         if hints.get("return", NoneType) is not NoneType:
             raise TypeError("expected no result: a migration stores the new values in self")
@@ -90,7 +95,9 @@ class Migration:
         self.types = [type_of(hints[one.name], names) for one in parameters]
         self.has_secret_parameter = bool(secret_parameters(function, names))
         self.written: frozenset[str] = frozenset()
-        """The stored names of the fields that the method has written in this process's checks."""
+        """The stored names of the fields that the method has written in this process's checks.
+        Every node makes such a check before it runs commands.
+        """
         if not has_field(self.types[-1].graph({}), self.path):
             raise TypeError(f"expected the field {'.'.join(self.path)} in {self.types[-1]}")
 
@@ -123,4 +130,5 @@ class Migration:
             )
         for type_, one in shapes.items():
             if one in levels[-1] and self.path[-1] in getattr(type_, "dropped", ()):
-                raise TypeError(f"{self.removed} is migrated: remove it from {type_}.__dropped__")
+                text = f"{self.removed} is migrated: remove it from {type_}.__dropped__"
+                raise TypeError(f"{text}. To delete it elsewhere, add an empty migration")

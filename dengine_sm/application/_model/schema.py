@@ -29,6 +29,7 @@ from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.layout import EARLIER_SCHEMAS, FINISHED_DROPS, NODES
 from dengine_sm.application._containers.table import Table
 from dengine_sm.application._model.definition import Field, MachineClass
+from dengine_sm.application._model.migration_methods import Migration
 from dengine_sm.application._types import enums
 from dengine_sm.application._types.shapes import RecordShape, parse_shape, serialize_shape
 from dengine_sm.application._types.values import Change, Merge, Structure
@@ -132,6 +133,12 @@ def has_dropped(rows: Rows, newest: MachineClass, cls: MachineClass) -> bool:
     return fingerprint(newest, cls) in layout.read(rows, FINISHED_DROPS, [])
 
 
+def has_had(rows: Rows, method: Migration) -> bool:
+    """Tell whether the stored schema, or a remembered one, has the field of a migration."""
+    schemas = [(layout.read(rows, layout.SCHEMA), ""), *layout.read(rows, EARLIER_SCHEMAS, [])]
+    return any(method.is_needed_by(one["fields"]) for one, _ in schemas)
+
+
 def note_drops(rows: Overlay, newest: MachineClass, cls: MachineClass) -> None:
     """Record that the fields which a class drops are deleted, so that this is not done again."""
     if _drops_of(newest, cls) and not has_dropped(rows, newest, cls):
@@ -227,7 +234,7 @@ def require_usable(newest: MachineClass, cls: MachineClass, merge: Merge, rows: 
         rows: the rows that hold the earlier schemas.
     """
     problems, end = [*merge.problems, *merge.unknown], None
-    if not merge.problems and (merge.unknown or merge.changes):
+    if problems or merge.changes:
         ends = [end for one, end in layout.read(rows, EARLIER_SCHEMAS, []) if _fits(newest, one)]
         end = min(ends, default=None)
         if end is None and _is_offered(newest, cls, rows):
@@ -238,7 +245,7 @@ def require_usable(newest: MachineClass, cls: MachineClass, merge: Merge, rows: 
             [f"it was in force before this deploy, which ended the way back: {end}"],
             "Use the newer code. To add such a field again, give it another name with StoredAs",
         )
-    if end is None or (merge.unknown and merge.changes):
+    if merge.problems or end is None or (merge.unknown and merge.changes):
         advice = (
             "Undo the edit, or give the field a new stored name with StoredAs and write a "
             "@migration, or make the edit in a new version of the class, with a converter"

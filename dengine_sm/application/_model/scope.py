@@ -22,7 +22,7 @@ from dengine_sm.application._model.task_search import TaskSearch
 from dengine_sm.application._model.timers import Timers
 from dengine_sm.application._types.record_origins import ORIGINS, Origins
 from dengine_sm.application._types.values import NewerDataError, NotInForceError
-from dengine_sm.application.failures import DeployPending
+from dengine_sm.application.failures import _MigrationPending
 from dengine_sm.errors import CorruptionError
 from dengine_sm.storage._overlay import Overlay, Pinned
 
@@ -38,9 +38,9 @@ class Scope:
 
     task_search: TaskSearch | None = None
     """The scan that the running command has begun in order to cancel tasks."""
-    is_migration = False
+    is_migration = _is_query = False
     _unmigrated = ""
-    """A field that the running call has tried to use, although it waits for a migration."""
+    """The refusal of the running call, if it has used a field that waits for a migration."""
 
     def __init__(self, binding: Binding, rows: Overlay, machine: Any = None) -> None:
         self.binding, self.rows = binding, rows
@@ -110,9 +110,10 @@ class Scope:
 
     def _require_migrated(self, name: str) -> None:
         """Refuse a call that uses a field before the migrations have filled or read it."""
-        if self.rows.has_savepoint and self.binding.waits_for_migration(name):
-            self._unmigrated, self.rows.has_missed_index = name, True
-            raise _migration_pending(name)
+        if self.rows.has_savepoint and self.binding.waits_for_migration(name, self._is_query):
+            self._unmigrated = f"{name} waits for a migration, until all nodes have its code"
+            self.rows.has_missed_index = True
+            raise _MigrationPending(self._unmigrated)
 
     def assign(self, machine: Any, name: str, value: Any) -> None:
         """Replace the contents of a container field; `machine` must already have its object."""
@@ -198,7 +199,7 @@ class Scope:
         savepoint, outer = rows.savepoint(), RUNNING.set(self)
         untraced, assigned = None, len(self._assignments)
         if savepoint == 1:
-            self.function, self._unmigrated = function, ""
+            self.function, self._unmigrated, self._is_query = function, "", read_only
         if (self.binding.lacks_fields or self.origins) and savepoint == 1 and not read_only:
             untraced, before = ORIGINS.set(origins := self.origins or Origins({})), rows.pin()
             origins.arguments = objects = UndoLog()
@@ -207,7 +208,7 @@ class Scope:
             result = function(self.machine if machine is None else machine, *args, **kwargs)
             if savepoint == 1:
                 if self._unmigrated:  # The method has caught the refusal.
-                    raise _migration_pending(self._unmigrated)
+                    raise _MigrationPending(self._unmigrated)
                 if self._assignments:
                     require_unchanged(self._assignments[assigned:])
                 result = result if read_only and finish else copied(result)
@@ -231,7 +232,7 @@ class Scope:
             if identity_map is not None:
                 identity_map.rollback(is_outermost=savepoint == 1)
             if self._unmigrated and isinstance(exc, Exception):
-                raise _migration_pending(self._unmigrated) from None
+                raise _MigrationPending(self._unmigrated) from None
             if isinstance(exc, NewerDataError) and self.binding.waits_for_drop():
                 raise NotInForceError("a record without a dropped field") from exc
             raise
@@ -267,10 +268,6 @@ class Scope:
                 warn(kind, field, code=self, line=line)
         except StrictError as exc:  # a timer then waits for the code that has the field
             raise NewerDataError(str(exc)) from None
-
-
-def _migration_pending(name: str) -> DeployPending:
-    return DeployPending(f"{name} waits for a migration, which runs when all nodes have its code")
 
 
 @lru_cache(4096)

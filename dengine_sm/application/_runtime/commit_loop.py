@@ -32,7 +32,13 @@ from dengine_sm.application._runtime.watchdog import TimerNote
 from dengine_sm.application._runtime.write_lease import Attempts, WriteLease
 from dengine_sm.application._tasks.quarantine import report_parked
 from dengine_sm.application._tasks.scheduler import TaskRunner
-from dengine_sm.application.failures import SchemaError, _CrashAnswer, answer_of, outdated
+from dengine_sm.application.failures import (
+    ConversionFailed,
+    SchemaError,
+    _CrashAnswer,
+    answer_of,
+    outdated,
+)
 from dengine_sm.contract import ApplyResult, EvaluationContext, Outcome
 from dengine_sm.errors import (
     CommitLogError,
@@ -263,7 +269,7 @@ class Evaluator:
 
     async def _commit_maintenance(self, maintenance: Maintenance) -> None:
         batch = _Batch([], maintenance)
-        if self._deployer.is_migrating:
+        if self._deployer.migrating:
             batch.attempts.reserved_s = write_lease.MIGRATION_SILENCE_S
         with _without_commands():
             await self._commit(batch)
@@ -473,6 +479,10 @@ class Evaluator:
         evaluation.timers.note = lambda number: None
         self._evaluation = state.new_evaluation()
         self._note.forget()
+        if self._deployer.migrating:
+            state.rehearsal = None  # The thread holds its lock.
+            advice = ". Start the old code again, and correct the migration"
+            raise ConversionFailed.of(["a migration has stopped making progress"], advice)
         return Effect(b"", b"", {}, b""), []  # Without answers, the batch is evaluated again.
 
     def _times_for(self, evaluation: Evaluation) -> tuple[int, int]:
@@ -483,7 +493,7 @@ class Evaluator:
     async def _in_thread(
         self, evaluate: Callable[[], _Evaluated], has_lease: bool
     ) -> _Evaluated | None:
-        """Run an evaluation in the thread; return None if a timer hangs, and was parked."""
+        """Run an evaluation in the thread; return None if a timer or migration hangs."""
         # The thread still runs an abandoned evaluation, which may never return.
         if self._handoff is not None and not self._handoff.is_done:
             self._worker.close(wait=False)
@@ -508,9 +518,11 @@ class Evaluator:
         return handoff.result()
 
     async def _renew_lease(self, running: asyncio.Future[Any], has_lease: bool) -> bool:
-        """Renew the write lease during an evaluation; return whether a timer was quarantined."""
-        number, end_s = 0, time.monotonic() + write_lease.LONGEST_S
-        while time.monotonic() < end_s or self._deployer.is_migrating:
+        """Renew the write lease during an evaluation; return whether to abandon its thread."""
+        migrating, reported, limit_s = self._deployer.migrating, None, write_lease.LONGEST_S
+        limit_s += self._state().progress.rows * write_lease.MIGRATION_ROW_S if migrating else 0
+        number, end_s = 0, time.monotonic() + limit_s
+        while time.monotonic() < end_s:
             if (await asyncio.wait([running], timeout=write_lease.RENEW_S))[0]:
                 return False
             if not has_lease:
@@ -519,9 +531,11 @@ class Evaluator:
                 continue
             # Each timer may run for the whole of `LONGEST_S`.
             if number != (number := self._note.running):
-                end_s = time.monotonic() + write_lease.LONGEST_S
+                end_s = time.monotonic() + limit_s
             await self._lease.renew()
             self._attempts.note_renewal()
+            if migrating and reported is not (reported := migrating.latest):
+                end_s = time.monotonic() + limit_s
         # A thread cannot be killed. Its timer is quarantined through the log, or else each next
         # holder of the lease would hang in the same timer.
         with suppress(DEngineError):
@@ -529,7 +543,7 @@ class Evaluator:
                 if await self._try_maintenance(lambda new: new.timers.park(number)):
                     _report_parked(number, "its command")
                     return True
-        return False
+        return bool(migrating) and not running.done()
 
     async def _park_if_due(self, number: int, cause: str) -> None:
         """Quarantine a timer that cannot commit, unless another node has run it meanwhile."""
@@ -574,7 +588,7 @@ class Evaluator:
         effect may still commit.
         """
         *parts, last = effect.entries(self._node, self._context.max_entry_bytes)
-        if parts and self._deployer.is_migrating:
+        if parts and self._deployer.migrating:
             self._evaluation.rows.take()  # This frees the rows before applying decodes them again.
         # The early parts commit no command, so only the last entry can have an unknown outcome.
         for part in parts:

@@ -216,9 +216,8 @@ class ReadableState:
                 if scope.binding.migrations and not previews:
                     # A preview runs the migrations again after each write. The hosts of a cluster
                     # cannot afford that, so their queries raise `DeployPending` instead.
-                    is_last = is_ready = bool(
-                        not (self.is_readonly or self.is_past) and schema_agreement.live(view)
-                    )
+                    is_reader = self.is_readonly or self.is_past
+                    is_last = is_ready = not is_reader and bool(schema_agreement.live(view))
                 if previews or is_ready:
                     try:
                         result = run(scope)

@@ -130,6 +130,7 @@ class ApplicationState(ReadableState):
         self.backlog.reset()
 
     def _note_schema(self, row: bytes | None) -> None:
+        self.deploy_error = self.deploy_error if row == self.schema_row else ""
         self.schema_row, self.version = row, decode_prefix(row)["version"] if row else 0
 
     @property

@@ -35,7 +35,11 @@ RENEW_S = 0.25
 LONGEST_S = 30.0
 MIGRATION_SILENCE_S = 10.0
 """The silence that a node reserves for a migration, since encoding its large effect holds the GIL.
-The node takes the lease before the migration, and renews it without the limit of `LONGEST_S`.
+The node takes the lease before the migration, and `LONGEST_S` counts from its last progress.
+"""
+MIGRATION_ROW_S = 0.0001
+"""How much longer a migration may go without progress for each stored row, because steps such as
+sorting an index report none.
 """
 _MOST_SILENT_LOSSES = 3
 _PASS_S = 0.5

@@ -162,7 +162,8 @@ class Structure(Type):
                     if merge.is_pending and self._new_default(name) != fills[key]:
                         merge.code_warnings.append((WarningKind.SHARED_DEFAULT, at))
                 except Exception as exc:  # a factory may raise anything
-                    merge.problems.append(f"{at}: is new, and stored values lack it: {exc}")
+                    text = f"{at}: is new, and stored values lack it: {exc}; give it a default"
+                    merge.problems.append(text)
             elif merge.is_pending and isinstance(self, TypedKeys):
                 merge.code_warnings.append((WarningKind.OMITTED_KEY, at))
         loosened = sorted(stored.fields.keys() & {*own.optional} - {*stored.optional})
@@ -188,12 +189,14 @@ class Structure(Type):
             path = f"{merge.path}.{key}"
             if not merge.drops(path, place, f"the field {key}", is_listed=key in self.dropped):
                 keep = f"to move its values, write a @migration({path!r})"
+                drop = f"add __dropped__ = ({key!r},) to {self.name}"
+                if merge.path and any(one.endswith(f".{key}") for one, _ in merge.migrations):
+                    drop = "let that migration do nothing"  # A migrated class refuses the drop.
                 if not merge.path:
                     keep = "if a @migration moves it, give this parameter a class that has it"
                 merge.lacks(
                     f"{place}: the stored field {key} is missing; if it was renamed, annotate the "
-                    f"new one with StoredAs({key!r}); {keep}; to delete its data, add "
-                    f"__dropped__ = ({key!r},) to {self.name}"
+                    f"new one with StoredAs({key!r}); {keep}; to delete its data, {drop}"
                 )
             elif merge.is_key:
                 merge.problems.append(f"{place}.{key}: is a part of stored keys, and has to stay")
@@ -285,7 +288,10 @@ class Structure(Type):
 
     def _refuse_unknown(self, names: set[Any]) -> None:
         if names:
-            raise TypeError(f"{self.name} has no field {min(names, key=str)!r}")
+            error = TypeError(f"{self.name} has no field {min(names, key=str)!r}")
+            # A migration shows this name, but no key of a dict, which may be a stored value.
+            vars(error)["_unknown_field"] = not isinstance(self, TypedKeys) and min(names, key=str)
+            raise error
 
     def _fresh_default(self, name: str) -> Any:
         default = self.default_of(name)

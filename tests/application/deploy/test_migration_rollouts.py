@@ -6,7 +6,8 @@ import re
 import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, aclosing
+from contextlib import ExitStack, aclosing, closing
+from functools import partial
 from itertools import count
 from subprocess import PIPE, Popen
 
@@ -37,7 +38,6 @@ from support.variants import spread, usually
 from dengine_sm import DeployPending, connect, connect_async
 from dengine_sm.application._deploy import coordinator
 from dengine_sm.application._inspect.dump import without_code
-from dengine_sm.application._runtime import write_lease
 from dengine_sm.application.failures import ConversionFailed
 from dengine_sm.client import Client
 from dengine_sm.log.store import StoreFullError
@@ -74,14 +74,11 @@ def host(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("ending", usually(["stop", "kill"], "stop"))
-async def test_one_host_migrates_once_after_the_old_host_however_long_it_takes(
-    cluster, monkeypatch, ending
-):
+async def test_one_host_migrates_once_after_the_old_host(cluster, ending):
     new = edited(NEW, (MOVE, f"{MOVE}; self.visits += 1; wait()"))
     new.wait = lambda: None
     behind, *ahead = await beside_old(cluster, new, new)
     await behind.execute(new.Shop.do, "self.customers[1].street = 'late'")
-    monkeypatch.setattr(write_lease, "LONGEST_S", 0.01)
 
     def wait_for_renewals():
         turn = state_of(ahead[0]).progress.turn
@@ -105,13 +102,16 @@ async def test_only_calls_that_need_a_changed_field_are_pending(cluster):
     caught = "try: self.addresses[1]\nexcept Exception: "
 
     await ahead.execute(new.Shop.do, "self.visits += 1")
-    for code in ("self.moved = 5", f"{caught}self.visits += 1", f"{caught}raise Rejected('no')"):
+    writes = "self.moved = 5", "self.notes.append('')"
+    for code in (*writes, f"{caught}self.visits += 1", f"{caught}raise Rejected('no')"):
         with pytest.raises(DeployPending, match="waits for a migration"):
             await ahead.execute(new.Shop.do, code)
-    for field in ("addresses", "customers", "moved", "notes"):
+    for field in ("addresses", "customers"):
         with pytest.raises(DeployPending, match=f"{field} waits for a migration"):
             await ahead.query(new.Shop.ask, f"self.{field}")
-    assert await ahead.query(new.Shop.ask, "self.visits") == "1"
+    assert (
+        await ahead.query(new.Shop.ask, "self.visits, self.moved, len(self.notes)") == "(1, 0, 0)"
+    )
 
     async with NodeServer(ahead, listen="127.0.0.1:0") as server, Client(server.address) as client:
         asked = asyncio.ensure_future(client.query(new.Shop.ask, f"RUNS.append(-1) or {ADDRESSES}"))
@@ -124,6 +124,24 @@ async def test_only_calls_that_need_a_changed_field_are_pending(cluster):
             await until_async(lambda: 0 in new.RUNS)
             await behind.stop()
             assert await asked == await watched == BOTH
+
+
+async def test_a_query_that_raises_deploy_pending_itself_does_not_wait(cluster):
+    new, code = edited(NEW), "RUNS.append(0) or exec('raise DeployPending()')"
+    node, ask = await cluster.start(new.Shop), new.Shop.ask
+    async with (
+        NodeServer(node, listen="127.0.0.1:0") as server,
+        Client(server.address) as client,
+        connect_async(new.Shop, [server.address]) as db,
+        aclosing(db.watch(ask, code)) as watch,
+    ):
+        with closing(connect(new.Shop, [server.address])) as blocking:
+            for query in (client.query, db.query, partial(asyncio.to_thread, blocking.query)):
+                with pytest.raises(DeployPending):
+                    await query(ask, code)
+        assert new.RUNS == [0, 0, 0]
+        with pytest.raises(DeployPending):
+            await anext(watch)
 
 
 async def test_a_host_that_drops_the_field_does_not_agree_with_one_that_migrates_it(cluster):

@@ -24,10 +24,11 @@ from support.migrations import (
 from support.nodes import ENGINES
 from support.variants import usually
 
-from dengine_sm import connect, sandbox
+from dengine_sm import ManualClock, NodeBuilder, connect, sandbox
 from dengine_sm.application._hosted.conformance.rerun import Rerun
 from dengine_sm.application._runtime import maintenance
 from dengine_sm.application.failures import ConversionFailed, SchemaError
+from dengine_sm.config import NodeConfig, NodeSection
 
 MARK = '@migration("customers.street")'
 WHOLE = MARK, '@migration("streets")'
@@ -266,6 +267,15 @@ def test_a_migration_can_keep_what_was_copied_by_hand(data):
         ("del self.a[3]", "self.b.add(old)", "([4, 5, 6], [1])"),
         ("pass", "key < 3 and self.b.update({key: old})", "([1, 2, 4], [1])"),
         ("self.a.clear()", "self.b[key] = old", "([4], [1])"),
+        ("del self.a[3]", "self.b[key] = self.other.add(0)", "([1, 2, 4], [1, 2, 3])"),
+        ("del self.a[3]", "self.other[key] = old", "([1], [1, 2, 4])"),
+        ("del self.a[3]; self.other |= self.a", "self.other[key] = old", "([1], [1, 2, 4])"),
+        # The guide's recipe for a large table:
+        (
+            "self.other[key := self.a.next_key()] = 0; del self.other[key]; self.a.clear()",
+            "self.other[key] = old",
+            "([5], [5])",
+        ),
     ],
 )
 def test_a_replacing_table_generates_no_used_key(tmp_path, delete, move, expected):
@@ -361,9 +371,9 @@ DERIVES = "name: str", "name: str\n    def __post_init__(self): self.initial = s
             [(MOVE, "after_commit(mail)"), ("RUNS = []", "RUNS = []\n@task\ndef mail(): ...")],
             "calls after_commit",
         ),
-        ([(MOVE, "self.gone = 1")], "declares no field 'gone'"),
-        ([(MOVE, "self.customers[key].gone = 1")], "has no field 'gone'"),
-        ([(MOVE, "self.customers[key].gone = 1"), DERIVES], "has no field 'gone'"),
+        ([(MOVE, "self.gone = 1")], "no attribute 'gone'"),
+        ([(MOVE, "self.customers[key].gone = 1")], "no attribute 'gone'"),
+        ([(MOVE, "self.customers[key].gone = 1"), DERIVES], "no attribute 'gone'"),
         ([(MOVE, "return old.street")], "returns a value"),
         ([(MOVE, "raise SystemExit")], "SystemExit"),
     ],
@@ -385,8 +395,8 @@ def test_a_failure_names_its_rows_and_the_old_service_continues(data):
         db.execute(old.do, "\n".join([ADD_BAD, *[FILL] * 150, ADD_BAD]))
 
         problems = plan(new, data, code=1)["problems"]
-        assert problems == [
-            f"customers[{key}]: split: ValueError: no such street" for key in (3, 304)
+        assert [one.partition(" at ")[0] for one in problems] == [
+            f"customers[{key}]: split: ValueError" for key in (3, 304)
         ]
         assert problems[0] in refusal(new, data)
 
@@ -452,3 +462,128 @@ def test_plan_fails_for_a_stranded_task_only_on_request(tmp_path):
 
     assert plan(old, tmp_path)["warnings"]
     assert plan(old, tmp_path, "--fail-on-warning", code=1)["can_deploy"]
+
+
+CENTS = """
+        price: Annotated[dict[str, float], StoredAs("%s")]
+        @migration("price")
+        def to_cents(self, key: str, old: str): self.price[key] = int(old) * 100
+"""
+EUROS = f"""{CENTS % "euros"}
+        @migration("cents")
+        def to_euros(self, key: str, old: float): self.price[key] = old / 100
+"""
+
+
+def test_a_chain_that_skips_a_migration_warns_until_it_is_edited(tmp_path, caplog):
+    served(shop("price: dict[str, str]"), tmp_path, "self.price['a'] = '12'")
+    calling = EUROS.replace(
+        "self.price[key] = int(old) * 100", "self.to_euros(key, int(old) * 100)"
+    )
+
+    [warning] = plan(shop(EUROS), tmp_path)["warnings"]
+    assert re.match("to_cents runs, but to_euros does not.*self.to_euros", warning)
+    assert not plan(shop(calling), tmp_path)["warnings"]
+
+    caplog.clear()
+    served(shop(EUROS), tmp_path)
+    assert caplog.messages.count(warning) == 1
+
+
+def test_a_migration_that_the_data_has_been_through_gives_no_warning(data):
+    moves = "@migration('visits')\n    def move(self, old: int): ..."
+    served(edited(OLD, (VISITS, moves)), data)
+
+    assert not plan(edited(NEW, (VISITS, ""), (SPLIT, f"{SPLIT}    {moves}")), data)["warnings"]
+
+
+def test_data_that_is_older_than_the_migrated_field_gives_a_warning(tmp_path):
+    served(edited(OLD, ("street: str", "")), tmp_path / "older")
+    served(edited(NEW), tmp_path / "newer")
+    later = edited(NEW, (VISITS, f"{VISITS}; more: int = 0"))
+
+    assert "split does not run" in plan(later, tmp_path / "older")["warnings"][0]
+    assert not plan(later, tmp_path / "newer")["warnings"]
+
+
+def test_a_field_of_the_old_type_that_the_data_lacks_gives_a_warning(data, caplog):
+    new = edited(NEW, ("street: str", "street: str; nmae: str = ''"))
+
+    [warning] = plan(new, data)["warnings"]
+    caplog.clear()
+    served(new, data)
+
+    assert "the data has no customers.nmae" in warning
+    assert warning in caplog.messages
+
+
+def test_a_failure_has_its_line_and_no_value(data, caplog):
+    new = edited(NEW, (MOVE, "int(old.street)"))
+
+    text, code = refusal(new, data), new.Shop.split.__code__
+
+    assert f"split: ValueError at {code.co_filename}:{code.co_firstlineno + 5}" in text
+    assert "Elm" not in text + caplog.text
+
+
+def test_plan_warns_if_a_migration_reads_a_secret_string_of_pydantic(tmp_path):
+    records = "from pydantic import SecretStr"
+    served(shop("a: list[SecretStr]", records), tmp_path)
+    new = shop("@migration('a')\n        def move(self, old: SecretStr): ...", records)
+
+    assert "move reads a Secret" in plan(new, tmp_path)["warnings"][0]
+
+
+def test_a_retyped_field_of_a_record_is_told_to_get_a_default(data):
+    new = edited(NEW, ("name: str", "name: str; street: Annotated[int, StoredAs('number')]"))
+
+    assert "give it a default" in refusal(new, data, SchemaError)
+
+
+def test_a_rollback_is_told_that_the_way_back_has_ended(data):
+    served(edited(NEW), data)
+
+    text = refusal(edited(OLD), data, SchemaError)
+
+    assert "ended the way back" in text and "dropped=" not in text
+
+
+def test_each_field_with_a_shared_record_gets_a_migration(tmp_path):
+    archive = VISITS, "archive: list[Customer]"
+    empty = SPLIT, f"{SPLIT}    @migration('archive.street')\n    def drop(self, old: Old): ..."
+    served(edited(OLD, archive), tmp_path, f"{FILL}\nself.archive.append(Customer('a', 'b'))")
+
+    text = refusal(edited(NEW, archive), tmp_path, SchemaError)
+
+    assert "let that migration do nothing" in text and "__dropped__" not in text
+    assert served(edited(NEW, archive, empty), tmp_path, ask=ADDRESSES) == BOTH
+
+
+def test_the_migrations_of_parts_run_in_the_order_of_the_bases(data):
+    part = """class {0}(Part):
+    @migration("visits")
+    def {0}(self, old: int): RUNS.append("{0}")\n"""
+    bases = "class Shop(", f"{part.format('A')}{part.format('B')}class Shop(A, B, "
+
+    served(new := edited(NEW, (VISITS, ""), bases), data)
+
+    assert new.RUNS == ["A", "B", 1, 2]
+
+
+@pytest.mark.parametrize("timer", ["call_at(self.now + timedelta(1)", "call_later(timedelta(1)"])
+async def test_a_timer_of_a_migration_counts_from_the_deploy(tmp_path, timer):
+    sets = f"self.{timer}, Shop.do, 'self.visits += 1'); len(RUNS) == 1 and CLOCK.advance(1e6)"
+    old, new = edited(OLD).Shop, edited(NEW, (MOVE, sets))
+    new.CLOCK = clock = ManualClock()  # Days pass between the check and the commit.
+
+    def node_of(machine):
+        config = NodeConfig(NodeSection("a", tmp_path))
+        return NodeBuilder(config).state_machine(machine).clock(clock).build()
+
+    async with node_of(old) as node:
+        await node.execute(old.do, FILL)
+    async with node_of(new.Shop) as node:
+        for hours, expected in ((0, "0"), (23, "0"), (2, "2")):
+            clock.advance(hours * 3600)
+            await node.execute(new.Shop.do, "")
+            assert await node.query(new.Shop.ask, "self.visits") == expected

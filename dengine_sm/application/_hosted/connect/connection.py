@@ -28,7 +28,7 @@ from dengine_sm._base.unawaited import watched_call, watched_command
 from dengine_sm._connect.base_connection import AsyncBase, BaseConnection, BlockingBase
 from dengine_sm._connect.declared_service import AsyncServing
 from dengine_sm._connect.opener import Opener
-from dengine_sm._rejected import is_deploy_pending
+from dengine_sm._rejected import awaits_migration
 from dengine_sm.application import Command, Machine, Operation, Query, result_of
 from dengine_sm.application._hosted.connect.batch_rows import Row, arguments_in
 from dengine_sm.application._hosted.connect.call import MachineCall
@@ -40,7 +40,7 @@ from dengine_sm.application._runtime.call_metrics import CallMetrics
 from dengine_sm.application._runtime.calls import check_key
 from dengine_sm.application._runtime.queries import ReadableState
 from dengine_sm.application._runtime.read_set import ReadSet
-from dengine_sm.application.failures import DeployPending, InvalidCallError
+from dengine_sm.application.failures import InvalidCallError, _MigrationPending
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, DEngineError, UnsupportedError
 
@@ -269,7 +269,7 @@ class Connection(_Base[M], BlockingBase):
                     call, asked = self._forwarded_query(call, args, kwargs, schema_error)
                     dispatcher = self._dispatcher()
                     return self._answered(dispatcher, call, dispatcher.query(*asked))
-                except DeployPending:
+                except _MigrationPending:
                     if not (pause_s := next(pauses := pauses or self._deploy_pauses(), 0)):
                         raise
                 time.sleep(pause_s)
@@ -405,7 +405,7 @@ class AsyncConnection(_Base[M], AsyncBase):
             while True:
                 try:
                     return await self._dispatcher().gate.run_async(ask, self._timeout_s)
-                except DeployPending:
+                except _MigrationPending:
                     if not (pause_s := next(pauses := pauses or self._deploy_pauses(), 0)):
                         raise
                 await asyncio.sleep(pause_s)
@@ -535,7 +535,7 @@ class _Watch(Generic[R]):
 
     def is_new(self, result: ApplyResult) -> bool:
         last, self._last, self.since_s = self._last, result, -math.inf
-        return result != last and (result.succeeded or not is_deploy_pending(result.value))
+        return result != last and not awaits_migration(result)
 
 
 class _ForwardedWatch:

@@ -27,6 +27,7 @@ from dengine_sm.application._hosted.server.calls import show_query
 from dengine_sm.application._inspect import browse, pending_tasks
 from dengine_sm.application._json.exclusions import with_numbers
 from dengine_sm.application._model.operations import Parsed
+from dengine_sm.application.failures import _MigrationPending
 from dengine_sm.application.text import json_of, message_of, response_of, shown_fields, shown_result
 from dengine_sm.node import Node
 from dengine_sm.node._internal import read_machine
@@ -172,6 +173,7 @@ def _encode_result(call: Any, result: Any) -> bytes:
 def _rejection(error: Rejected) -> HttpError:
     # HTTP clients compare the name, and cannot know that one class derives from the other.
     kind = Rejected if type(error) is CodeNotDeployed else type(error)
+    kind = DeployPending if kind is _MigrationPending else kind
     status = (
         503 if isinstance(error, DeployPending) else 422 if kind is IdempotencyKeyReused else 409
     )

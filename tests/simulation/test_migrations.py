@@ -1,0 +1,86 @@
+"""A migration keeps the write lease for as long as it makes progress, and no longer."""
+
+import asyncio
+
+import pytest
+from simulation import world
+from simulation.cluster import scenario
+
+from dengine_sm import Machine, command, migration, query
+
+pytestmark = pytest.mark.slow
+
+
+class Old(Machine, strict=True, data_name="Delays"):
+    delays: list[int]
+
+    @command
+    def put(self, delays: list[int]) -> None:
+        self.delays = delays
+
+
+class New(Machine, strict=True, data_name="Delays"):
+    total: int = 0
+
+    @migration("delays")
+    def add_up(self, old: int) -> None:
+        assert old >= 0
+        world.sleep(old)
+        self.total += old
+
+    @query
+    def sum(self) -> int:
+        return self.total
+
+
+async def roll_out(cluster, delays, count=1):
+    """Let an old host write after the new hosts' check, and stop it; return all hosts."""
+    [old], new = await cluster.start(Old, 1), await cluster.start(New, count)
+    await old.execute("put", delays)
+    await old.stop()
+    return old, *new
+
+
+def error_of(host):
+    return host.service.node._core.manager.machine.state.deploy_error
+
+
+@scenario
+async def test_a_slow_migration_outlasts_the_write_lease(cluster):
+    _, new, _ = await roll_out(cluster, [20, 20], 2)
+
+    await asyncio.sleep(50)
+
+    assert await new.query("sum") == 40
+
+
+@scenario
+async def test_the_old_code_serves_again_after_a_migration_hangs(cluster):
+    old, new = await roll_out(cluster, [500])
+
+    async with asyncio.timeout(50):
+        await asyncio.sleep(5)
+        await old.start()
+        await old.execute("put", [1])
+    assert error_of(new) == "ConversionFailed"
+
+    await old.stop()
+    await asyncio.sleep(10)
+    assert await new.query("sum") == 1
+
+
+@scenario
+async def test_a_host_forgets_its_failure_when_another_has_migrated(cluster):
+    old, first, second = await roll_out(cluster, [-1], 2)
+    await asyncio.sleep(25)
+    assert error_of(first) and error_of(second)
+    await old.start()
+    await old.execute("put", [1])
+
+    with second.paused():
+        await old.stop()
+        await asyncio.sleep(5)
+    await asyncio.sleep(1)
+
+    assert await second.query("sum") == 1
+    assert not error_of(second)
