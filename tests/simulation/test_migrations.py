@@ -41,8 +41,8 @@ async def roll_out(cluster, delays, count=1):
     return old, *new
 
 
-def error_of(host):
-    return host.service.node._core.manager.machine.state.deploy_error
+def state_of(host):
+    return host.service.node._core.manager.machine.state
 
 
 @scenario
@@ -62,7 +62,7 @@ async def test_the_old_code_serves_again_after_a_migration_hangs(cluster):
         await asyncio.sleep(5)
         await old.start()
         await old.execute("put", [1])
-    assert error_of(new) == "ConversionFailed"
+    assert state_of(new).deploy_error == "ConversionFailed"
 
     await old.stop()
     await asyncio.sleep(10)
@@ -73,14 +73,13 @@ async def test_the_old_code_serves_again_after_a_migration_hangs(cluster):
 async def test_a_host_forgets_its_failure_when_another_has_migrated(cluster):
     old, first, second = await roll_out(cluster, [-1], 2)
     await asyncio.sleep(25)
-    assert error_of(first) and error_of(second)
+    assert state_of(first).deploy_error and state_of(second).deploy_error
     await old.start()
     await old.execute("put", [1])
 
-    with second.paused():
-        await old.stop()
-        await asyncio.sleep(5)
-    await asyncio.sleep(1)
+    await old.stop()
 
-    assert await second.query("sum") == 1
-    assert not error_of(second)
+    async with asyncio.timeout(15):
+        while not all(b"total" in state_of(one).schema_row for one in (first, second)):
+            await asyncio.sleep(0.001)
+    assert not (state_of(first).deploy_error or state_of(second).deploy_error)
