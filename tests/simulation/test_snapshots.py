@@ -1,9 +1,9 @@
 """Snapshots during faults of the log."""
 
 import pytest
+from simulation.cluster import scenario
 
 from dengine_sm import CommitLogError
-from simulation.cluster import scenario
 
 
 @scenario
