@@ -86,9 +86,10 @@ class _Usage:
         if connection.connection is None or connection.in_atomic_block:
             return
         has_cursor = not all(getattr(one, "closed", False) for one in self._cursors)
+        is_in_use = has_cursor or not connection.autocommit
         # Attempts may overlap for ever, so they do not keep a session that fails, such as one that
         # a failover has left read-only.
-        if not has_cursor and (connection.errors_occurred or not self.attempts):
+        if not is_in_use and (connection.errors_occurred or not self.attempts):
             connection.close_if_unusable_or_obsolete()
         elif connection.errors_occurred and not connection.is_usable():
             self._cursors.clear()

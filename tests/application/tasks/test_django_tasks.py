@@ -132,6 +132,11 @@ async def main():
         assert await sql(PID) == await run(PID), "a transaction keeps its session"
         await sync_to_async(atomic.__exit__)(None, None, None)
 
+        await sync_to_async(transaction.set_autocommit)(False)
+        assert await sql(PID) == await run(PID), "and so does a manual one"
+        await sync_to_async(transaction.commit)()
+        await sync_to_async(transaction.set_autocommit)(True)
+
         cursor = await open_cursor()
         assert await run("SELECT nothing") == "failed"
         assert await sync_to_async(cursor.fetchone)() == (7,), "a cursor keeps its session"
