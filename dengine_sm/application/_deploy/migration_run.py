@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from functools import partial, wraps
 from itertools import islice
 from typing import Any, TypeAlias
@@ -112,7 +112,7 @@ class MigrationRun:
         rows, source, problems = scope.rows, self._source, list[str]()
         items = enumerate(source.items())
         self._report, self._total = partial(report, self._method.removed), source.size
-        unfilled, skipped = self._retire_keys(scope), self._watch_skipped(scope.machine)
+        settle_keys, uncalled = self._retire_keys(scope), self._watch_calls(scope.machine)
         while len(problems) < _MOST_PROBLEMS and (page := [*islice(items, _PAGE)]):
             error = self._error_of(scope, page)
             if rows.has_missed_index:
@@ -126,13 +126,8 @@ class MigrationRun:
                 problems += named or [f"{source.name}: {error}"]
         if problems:
             raise ConversionFailed.of(problems[:_MOST_PROBLEMS], _ADVICE)
-        rows.update(unfilled)
-        # Only the author knows whether the method was written for such a field, so it is no error.
-        self.warnings += [
-            f"{self._method.name} runs, but {name} does not, because this data has no {one.removed}"
-            f". If the first was written to fill that field, let it pass its values to self.{name}"
-            for name, one in skipped.items()
-        ]
+        settle_keys()
+        self.warnings += self._chain_warnings(uncalled, vars(scope.machine))
         self._method.written |= {*self._written_fields(scope)}
         vars(scope.machine).clear()  # This ends reference cycles, which would keep all rows.
 
@@ -175,45 +170,70 @@ class MigrationRun:
             return f"{source.name}[{MASK}], at position {position}"
         return f"{source.name}[{json_in(source.key_shape, key)!r:.80}]"
 
-    def _watch_skipped(self, machine: Any) -> dict[str, Migration]:
-        """Return the later migrations whose field the data has never had; a call removes each."""
+    def _watch_calls(self, machine: Any) -> dict[str, Migration]:
+        """Return the later migrations by name; a call of one during the run removes it."""
         methods = self._binding.cls.__migration_methods__
         later = methods[methods.index(self._method) + 1 :] if self._source.size else ()
-        skipped = {one.name: one for one in later if not schema.has_had(self._before, one)}
+        uncalled = {one.name: one for one in later}
 
         def call(method: Migration, /, *args: Any, **kwargs: Any) -> Any:
-            skipped.pop(method.name, None)
+            uncalled.pop(method.name, None)
             return method.function(machine, *args, **kwargs)
 
-        vars(machine).update({key: partial(call, one) for key, one in skipped.items()})
-        return skipped
+        vars(machine).update({key: partial(call, one) for key, one in uncalled.items()})
+        return uncalled
 
-    def _retire_keys(self, scope: Scope) -> dict[bytes, bytes | None]:
+    def _chain_warnings(
+        self, uncalled: dict[str, Migration], used: Container[str]
+    ) -> Iterator[str]:
+        """Warn of the later migrations that the method's values bypass.
+
+        Only the author knows which field the method was written for, so this is no error.
+        """
+        remedy = "If the first was written to fill that field, let it pass its values to"
+        for name, one in uncalled.items():
+            advice = f"{remedy} self.{name}"
+            if not schema.has_had(self._before, one):
+                cause = f"because this data has no {one.removed}"
+                yield f"{self._method.name} runs, but {name} does not, {cause}. {advice}"
+            elif one.removed in self._stored and one.removed in used:
+                yield f"{self._method.name} uses {one.removed}, which {name} replaces. {advice}"
+
+    def _retire_keys(self, scope: Scope) -> Callable[[], None]:
         """Keep the tables that replace a removed table from generating a key that it has used.
 
-        The run may itself generate keys. So all new tables skip the used keys beforehand. After
-        the run, the result has the rows that undo this for the tables that were not filled.
+        The run may itself generate keys, so all new tables skip the used keys beforehand. Call the
+        result after the run, which undoes that for the tables that have got no key.
         """
         source, rows, binding = self._source, scope.rows, self._binding
         if self._method.path or source.kind != "Table" or str(source.key_shape) != "int":
-            return {}
+            return lambda: None
         highest = next(reversed(Table[int, Any](Overlay(self._before), field_key(source.name))), 0)
         last = max(highest, layout.read(self._before, last_key_row(field_key(source.name)), 0))
-        unfilled: dict[bytes, bytes | None] = {}
+        new, copies = [], {}
+        for name, field in binding.cls.fields.items():
+            if field.container is Table and (table := binding.container(name, rows))._has_numbers():
+                if field.stored_as not in self._stored:
+                    new.append((table, len(table), rows.get(last_key_row(table._key))))
+                    table._retire(last)
+                elif highest in table:
+                    copies[name] = table
 
         def note_set(table: Table[int, Any], key: int) -> None:
-            unfilled.pop(last_key_row(table._key), None)
             # A key that the table has just generated equals the old key only by chance.
             if key == self._old_key and key != table._last_key():
                 table._retire(last)
+                filled.add(table._key)
 
-        for name, field in binding.cls.fields.items():
-            if field.container is Table:
-                (table := getattr(scope.machine, name))._on_set = note_set
-                if field.stored_as not in self._stored:
-                    unfilled[last_key_row(table._key)] = rows.get(last_key_row(table._key))
-                    table._retire(last)
-        return unfilled if source.size else {}
+        def settle() -> None:
+            for name in copies.keys() & vars(scope.machine):
+                copies[name]._retire(last)
+            for table, size, earlier in new if source.size else ():
+                if (len(table), table._last_key()) == (size, last) and table._key not in filled:
+                    rows.update({last_key_row(table._key): earlier})
+
+        scope.on_set, filled = note_set, set[bytes]()
+        return settle
 
     def _written_fields(self, scope: Scope) -> Iterator[str]:
         """Yield the stored names of the existing fields whose rows the deploy has changed."""

@@ -38,7 +38,7 @@ def migration(field: str, /) -> Callable[[F], F]:
 
     A table that is new in this deploy continues after a removed table's last key if the method
     fills it, or if the removed table is empty. An existing table does so once the method stores an
-    item in it under the item's old key.
+    item in it under the item's old key, or uses it while it has the last item's key already.
 
     The method may run several times before its result commits, so it must have no side effects.
     `after_commit` fails the deploy, because each restore would repeat the task. A failure shows the

@@ -270,6 +270,13 @@ def test_a_migration_can_keep_what_was_copied_by_hand(data):
         ("del self.a[3]", "self.b[key] = self.other.add(0)", "([1, 2, 4], [1, 2, 3])"),
         ("del self.a[3]", "self.other[key] = old", "([1], [1, 2, 4])"),
         ("del self.a[3]; self.other |= self.a", "self.other[key] = old", "([1], [1, 2, 4])"),
+        (
+            "del self.a[3]; self.other |= self.a",
+            "self.other.setdefault(key, 0)",
+            "([1], [1, 2, 4])",
+        ),
+        ("del self.a[3]; self.other |= self.a", "self.b[key] = old", "([1, 2, 4], [1, 2, 3])"),
+        ("del self.a[3]", "self.other.add(self.b.next_key())", "([6], [1, 2, 3])"),
         # The guide's recipe for a large table:
         (
             "self.other[key := self.a.next_key()] = 0; del self.other[key]; self.a.clear()",
@@ -289,6 +296,20 @@ def test_a_replacing_table_generates_no_used_key(tmp_path, delete, move, expecte
         served(new, tmp_path, "self.b.add(0); self.other.add(0)", "[*self.b], [*self.other]")
         == expected
     )
+
+
+@pytest.mark.parametrize(("move", "warns"), [("self.p[key] = old", 1), ("self.cents(key, old)", 0)])
+def test_a_migration_that_bypasses_one_of_the_same_deploy_warns(tmp_path, caplog, move, warns):
+    served(shop("a: dict[int, int]; p: dict[int, int]"), tmp_path, "self.a[1] = self.p[2] = 5")
+    new = shop(f"""p: Annotated[dict[int, int], StoredAs("p2")]
+        @migration("a")
+        def merge(self, key: int, old: int): {move}
+        @migration("p")
+        def cents(self, key: int, old: int): self.p[key] = 100 * old""")
+
+    served(new, tmp_path)
+
+    assert warns == ("merge uses p, which cents replaces" in caplog.text)
 
 
 def test_the_old_type_declares_or_drops_every_part_of_a_removed_field(data):
