@@ -139,6 +139,10 @@ class LogClock:
         """
         self._elapsed_at_boot_ms -= max(0, self.elapsed_ms() - elapsed_ms)
 
+    def offset_ms(self) -> int:
+        """Return the elapsed time minus the boot time, which changes when this clock is set."""
+        return self._elapsed_at_boot_ms
+
     def margin_ms(self) -> int:
         """Return by how much `elapsed_ms` may be ahead of the other nodes' clocks; normally 0.
 

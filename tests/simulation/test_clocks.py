@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import asynccontextmanager, suppress
+from itertools import pairwise
 
 import pytest
 from simulation.cluster import scenario
@@ -126,6 +127,22 @@ async def test_a_timer_without_a_delay_is_due_also_if_the_logs_latency_varies(cl
     await write(hosts[0])
 
     assert [text for text, _ in await hosts[0].query("noted")][:-1] == ["command", "timer"] * 30
+
+
+@scenario
+async def test_a_rate_limit_keeps_its_spacing_when_the_nodes_clock_is_corrected(cluster):
+    async def work(number):
+        clock = host.service.node._core.clock
+        if number == 5:
+            clock.follow(clock.elapsed_ms() + 15)
+
+    [host] = await open_office(cluster, 1, work)
+
+    await host.execute("add", "paced_job", 10)
+    await asyncio.sleep(1)
+
+    assert len(cluster.begun) == 10
+    assert min(b - a for (_, a), (_, b) in pairwise(cluster.begun)) > 0.014
 
 
 async def lifetimes(reader, writer):

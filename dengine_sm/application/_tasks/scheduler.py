@@ -38,6 +38,7 @@ class _SupportsElapsed(Protocol):
 
     elapsed_ms: Callable[[], int]
     margin_ms: Callable[[], int]
+    offset_ms: Callable[[], int]
 
 
 class TaskRunner:
@@ -59,9 +60,10 @@ class TaskRunner:
         clock = offered(context, _SupportsElapsed)
         self._elapsed_ms = clock.elapsed_ms if clock else lambda: context.stamp()[1]
         margin_ms = clock.margin_ms if clock else lambda: 0
+        offset_ms = clock.offset_ms if clock else lambda: 0
         self._wake, self._is_idle = asyncio.Event(), asyncio.Event()
         note = TaskNote(None if context.node else context.directory / "TASKS")
-        self._slots = Slots(self._state.backlog, note, self._now_ms, margin_ms)
+        self._slots = Slots(self._state.backlog, note, self._now_ms, margin_ms, offset_ms)
         self._workers = Workers(self._state, self._slots, self._wake.set)
         self._lease = TaskLease(context, self._now_ms, margin_ms, self._has_due)
         self._reports = Reports(context, commit, self._slots, self._lease, self._wake.set)

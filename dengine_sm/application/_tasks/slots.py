@@ -40,6 +40,7 @@ class Slots:
         note: counts the deaths of processes during each task.
         now_ms: returns the elapsed time.
         margin_ms: returns by how much that time may be ahead; see `LogClock.margin_ms`.
+        offset_ms: returns what to subtract from that time to get one that never jumps.
     """
 
     def __init__(
@@ -48,8 +49,10 @@ class Slots:
         note: TaskNote,
         now_ms: Callable[[], int],
         margin_ms: Callable[[], int],
+        offset_ms: Callable[[], int],
     ) -> None:
         self.backlog, self.note, self._now_ms, self._margin_ms = backlog, note, now_ms, margin_ms
+        self._offset_ms = offset_ms
         self.lock = BriefLock()
         """Guards this object, its note and its quarantine."""
         self._quarantine = Quarantine(note)
@@ -79,7 +82,7 @@ class Slots:
         self._last_turns: dict[Lane, int] = {}
         self._turns = count(1)
         self._allowed_ms: dict[RateLimit, float] = {}
-        """When each rate limit allows its next start."""
+        """When each rate limit allows its next start, as an elapsed time minus `offset_ms`."""
         self._starting: set[RateLimit] = set()
         """The rate limits under which an attempt has a slot, and has not begun. No other gets one
         meanwhile, or they would all begin at once after the event loop was blocked.
@@ -105,7 +108,10 @@ class Slots:
     def is_rate_limited(self) -> bool:
         """Tell whether a rate limit forbids a start now, which no other node would know."""
         with self.lock:
-            return max(self._allowed_ms.values(), default=0) > self._now_ms()
+            return (
+                max(self._allowed_ms.values(), default=-math.inf) + self._offset_ms()
+                > self._now_ms()
+            )
 
     def next_ms(self) -> float:
         """Return when a task becomes ready that was not ready when `next` last found none."""
@@ -280,7 +286,8 @@ class Slots:
             elif task.rate_limit in self._starting or (task._is_async and not self.runs_async):
                 ready_ms = math.inf
             elif task.rate_limit in self._allowed_ms:
-                ready_ms = max(ready_ms, math.ceil(self._allowed_ms[task.rate_limit]))
+                allowed_ms = math.ceil(self._allowed_ms[task.rate_limit]) + self._offset_ms()
+                ready_ms = max(ready_ms, allowed_ms)
             fronts.append((lane, key, task))
             limits = (task.concurrency, task.rate_limit) if task else (None, None)
             demands.append(Demand(task or lane, is_retry, ready_ms, running, turn, *limits))
@@ -299,6 +306,7 @@ class Slots:
             attempt.waits_for_loop = False
             if attempt.task and (limit := attempt.task.rate_limit):
                 self._starting.remove(limit)
+                now_ms -= self._offset_ms()
                 allowed_ms = self._allowed_ms.get(limit, now_ms)
                 self._allowed_ms[limit] = next_start_ms(limit, allowed_ms, now_ms)
             # A parked task needs no note, because its committed back-off allows for a crash.

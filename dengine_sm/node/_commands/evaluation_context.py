@@ -42,6 +42,8 @@ class NodeContext:
         """Returns the elapsed time. Unlike `stamp`, any thread may call it."""
         self.margin_ms = core.clock.margin_ms
         """Returns by how much the elapsed time may be ahead of that of the other nodes."""
+        self.offset_ms = core.clock.offset_ms
+        """Returns a number that changes by as much as the elapsed time jumps."""
         self.processes: Any = core.role.processes
         """The processes that share the node through `connect`."""
         self.members, self.reached_for_s = core.members, core.log_abilities.reached_for_s
