@@ -6,6 +6,7 @@ import inspect
 import pickle
 import pkgutil
 import re
+from datetime import timedelta
 from pathlib import Path
 
 import attrs
@@ -159,6 +160,8 @@ def example_of(cls):
         return cls("message")
     parameters = [*inspect.signature(cls.__init__).parameters.values()][1:]
     named = {one.name: one.name for one in parameters if one.name != "traceback"}
+    if "delay" in named:  # `RetryAfter` checks its type
+        return cls(timedelta(seconds=7))
     return cls(*filter(None, [named.pop("args", None)]), **named)
 
 
