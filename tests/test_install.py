@@ -186,8 +186,7 @@ def test_every_block_of_the_readme_runs_in_its_order(user, tmp_path):
     assert "1 passed" in user.run(f"{SHORT_KIT} {kit}")
     with user.node(run.removeprefix("dengine-sm run")):
         user.run(put)
-        # A task that has not begun when the program ends waits for the next start.
-        assert user.run("python -W error seats.py") in ("holding seat 7", "")
+        assert user.run("python -W error seats.py") == "holding seat 7"
         check_the_finding(user, console)
         assert user.run("dengine-sm get greeting") == "hello"
     assert list(tmp_path.glob("dengine-data/*/MANIFEST-*"))

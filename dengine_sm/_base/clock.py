@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from datetime import timedelta
 from typing import Protocol
 
-from dengine_sm._base.platform import boot_time_ns
+from dengine_sm._base.boot_time import boot_time_ns
 
 PRESENT = ContextVar("present", default=(0, 0))
 """The wall-clock time and the log's elapsed time, in milliseconds, when the running query began."""

@@ -20,9 +20,7 @@ from pathlib import Path
 from typing import NamedTuple
 from zipimport import zipimporter
 
-# On Windows, pytest still loads this package for its plugin, and so the import hook.
-if _IS_SUPPORTED := sys.platform != "win32":
-    from dengine_sm._base.platform import boot_time_ns
+from dengine_sm._base.boot_time import BOOT_CLOCK, boot_time_ns
 
 MAIN = ("__main__", "__mp_main__")
 
@@ -64,7 +62,7 @@ def note_import(name: str, file: object) -> None:
         is_wanted = file.endswith((".py", ".pyc"))
     else:
         is_wanted = not file.startswith(_standard_library())
-    if is_wanted and _IS_SUPPORTED and (found := _digest_of(file)):
+    if is_wanted and BOOT_CLOCK >= 0 and (found := _digest_of(file)):
         _imported[name] = Loaded(file, found, boot_time_ns(), None)
 
 

@@ -6,7 +6,6 @@ import ctypes
 import errno
 import os
 import sys
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
@@ -32,7 +31,6 @@ IS_FREE_THREADED = "t" in getattr(sys, "abiflags", "")
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER, _PR_SET_PTRACER = 1, 36, 0x59616D61
 _F_GETPATH, _F_FULLFSYNC, _MAXPATHLEN, _OPEN_MAX = 50, 51, 1024, 10_240  # of macOS
 _UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
-_BOOT_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 DESCRIPTORS = "/proc/self/fd"
 """On Linux, the folder with a link to each open file of this process."""
 
@@ -88,11 +86,6 @@ def unlock(fd: int) -> None:
 def never_finalize(value: object) -> None:
     """Keep an object, and all that it refers to, from being freed, even at exit."""
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(value))
-
-
-def boot_time_ns() -> int:
-    """Return the time since boot, including time asleep."""
-    return time.clock_gettime_ns(_BOOT_CLOCK)
 
 
 def boot_id() -> str:

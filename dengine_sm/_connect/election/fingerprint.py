@@ -8,8 +8,8 @@ from enum import IntEnum
 
 import attrs
 
+from dengine_sm._base.boot_time import boot_time_ns
 from dengine_sm._base.module_digests import digest
-from dengine_sm._base.platform import boot_time_ns
 from dengine_sm._connect.election import loaded_code
 from dengine_sm._connect.target import Directory
 

@@ -10,7 +10,7 @@ from io import FileIO
 from pathlib import Path
 from weakref import finalize
 
-from dengine_sm._base.platform import boot_time_ns
+from dengine_sm._base.boot_time import boot_time_ns
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import DataLossError, StorageLockedError
