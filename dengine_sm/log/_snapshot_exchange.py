@@ -16,6 +16,7 @@ from dengine_sm.log._follower import Follower
 from dengine_sm.log._header_keeper import HeaderKeeper
 from dengine_sm.log._records import (
     Activity,
+    Position,
     SnapshotMarkState,
     pack_extra,
     pack_handover,
@@ -84,18 +85,29 @@ class SnapshotExchange:
                 break
         if len(others := comparable(checksum, mark.told)) == 1 or others.count(checksum) > 1:
             await self._keeper.repeat(position := mark.position, metadata.format)
-            # The upload verifies the checksum again, because the log is purged for this snapshot,
-            # and its files may have changed since the trial install. On tmpfs, a write to a mapped
-            # file does not even change the file's times.
-            upload = partial(
-                client.manifest.upload, metadata, directory, position, metadata.checksum
-            )
+            await self._upload(metadata, directory, position)
+
+    async def _upload(
+        self, metadata: SnapshotMetadata, directory: Path, position: Position
+    ) -> None:
+        """Upload and list a snapshot; begin again if an older one is published meanwhile."""
+        client, manifest = self._client, self._client.manifest
+        # The upload verifies the checksum again, because the log is purged for this snapshot, and
+        # its files may have changed since the trial install. On tmpfs, a write to a mapped file
+        # does not even change the file's times.
+        upload = partial(manifest.upload, metadata, directory, position, metadata.checksum)
+        newest_at = await manifest.newest_at()
+        while True:
             uploaded = await client.with_room(upload, is_upload=True)
             # The retention is repeated, because a node that begins at this snapshot reads no
             # earlier record.
-            if (retention := follower.decoder.retention).set_ns:
-                await self._appender.store("state", pack_retention(own, retention))
-            await client.with_room(partial(client.manifest.commit, uploaded), is_upload=True)
+            if (retention := self._follower.decoder.retention).set_ns:
+                await self._appender.store("state", pack_retention(client.metadata.node, retention))
+            commit = partial(manifest.commit, uploaded, follows=newest_at)
+            if await client.with_room(commit, is_upload=True):
+                return
+            if (newest_at := await manifest.newest_at()) >= position.sequence:
+                return
 
     async def age_s(self) -> float:
         """Return the age in seconds of the newest snapshot that any node has taken.

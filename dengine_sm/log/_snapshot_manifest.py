@@ -165,6 +165,11 @@ class SnapshotManifest:
             )
         return _unpack(data)
 
+    async def newest_at(self) -> int:
+        """Return the number of the record at the newest published snapshot; -1 if there is none."""
+        published, _ = await self._read()
+        return published[0].position.sequence if published else -1
+
     async def set_filling(self, is_filling: bool) -> None:
         """Mark a new log as being filled by `move` or `cluster seed`, or remove that marking.
 
@@ -218,10 +223,16 @@ class SnapshotManifest:
         has_sessions = bool(await in_thread(sessions_in, directory))
         return Published(metadata, position, metadata.last_included, blob, has_sessions)
 
-    async def commit(self, new: Published, *, only_as_first: bool = False) -> bool:
+    async def commit(
+        self, new: Published, *, only_as_first: bool = False, follows: int | None = None
+    ) -> bool:
         """Add an uploaded snapshot to the manifest, unless that lists one which is at least as new.
 
         Return whether the uploaded snapshot is now the newest in the manifest.
+
+        `follows` is what `newest_at` has returned before the upload. If another snapshot has been
+        published since, this one is not added: its blob may have begun first, and is then deleted
+        with whatever precedes the other blob.
         """
         while True:
             published, version = await self._read()
@@ -229,6 +240,8 @@ class SnapshotManifest:
                 only_as_first or published[0].position.sequence >= new.position.sequence
             ):
                 break  # this snapshot is listed now, or another node has published a newer one
+            if published and follows not in (None, published[0].position.sequence):
+                return False
             if published:
                 new = attrs.evolve(new, origin=published[0].origin)
             kept = [new, *published][: self.retained([new, *published])]
