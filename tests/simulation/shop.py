@@ -245,6 +245,8 @@ class Shop(Workload):
     def check_rate(self):
         service = current().process
         for other, began_s in self._starts.items():
+            if other.is_gone and other.host is service.host:
+                continue  # the guide allows one more start after a restart
             if other is service or max(other.host.troubled_s, service.host.troubled_s) < 0:
                 gap_s = now() - began_s
                 Promise.RATE_LIMIT.check(gap_s > SPACING_S - 0.01, f"a gap of {gap_s:.3f} s")
