@@ -73,9 +73,13 @@ class TaskRunner:
         """
         self._warned: set[str] = set()
         self._defined = defined_tasks()
-        self._is_finishing = self._is_stopping = False
+        self._is_stopping = False
         self._stop_s = self._reported_s = math.inf
         """When the stop began, and until when it waits for the report of the last outcomes."""
+
+    @property
+    def _is_finishing(self) -> bool:
+        return self._slots.is_finishing
 
     async def run(self) -> None:
         """Start tasks as they become due, until it is cancelled."""
@@ -237,7 +241,7 @@ class TaskRunner:
         if not self._is_finishing:  # a repeated call grants no more time
             with suppress(DEngineError):
                 self._fill_last()
-            self._is_finishing = self._slots.is_finishing = True
+            self._slots.is_finishing = True
             self._stop_s = time.monotonic()
             self._wake.set()
         longest_s = max(map(_grace_s, self._slots.attempts.copy().values()), default=0)
@@ -267,7 +271,7 @@ class TaskRunner:
             self._resume()
 
     def _resume(self) -> None:
-        self._is_finishing = self._slots.is_finishing = self._is_stopping
+        self._slots.is_finishing = self._is_stopping
         self._wake.set()
 
     async def finish(self) -> None:
