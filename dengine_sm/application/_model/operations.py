@@ -84,7 +84,7 @@ class Operation(Generic[M_contra, P, R_co]):
     _failed_tasks: tuple[Any, ...] = ()
     """The tasks whose failure runs this command; see `on_failure`."""
     _unkept_tasks: tuple[Any, ...] = ()
-    """Those of `_failed_tasks` that were declared with `keep=False`."""
+    """The tasks for which this command has declared `on_failure` with `keep=False`."""
 
     def __init__(self, function: Callable[Concatenate[M_contra, P], R_co]) -> None:
         self.function: Any = function

@@ -22,7 +22,9 @@ from dengine_sm.application._tasks.turns import Demand, choose, next_start_ms
 MOST_UNREPORTED = 256
 """No task begins while so many outcomes wait for the next report, since a crash repeats them."""
 _MOST_UNREPORTED_AT_A_RATE = 4096
-"""The same limit for the tasks with a rate limit, which have to keep their rate through a burst."""
+"""No task with a rate limit begins while so many outcomes wait for the next report. This exceeds
+`MOST_UNREPORTED`, because such tasks have to keep their rate through a burst of commands.
+"""
 _AHEAD = timedelta(seconds=1)
 """How far ahead a report announces the starts under a rate limit. With one commit for each start, a
 busy node could not keep the rate.
