@@ -31,17 +31,17 @@ def mac(tmp_path):
     )
 
 
-@pytest.mark.slow
-def test_only_one_module_makes_platform_calls():
+def test_only_the_platform_modules_make_platform_calls():
     calls = re.compile(r"os\.f(data)?sync\b|[\"']/proc\b|prctl|import fcntl|CLOCK_BOOTTIME")
     sources = [*ROOT.glob("dengine_sm/**/*.py"), *ROOT.glob("plugins/*/src/**/*.py")]
     sources = [path for path in sources if "dengine_sm_legacy" not in path.parts]  # Linux only
 
     found = [path for path in sources if calls.search(path.read_text())]
 
-    # Plugins cannot import that module; this one makes a single call, which macOS has too.
+    # Plugins cannot import those modules; this one makes a single call, which macOS has too.
     assert {f"{path.parent.name}/{path.name}" for path in found} == {
         "_base/platform.py",
+        "_base/boot_time.py",  # the import hook needs it before `platform.py` refuses Windows
         "dengine_sm_nats/_local.py",
     }
 
