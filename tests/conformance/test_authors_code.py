@@ -54,19 +54,44 @@ class Machine:
 """
 RULES = "import a_library\ndef rule(): return a_library.now()"
 LIBRARY = "import time\ndef now(): return time.time()\ndef data(): open(__file__).close()"
+ON_DEMAND = """
+import importlib.util, sys
+import kiosk
+
+MODULES = {{"a_script": "kiosk.rules"}}
+
+def lazy_import(name):
+    spec = importlib.util.find_spec(name)
+    spec.loader = importlib.util.LazyLoader(spec.loader)
+    sys.modules[name] = module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+later = lazy_import("kiosk.later")
+
+class Machine:
+    def apply(self, verb):
+        {}
+
+    def export(self):
+        import a_library, is_missing, exits
+"""
+PRICES = "def price(): return 4711\ndef unused(): return 4712"
 
 
 @pytest.fixture
 def imported(tmp_path, monkeypatch):
     def import_first(**sources):
         for name, source in sources.items():
+            (tmp_path / name).parent.mkdir(exist_ok=True)
             (tmp_path / f"{name}.py").write_text(source)
         monkeypatch.syspath_prepend(tmp_path)
-        return importlib.import_module(next(iter(sources)))
+        return importlib.import_module(next(iter(sources)).replace("/", "."))
 
     yield import_first
-    for file in tmp_path.glob("*.py"):
-        del sys.modules[file.stem]
+    packages = {file.stem for file in tmp_path.iterdir()}
+    for name in [name for name in sys.modules if name.partition(".")[0] in packages]:
+        del sys.modules[name]
 
 
 @pytest.mark.slow
@@ -107,3 +132,34 @@ def test_a_library_in_a_target_folder_is_not_the_authors(tmp_path, imported, own
 
     assert {Path(one.path).stem for one in files} == {"a_plugin", "its_rules"}
     assert detector.found == {"time.time()": f"{tmp_path}/its_rules.py:2 in rule"}
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "import flat_rules; flat_rules.price()",
+        "import kiosk.rules as other; other.price()",
+        "from . import rules; rules.price()",
+        "from .rules import price as other; other()",
+        "__import__('flat_rules').price()",
+        "importlib.import_module('.rules', __package__).price()",
+        "importlib.import_module(MODULES[verb]).price()",
+        "importlib.import_module(f'kiosk.{verb}').price()",
+        "later.price()",
+        "kiosk.price()",
+    ],
+)
+def test_a_module_that_is_imported_on_demand_is_the_authors(tmp_path, imported, line):
+    (tmp_path / "a_library-1.0.dist-info").mkdir()
+    (tmp_path / "a_library-1.0.dist-info/RECORD").write_text("a_library.py,,\n")
+    sources = {
+        "kiosk/machine": ON_DEMAND.format(line),
+        "kiosk/__init__": "def __getattr__(name): import flat_rules as m; return getattr(m, name)",
+        **dict.fromkeys(["kiosk/rules", "kiosk/later", "flat_rules"], PRICES),
+    }
+    cls = imported(**sources, a_library="", a_script="", exits="raise SystemExit").Machine
+
+    constants = AuthorsCode([cls]).constants()
+
+    assert {4711, 4712} & {*constants} == {4711}
+    assert not {"a_library", "a_script"} & sys.modules.keys()

@@ -1,12 +1,14 @@
 """The classes, functions and constants that a plugin's machine or engine consists of.
 
 A module may also hold tests, a client or another machine. So only the definitions count that the
-plugin's class leads to, by the names in its source code.
+plugin's class leads to, by the names in its source code. If these definitions import one of the
+author's modules only when they run, the kit imports it beforehand. It imports no library.
 """
 
 from __future__ import annotations
 
 import ast
+import pkgutil
 import re
 import sys
 import tokenize
@@ -16,7 +18,10 @@ from contextlib import suppress
 from datetime import timedelta
 from decimal import Decimal
 from enum import Enum
+from importlib import import_module
+from importlib.util import find_spec, resolve_name
 from types import CodeType, FunctionType, ModuleType
+from typing import Any
 
 import attrs
 
@@ -26,6 +31,8 @@ from dengine_sm.conformance._harness.findings import is_stdlib
 from dengine_sm.conformance._subject.subject import engine_of
 
 _DEFINITIONS = ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef
+_IMPORTER = re.compile(r"(?i)[\w.]*(import_module|__import__|lazy\w*)")
+"""The names of functions that import the module which their first argument names."""
 _MOST_ITEMS = 100
 _MOST_DEPTH = 3
 _LINES_BEFORE = 2
@@ -71,10 +78,18 @@ class AuthorsCode:
         self._seen: set[object] = set()
         self._values: list[object] = []
         self._pending: list[tuple[SourceFile, ast.stmt]] = []
+        self._lazy: dict[SourceFile, None] = {}
+        """The modules that are imported on demand. Any variable may hold such a module, so each
+        name in `_attributes` is looked up in all of them.
+        """
+        self._attributes: set[str] = set()
         for base in self._bases:
             self._follow_value(base)
         while self._pending:
             self._follow_names(*self._pending.pop())
+            for file in [*self._lazy]:
+                for name in sorted(self._attributes & vars(file.module).keys()):
+                    self._follow_global(file, name)
         self.files = [one for one in self._files.values() if one and one.reached]
 
     def constants(self) -> list[int | float | str]:
@@ -106,18 +121,34 @@ class AuthorsCode:
         if not isinstance(name, str):
             return None
         if name not in self._files:
-            self._files[name], package = None, name.partition(".")[0]
-            path = _path(name)
-            is_foreign = "-packages" in path or target_distribution(path) not in self._distributions
-            is_library = is_foreign and package not in self._packages
-            if path.endswith(".py") and not (
-                package == "dengine_sm" or is_library or is_stdlib(path)
-            ):
+            self._files[name], path = None, _path(name)
+            if path.endswith(".py") and self._is_own(name.partition(".")[0], path):
                 # The file may have changed since its import.
                 with suppress(OSError, SyntaxError, ValueError), tokenize.open(path) as opened:
                     self._files[name] = file = SourceFile(sys.modules[name], path, [*opened])
                     self._follow_registered(file)
         return self._files[name]
+
+    def _is_own(self, package: str, path: str) -> bool:
+        is_foreign = "-packages" in path or target_distribution(path) not in self._distributions
+        is_library = is_foreign and package not in self._packages
+        return not (package == "dengine_sm" or is_library or is_stdlib(path))
+
+    def _import(self, file: SourceFile, name: str) -> None:
+        """Import a module that `file` names, if it is the author's.
+
+        A name that ends in a dot, as in `f"handlers.{verb}"`, stands for a package's modules.
+        """
+        with suppress(Exception, SystemExit):  # the plugin gets the same error at its own import
+            full = resolve_name(name, file.module.__package__).rstrip(".")
+            top: Any = find_spec(full.partition(".")[0])
+            if self._is_own(top.name, (top.submodule_search_locations or [top.loader.path])[0]):
+                module = import_module(full)
+                if other := self._file(full):
+                    self._lazy[other] = None
+                for one in pkgutil.iter_modules(module.__path__) if name.endswith(".") else ():
+                    if not one.name.startswith(("__", "test", "conftest")):
+                        self._import(file, f"{full}.{one.name}")
 
     def _follow_registered(self, file: SourceFile) -> None:
         """Add the definitions that one of the author's decorators may have put into a table."""
@@ -136,7 +167,12 @@ class AuthorsCode:
         for node in ast.walk(statement):
             if isinstance(node, ast.Name):
                 self._follow_global(file, node.id)
+            elif isinstance(node, ast.Import | ast.ImportFrom | ast.Call):
+                for name in _imported_by(node, file.module):
+                    self._attributes.add(name.rpartition(".")[2])
+                    self._import(file, name)
             elif isinstance(node, ast.Attribute):
+                self._attributes.add(node.attr)
                 owner: object = file.module
                 for name in ast.unparse(node.value).split("."):
                     owner = vars(owner).get(name) if type(owner) is ModuleType else None
@@ -144,6 +180,7 @@ class AuthorsCode:
                     self._follow_global(other, node.attr)
 
     def _follow_global(self, file: SourceFile, name: str) -> None:
+        name = name if name in vars(file.module) else "__getattr__"  # which may import it
         if name in vars(file.module) and (file, name) not in self._seen:
             self._seen.add((file, name))
             for statement in file.tree.body:
@@ -182,6 +219,20 @@ class AuthorsCode:
 
 def _path(module: str) -> str:
     return str(getattr(sys.modules.get(module), "__file__", ""))
+
+
+def _imported_by(node: ast.Import | ast.ImportFrom | ast.Call, module: ModuleType) -> Iterator[str]:
+    """Yield the dotted names of the modules and members that a statement or a call imports."""
+    if isinstance(node, ast.Import):
+        yield from (one.name for one in node.names)
+    elif isinstance(node, ast.ImportFrom):
+        with suppress(ImportError):
+            base = resolve_name("." * node.level + (node.module or ""), module.__package__)
+            yield from (base, *(f"{base}.{one.name}" for one in node.names))
+    elif node.args and _IMPORTER.fullmatch(ast.unparse(node.func)):
+        for one in ast.walk(node.args[0]):
+            value = vars(module).get(one.id) if isinstance(one, ast.Name) else _literals_of(one)
+            yield from map(str, _scalars([*value.values()] if type(value) is dict else value))
 
 
 def _names_bound_by(node: ast.AST) -> Iterator[str]:
