@@ -126,9 +126,10 @@ class StateMachineTests(  # pytest runs the tests of the last base first
     If reads take more than 2 ms, it makes a fifth of its repeated calls. `quick` and `standard`
     keep their files in `/dev/shm` if it has room; set `TMPDIR` to use another file system.
 
-    A call that exceeds `--dengine-sm-timeout` ends the run, because Python cannot stop it. If
-    native code hangs while it holds the GIL, the run ends with each thread's stack. Without that
-    option, only calls in subprocesses have a limit, of 60 s.
+    A call that exceeds `--dengine-sm-timeout` ends the run, because Python cannot stop it. The
+    report has the plugin's frames and the history so far, which is not shrunk. If native code
+    hangs while it holds the GIL, the run ends with each thread's stack. Without that option,
+    only calls in subprocesses have a limit, of 60 s.
 
     Kills are random, or aimed at the calls that rename, shorten or delete a file, as a compaction
     does. To test a compaction that needs more than 2,600 chunks or a few megabytes, lower its

@@ -60,6 +60,14 @@ class Mine(Machine):
     def add(self, number: int) -> None:
         threading.Event().wait()
 """
+LOOPS = """
+import time
+from conformance.ordinary import Shelf
+
+class Mine(Shelf):
+    def put(self, name, count):
+        while count == 7341: time.sleep(1)
+"""
 STORE = """
 import threading
 
@@ -116,8 +124,25 @@ def test_a_call_that_hangs_is_named_and_the_run_has_a_summary(tmp_path, call):
     assert (finished.returncode, result["verdict"]) == (1, "failed")
     assert finding["what"].startswith(f"{call}() (")
     assert finding["what"] in finished.stdout
+    assert finding["history"] or call == "trim"
     assert "1 failed" in finished.stdout.splitlines()[-2]
     assert finished.stdout.endswith(f"verdict: failed ({result['clauses'][0]['clause']})\n")
+
+
+@pytest.mark.exhaustive
+def test_a_hang_in_the_search_has_its_loop_its_commands_and_its_clause(tmp_path):
+    (tmp_path / "mine.py").write_text(LOOPS)
+
+    target = "mine:Mine --command 'put tea 5' --query all"
+    finished, result = kit(tmp_path, target, "'start_1 or apply_5'")
+
+    (clause,) = (one for one in result["clauses"] if one["findings"])
+    (finding,) = clause["findings"]
+    assert clause["clause"] == "APPLY-5", finished.stdout
+    assert "test_apply_5" in clause["reproduce"]
+    assert "\nin Mine.put() (" in finding["observed"]
+    assert finding["source"].endswith("while count == 7341: time.sleep(1)")
+    assert re.fullmatch(r"apply\(b'put \w+ 7341'\)", finding["history"][-1])
 
 
 def pause():

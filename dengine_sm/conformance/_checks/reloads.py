@@ -8,30 +8,20 @@ answer fails.
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
-from contextlib import suppress
-from functools import cached_property, partial
+import re
+from collections import Counter, defaultdict
+from functools import partial
 from itertools import cycle, islice
-from operator import ne
-from types import ModuleType
 
-from dengine_sm._simple.attributes import attributes_of
-from dengine_sm._simple.boundary import authors_object
 from dengine_sm.conformance._subject.case import Case, Chunks
 from dengine_sm.conformance._subject.divergence import run_on_replicas
 from dengine_sm.conformance._subject.example_commands import in_chunks_of
+from dengine_sm.conformance._subject.objects import changed, objects_of
 from dengine_sm.conformance._subject.replicas import Replicas
 from dengine_sm.conformance._subject.shared_histories import NamePool
 from dengine_sm.conformance._subject.subject import query_reads
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.entries import EntryBlock
-
-_NO_STATE = {"dengine_sm", "asyncio", "concurrent", "logging", "pathlib", "threading"}
-"""The packages whose objects are not part of a machine's state, and so are not compared after a
-reload.
-"""
-_MOST_OBJECTS, _MOST_ITEMS = 2000, 200
-
 
 _States = dict[frozenset[tuple[str, int]], list[Chunks]]
 """Histories, grouped by how the machine's Python objects change when it is saved and loaded after
@@ -75,13 +65,9 @@ def _reload_each(chunks: Chunks, states: _States, case: Case, replicas: Replicas
         replicas.renew()
         if case.findings:
             return
-        own = _objects(replicas.steady.machine)
-        differences = frozenset(
-            (path, sum(map(ne, own[path], copy[path])).bit_length())
-            for copy in (_objects(other.machine) for other in replicas.others.values())
-            for path in own
-            if own[path] != copy[path]
-        )
+        own, *rest = (objects_of(at.machine) for at in (replicas.steady, *replicas.others.values()))
+        counts = Counter(re.sub(r"\[.*?]", "[]", at) for copy in rest for at in changed(own, copy))
+        differences = frozenset((path, number.bit_length()) for path, number in counts.items())
         states[differences].append(chunks[: max(count, 1)])
 
 
@@ -97,11 +83,11 @@ def _probe(changing: set[int], case: Case, replicas: Replicas) -> None:
     replicas.renew()
     # Commands that change nothing come first, so that they all run on the very state that was
     # reloaded.
-    before = _objects(replicas.steady.machine)
+    before = objects_of(replicas.steady.machine)
     for at in rng.sample(range(len(kinds)), min(len(kinds), 12)):
         if at not in changing:
             replicas.propose(*kinds[at][:100])
-            if _objects(replicas.steady.machine) != before:
+            if objects_of(replicas.steady.machine) != before:
                 changing.add(at)
                 break
     for chunk in case.trial.mixed(1, 3, 8, 24):
@@ -109,37 +95,3 @@ def _probe(changing: set[int], case: Case, replicas: Replicas) -> None:
             replicas.wait(wait_ms)
         replicas.propose(*(command for command, _ in chunk))
         replicas.compare()
-
-
-def _objects(machine: object) -> dict[str, list[object]]:
-    """Describe a machine's Python objects: the types and values found under each attribute path.
-
-    Items are listed in their order of iteration, so that a changed order is a difference.
-    """
-    found: dict[str, list[object]] = defaultdict(list)
-    seen: set[int] = set()
-    with suppress(Exception):  # a thread of the machine may change a container meanwhile
-        queue = deque(attributes_of(authors_object(machine)).items())
-        for _ in range(_MOST_OBJECTS):
-            if not queue:
-                break
-            path, value = queue.popleft()
-            if isinstance(value, str | bytes | int | float | None):
-                found[path].append(repr(value))
-                continue
-            found[path].append(type(value))
-            is_foreign = type(value).__module__.partition(".")[0] in _NO_STATE
-            if id(value) in seen or is_foreign or callable(value) or isinstance(value, ModuleType):
-                continue
-            seen.add(id(value))
-            if isinstance(value, dict | list | tuple | set | frozenset | deque):
-                found[path].append(len(value))
-                queue += [(f"{path} items", item) for item in islice(value, _MOST_ITEMS)]
-            if isinstance(value, dict):
-                queue += [
-                    (f"{path} values", item) for item in islice(dict.values(value), _MOST_ITEMS)
-                ]
-            for name, one in getattr(value, "__dict__", {}).items():
-                if not isinstance(getattr(type(value), name, None), cached_property):
-                    queue.append((f"{path}.{name}", one))
-    return found

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -58,6 +59,8 @@ _MARKERS = (
 """Values that an engine could mistake for a missing value, a number, a tombstone or compressed
 data.
 """
+_ENGINE_CALLS = {"apply_chunk(": "write(", "start(": "open(", "stop(": "close("}
+"""The call of the engine that each call of the key-value machine makes."""
 _READERS = 32
 """The number of threads that hold a view at once. It is the most threads that the default executor
 of a node's event loop has.
@@ -96,6 +99,21 @@ def run_on_engine(trial: Trial, run: Callable[[Trial, ModelledEngine], None]) ->
             alone = _attempt(trial, partial(run, trial))
         history = (*finding.history, NEEDS_THREADS)
         trial.keep(alone or [attrs.evolve(finding, history=history, clause="READ-1")])
+
+
+def in_engine_terms(trial: Trial, finding: Finding) -> Finding:
+    """Restate a finding of the key-value machine for the author of the engine below it.
+
+    If direct calls of the engine fail too, their finding is returned, which has the wrong row.
+    Otherwise the history of a crash gets the engine's calls in place of the machine's commands.
+    """
+    for run in many_writes, edges, old_views, large_writes, large_values, ranges:
+        run_on_engine(trial, run)
+    if trial.findings:
+        return attrs.evolve(trial.findings.popitem()[1], clause=finding.clause)
+    text = re.sub(r"the log: .*\n(  .*\n)*", "", "\n".join(finding.history))
+    calls = re.sub(r"\w+\(", lambda one: _ENGINE_CALLS.get(one[0], one[0]), text).splitlines()
+    return attrs.evolve(finding, history=calls) if "CRASH" in finding.clause else finding
 
 
 def _attempt(

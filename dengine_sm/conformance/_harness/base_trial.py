@@ -73,7 +73,8 @@ class BaseTrial:
 
         A warning does not fail the check.
         """
-        self.properties.append(("warning", {"what": what, "remedy": remedy}))
+        if (warning := ("warning", {"what": what, "remedy": remedy})) not in self.properties:
+            self.properties.append(warning)
 
     def report_to(self, request: pytest.FixtureRequest, clause: str, plugin: Sequence[str]) -> None:
         """Attach the results to a test, with the command that runs this test again.
@@ -142,9 +143,12 @@ class BaseTrial:
                 return faulthandler.cancel_dump_traceback_later()
             name = item.stash.get(ACTIVITY, item.name)
             os.write(terminal, f"\n  {name} is still running ... ".encode())
-        self.keep([Finding(call, f"that it returns within {limit_s:g} s", "it hangs")])
-        if self.clause not in map(clause_of, item.session.items):
-            self.clause = clause
+        call, _, frames = call.partition("\n")
+        hang = Finding(call, f"that it returns within {limit_s:g} s", f"it hangs\n{frames}".strip())
+        self.keep([finding := self._with_history(hang)])
+        tests = {clause_of(one): one for one in item.session.items if one.parent is item.parent}
+        broken = finding.clause if finding.clause in tests.keys() - {""} else clause
+        self.blame(broken, item if broken == clause else tests[broken])
         # The hanging thread cannot be stopped, so this thread reports the failure in its place.
         failure = pytest.CallInfo.from_call(lambda: self._judge(clause), "call")
         if capture := plugins.getplugin("capturemanager"):
@@ -179,13 +183,18 @@ class BaseTrial:
         clause = self.clause or clause
         findings = [self._located(one, clause) for one in self.findings.values()]
         self.properties += [("broken", clause), ("findings", [one.as_json() for one in findings])]
-        text = failure_text(clause, findings, self._reproduce())
+        warnings = [one for name, one in self.properties if name == "warning"]
+        text = failure_text(clause, findings, self._reproduce(), *warnings)
         if self._tests and (long := [one for one in findings if len(one.history) > MOST_LINES]):
             descriptor, path = tempfile.mkstemp(".txt", "dengine-sm-history-")
             with open(descriptor, "w", encoding="utf-8", errors="backslashreplace") as file:
                 print(*("\n".join(one.history) for one in long), sep="\n\n", file=file)
             text = text.replace("\nreproduce: ", f"\nthe whole history: {path}\nreproduce: ")
         pytest.fail(text, pytrace=False)
+
+    def _with_history(self, hang: Finding) -> Finding:
+        """Add the history so far and the broken clause to a hang, without calling the plugin."""
+        return hang
 
     def _located(self, finding: Finding, clause: str) -> Finding:
         return finding

@@ -97,7 +97,8 @@ class Process:
                 return kind, value
             if value:
                 self.kill()
-                text = f"{value} is still busy after {self._timeout_s:g} s"
+                call, *frames = value.splitlines()
+                text = "\n".join([f"{call} is still busy after {self._timeout_s:g} s", *frames])
                 raise ProcessFailedError(text, HangError.__name__)
 
     def available(self) -> list[Any]:

@@ -7,7 +7,6 @@ returned. Checks therefore need not announce their calls, and nothing wraps the 
 from __future__ import annotations
 
 import asyncio
-import sys
 import threading
 from collections.abc import Iterator
 from traceback import walk_stack
@@ -17,12 +16,13 @@ from typing import Any
 import pytest
 
 from dengine_sm._base.frames import current_frames, module_of
+from dengine_sm._base.source_lines import running_at
+from dengine_sm.contract import Entry
 
 TERMINAL = pytest.StashKey[int]()
 """The stash key for a duplicate of the standard error descriptor, which pytest does not capture."""
 SAMPLES = 4
 """The number of stack samples that are taken within the time limit of one call."""
-_NO_PLUGINS = {"dengine_sm", *sys.stdlib_module_names}
 _OWN_WAITS = ("hypothesis", "multiprocessing")
 """The modules in which a long call of the kit is no hang: it draws examples there, or waits for a
 process that has its own watchdog.
@@ -42,43 +42,49 @@ class Watchdog:
         self._ages: dict[object, int] = {}
 
     def sample(self) -> str:
-        """Sample all stacks; return the name of a call that hangs, or an empty string.
+        """Sample all stacks; describe a call that hangs, or return an empty string.
 
-        A call hangs if it was in each of the previous `SAMPLES` samples too.
+        A call hangs if it was in each of the previous `SAMPLES` samples too. The first line names
+        the call. The others name its inner frames, and then the calls of the plugin in other
+        threads or tasks, for which it may be waiting.
         """
         with current_frames() as tops:
             waits = {(self.steps, key): calls for key, calls in _waits(tops)}
         self._ages = {key: self._ages.get(key, -1) + 1 for key in waits}
         for key, calls in waits.items():
             if self._ages[key] >= SAMPLES:
-                return ", ".join(sorted({*map(_describe, calls)}))
+                return "\nmeanwhile, ".join(dict.fromkeys(map(_describe, calls)))
         return ""
 
 
-def _waits(tops: dict[int, FrameType]) -> Iterator[tuple[object, list[FrameType]]]:
-    """Yield (key, frames) for each call in progress that could be hanging.
+def _waits(tops: dict[int, FrameType]) -> Iterator[tuple[object, list[list[FrameType]]]]:
+    """Yield (key, calls) for each call in progress that could be hanging.
 
     `tops` has the innermost stack frame of each thread. A key stays equal for as long as its call
-    makes no progress, so a key that persists over several samples means a hang. The frames then say
-    which code to name in the report.
+    makes no progress, so a key that persists over several samples means a hang. The calls then say
+    which code to name in the report. Each has its frames of the plugin, the outermost first.
     """
-    calls, main = [], []
+    calls, of_kit, main = [], [], []
     for thread, top in tops.items():
         stack = [frame for frame, _ in walk_stack(top)]  # the innermost first
         kit = next((at for at, one in enumerate(stack) if _is_kit(one)), len(stack))
-        calls += (call := [*filter(_is_plugin, stack[:kit])][-1:])
-        if call and kit < len(stack):
-            yield call[0], call
+        if call := [*filter(_is_plugin, reversed(stack[:kit]))]:
+            calls.append(call)
+            of_kit += [call] * (kit < len(stack))
         if thread == threading.main_thread().ident:
             main = stack[: kit + 1]
     for loop in (frame.f_locals["self"] for frame in main if frame.f_code is _RUN_LOOP):
         for task in asyncio.all_tasks(loop):
-            calls += [*filter(_is_plugin, _awaiting(task.get_coro()))][:1]
+            call = [*filter(_is_plugin, _awaiting(task.get_coro()))]
+            calls += [call] if call and all(call[0] not in one for one in calls) else []
+    # The threads of the plugin and of pytest-xdist come last, because they may only be idle.
+    calls.sort(key=lambda at: module_of(at[0].f_back or at[0]).startswith(("threading", "execnet")))
+    yield from ((call[0], [call, *calls]) for call in of_kit)
     if main[1:] and module_of(main[-2]).startswith(_OWN_WAITS):
         return
     # The check may wait for threads or tasks. The key includes their calls of the plugin, so that
     # each call that begins or ends there counts as progress.
-    yield (*main[-2:], frozenset(calls)), calls or main[-1:]
+    yield (*main[-2:], frozenset(call[0] for call in calls)), calls or [main[-1:]]
 
 
 def _awaiting(coroutine: Any) -> Iterator[FrameType]:
@@ -92,9 +98,15 @@ def _is_kit(frame: FrameType) -> bool:
 
 
 def _is_plugin(frame: FrameType) -> bool:
-    module = module_of(frame)
-    return module.partition(".")[0] not in _NO_PLUGINS and "hypothesis" not in module
+    return bool(running_at([(frame, 0)])) and "hypothesis" not in module_of(frame)
 
 
-def _describe(frame: FrameType) -> str:
-    return f"{frame.f_code.co_qualname}() ({frame.f_code.co_filename}:{frame.f_lineno})"
+def _describe(call: list[FrameType]) -> str:
+    """Return a line for each frame of a call, and for the entry or bytes that it works on."""
+    frames = (f"{at.f_code.co_qualname}() ({at.f_code.co_filename}:{at.f_lineno})" for at in call)
+    text, code = "\nin ".join(dict.fromkeys(frames)), call[0].f_code
+    for name, value in [*call[0].f_locals.items()]:
+        # Other values could hold secrets, such as the password of a log's server.
+        if type(value) is Entry or (type(value) is bytes and name in code.co_varnames[1:2]):
+            text += f"\nwith {name} = {value!r:.200}"
+    return text

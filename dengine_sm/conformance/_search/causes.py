@@ -16,6 +16,8 @@ import pytest
 
 from dengine_sm._base.format_names import MachineKind
 from dengine_sm._traits import traits_of
+from dengine_sm.conformance._checks.queries import warn_of_clocks
+from dengine_sm.conformance._engine.operations import in_engine_terms
 from dengine_sm.conformance._harness.base_trial import clause_of
 from dengine_sm.conformance._harness.findings import CLAUSES, Finding
 from dengine_sm.conformance._harness.skips import IS_BROKEN, not_tested
@@ -33,6 +35,8 @@ _SPOIL_NOTHING = {"CRASH-3", "SNAP-4", "READ-4", "SHARE-1"}
 _IN_FIRST_PASS = {*TESTS.values(), "APPLY-1", "APPLY-2", "APPLY-5", "CRASH-2", "SNAP-1", "READ-1"}
 _IN_FIRST_PASS |= {clause for clause, _ in scenarios(True)}
 _NEED_A_STATE = {"SNAP-2", "DET-1", "DET-2"}
+_EXPLAINING = {"APPLY-5", "SNAP-2", "READ-5"}
+"""The clauses whose warnings from the first pass may explain why two answers differ."""
 _MOST_STEPS = 3000
 """The most steps in a failed check's history for which a `Diagnosis` is run. It reads the state
 after each entry, so a longer history would take too long.
@@ -216,8 +220,17 @@ class Causes:
         ):
             what = f"{finding.what}, with the commands of dengine_sm.kv; {HOW_TO_GIVE_EXAMPLES}"
             finding = attrs.evolve(finding, what=what)
+        for source, warning in self._first_pass.warnings.items() if self._first_pass else ():
+            if source in _EXPLAINING and (source == finding.clause or not finding.has_reference):
+                trial.warn(*warning)
+        if finding.read.startswith("handle_query("):
+            warn_of_clocks(trial)
         self._tests[clause].addfinalizer(partial(self._note_outcome, self._session.testsfailed))
         trial.findings.clear()
+        # Direct calls of the engine could meet a known failure, which must not hide this one.
+        is_new = all(map(_must_pass, self._tests.values())) and not finding.has_hung
+        if is_new and trial.is_only_an_engine and (finding.steps or clause == "DET-1"):
+            finding = in_engine_terms(trial, finding)
         trial.keep([finding])
         trial.blame(finding.clause, self._tests[finding.clause])
 

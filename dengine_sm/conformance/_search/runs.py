@@ -114,7 +114,7 @@ class Run:
         """
         trial = self._trial
         with Case(trial) as case:
-            driver, replica = self._open(case), None
+            driver, replica = self._open(case, name=""), None
             for chunk in trial.with_settings([]):
                 self._apply(driver, chunk[0][0])
             while True:
@@ -149,9 +149,9 @@ class Run:
         """Return the latest queries, and rather those that were answered."""
         return sorted(self._queries, key=self._queries.__getitem__)[-_MOST_QUERIES:]
 
-    def _open(self, case: Case, *directory: Any) -> Driver:
+    def _open(self, case: Case, *directory: Any, name: str = "a replica") -> Driver:
         self.cost += _STEPS_OF_A_START
-        return case.open(*directory, is_noted=False)
+        return case.open(*directory, name=name)
 
     def _installed(self, case: Case, driver: Driver) -> Driver:
         (replica := self._open(case)).install(*case.snapshot(driver))
@@ -167,7 +167,7 @@ class Run:
     def _compare(self, driver: Driver, replica: Driver, begin: int) -> None:
         """Apply the entries from `begin` on to the replica, which has got none of the queries."""
         if later := self._log[begin:]:
-            results = replica.apply_unnoted(EntryBlock.of(later))
+            results = replica.apply(EntryBlock.of(later))
             self.is_suspicious |= results != self._results[begin:]
         self.is_suspicious |= differ(self._state(driver), self._state(replica))
 
@@ -219,6 +219,7 @@ class Run:
     def _apply(self, driver: Driver, command: bytes) -> tuple[bool, bytes | None]:
         index, times = len(self._log) + 1, (self.time_ms, 1 + self.time_ms - FIRST_TIME_MS)
         self._log.append(Entry(index, 1, *times, command))
+        driver.note_chunk(self._log[-1:])
         (result,) = driver.apply_unnoted(EntryBlock(index, 1, [times], [command]))
         self._results.append(result)
         return result.succeeded, result.value

@@ -8,6 +8,7 @@ shapes.py              the types that a plugin's methods must return
 effect_log.py          turns commands into log entries, for a machine that logs effects
 replicas.py            machines that restart or install snapshots, beside a machine that does not
 divergence.py          explains why those replicas differ
+objects.py             the Python objects of a machine, to find the items that a reload changes
 observers.py           threads that read while entries are applied
 example_commands.py    the fields and kinds of the workload's commands
 large_states.py        the commands that add items to the state

@@ -120,6 +120,7 @@ class Case:
         return words if command == data else f"the effect of {words}"
 
     def __enter__(self) -> Case:
+        self.trial.cases.append(self)
         return self
 
     def __exit__(
@@ -139,6 +140,7 @@ class Case:
         self._drivers = []
         while self._engines:
             self._engines.pop().abandon()
+        self.trial.cases.remove(self)
         return isinstance(error, Exception)
 
     def open(
@@ -158,7 +160,9 @@ class Case:
             is_noted: whether the history shows the machine's calls. It always shows a read that
                 fails.
         """
-        driver = self._construct(directory)
+        driver = self.trial.subject.open(self.trial.state_directory(directory), start=False)
+        driver.reads.update(self.reads)
+        self._drivers.append(driver)
         driver.note = partial(self._note, name) if is_noted else self._note_read
         if start:
             driver.start()
@@ -211,19 +215,11 @@ class Case:
         driver.note("stop()")
         driver.close()
 
-    def _construct(self, directory: Path | None = None) -> Driver:
-        driver = self.trial.subject.open(self.trial.state_directory(directory), start=False)
-        driver.reads.update(self.reads)
-        self._drivers.append(driver)
-        return driver
-
     def _new_model(self) -> Model:
         new_model = self._reference
         if new_model and not (self.trial.workload.queries or self.reads):
             return new_model()
-        driver = self._construct()
-        driver.start()
-        return _OneByOne(driver, new_model() if new_model else None)
+        return _OneByOne(self.open(is_noted=False), new_model() if new_model else None)
 
     @property
     def _reference(self) -> Callable[[], Model] | None:
@@ -232,16 +228,26 @@ class Case:
     def add(self, what: str, expected: str, observed: str, **fields: Any) -> None:
         """Note a finding, with the calls that led to it; the arguments are those of `Finding`."""
         if len(self.findings) < _MOST_FINDINGS and all(one.what != what for one in self.findings):
-            calls = [line for line in self.history if isinstance(line, ChunkCall)]
-            entries = {entry.index: entry for call in calls for entry in call.entries}
-            lines = self.history
-            # The history does not show the log from its first entry, so the log is put first.
-            if lines and 1 not in entries:
-                lines = [ChunkCall.of(chunk, False, "the log: ") for chunk in self.chunks] + lines
-            steps = [entries[index] for index in sorted(entries)] if 1 in entries else self.log
-            history = tuple(spelled_out(lines, self.describe))
-            fields = {"clause": self.clause, "steps": steps, **fields}
-            self.findings.append(Finding(what, expected, observed, history, **fields))
+            fields = {"clause": self.clause, "steps": self._noted_log() or self.log, **fields}
+            self.findings.append(Finding(what, expected, observed, self.lines(), **fields))
+
+    def _noted_log(self) -> list[Entry]:
+        """Return the entries in the history, or none if it lacks the first entry of the log."""
+        calls = [line for line in self.history if isinstance(line, ChunkCall)]
+        entries = {entry.index: entry for call in calls for entry in call.entries}
+        return [entries[index] for index in sorted(entries)] if 1 in entries else []
+
+    def lines(self) -> tuple[str, ...]:
+        """Return the history so far as a finding shows it, after the log if it lacks that."""
+        lines = self.history
+        if lines and not self._noted_log():
+            lines = [ChunkCall.of(chunk, False, "the log: ") for chunk in self.chunks] + lines
+        for entry in (one.machine.runner.entry for one in self._drivers if one.has_four_methods):
+            # If `apply` hangs, the rest of its chunk has not run.
+            if entry and lines and isinstance(last := lines[-1], ChunkCall):
+                begun = [one for one in last.entries if one.index <= entry.index] or [entry]
+                lines = [*lines[:-1], ChunkCall.of(begun, True, last.prefix)]
+        return tuple(spelled_out(lines, self.describe))
 
     def expect(self, what: str, expected: Any, observed: Any) -> None:
         """Note a finding if two values differ; the check goes on."""

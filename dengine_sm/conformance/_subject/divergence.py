@@ -60,7 +60,7 @@ def explained(trial: Trial, steps: Steps, reads: Reads | None) -> Finding | None
 def blame_the_snapshot(case: Case, index: int, reads: Reads | None = None) -> None:
     """Replace a case's findings by one of SNAP-2, if a quiet snapshot at `index` is wrong too."""
     steps = [*case.log[:index], None, *case.log[index : index + 4]] if case.findings else []
-    found = steps and replay(case.trial, steps, reads)[0]
+    found = steps and replay(case.trial, steps, reads, explains=True)[0]
     if found and found.clause == "SNAP-2":
         case.findings = [found]
 
@@ -71,7 +71,7 @@ def blame(trial: Trial, steps: Steps, reads: Reads | None) -> Finding | None:
     If the replicas agree without one of the rejected commands, the finding names that command as
     the cause, under APPLY-5.
     """
-    finding, rejected = replay(trial, steps, reads)
+    finding, rejected = replay(trial, steps, reads, explains=True)
     # A rejected command can be the cause only if the replicas were reloaded after it, and so have
     # lost what it left in memory.
     replayed = finding.steps if finding else ()
@@ -88,16 +88,16 @@ def blame(trial: Trial, steps: Steps, reads: Reads | None) -> Finding | None:
 
 
 def replay(
-    trial: Trial, steps: Steps, reads: Reads | None
+    trial: Trial, steps: Steps, reads: Reads | None, *, explains: bool = False
 ) -> tuple[Finding | None, dict[int, Entry]]:
     """Apply steps to new `Replicas`, one entry at a time, and reload them at each None.
 
     Return the first finding, with the steps up to it, or None; and the rejected entries by
-    their positions in `steps`.
+    their positions in `steps`. See `Replicas` for `explains`.
     """
     rejected, index, at = {}, 0, 0
     with Case(trial) as case:
-        replicas = Replicas(case, reads)
+        replicas = Replicas(case, reads, explains)
         for at, step in enumerate(steps):
             if step is None:
                 if replicas.others:  # compare first, because `renew` replaces a diverged replica

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from dengine_sm.conformance._harness.findings import shown_apart
 from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.driver import Driver, Reads
+from dengine_sm.conformance._subject.objects import changed, objects_of
 from dengine_sm.contract import ApplyResult, Entry, LogId
 from dengine_sm.entries import EntryBlock
 
@@ -23,9 +26,10 @@ class Replicas:
     Args:
         case: the case that takes the findings.
         reads: more reads to compare, besides those of the workload.
+        explains: whether the history names the items that a reload has changed, which is slow.
     """
 
-    def __init__(self, case: Case, reads: Reads | None = None) -> None:
+    def __init__(self, case: Case, reads: Reads | None = None, explains: bool = False) -> None:
         self._case = case
         self._reads = reads
         self.steady = case.open()
@@ -40,6 +44,9 @@ class Replicas:
         self._directory = case.trial.directory()
         if case.trial.subject.is_durable:
             self.others[_RESTARTED] = case.open(self._directory, name=_RESTARTED)
+        twins = [self.steady, case.open(is_noted=False)] if explains else []
+        self._unique = changed(*(objects_of(one.machine) for one in twins)) if twins else None
+        """With `explains`, the items that differ between two new instances, such as a path."""
 
     def _each(self) -> Iterator[tuple[str, Driver]]:
         """Yield the other replicas. A finding or an exception meanwhile gets their clause."""
@@ -111,6 +118,7 @@ class Replicas:
             case.clause = _CLAUSES[_RESTARTED]
             case.close(self.others[_RESTARTED])
             self.others[_RESTARTED] = case.open(self._directory, name=_RESTARTED)
+            self._explain(_RESTARTED, "the restart")
         case.clause = _CLAUSES[_INSTALLED]
         if _INSTALLED in self.others:
             case.close(self.others[_INSTALLED])
@@ -119,19 +127,31 @@ class Replicas:
         installed.note("all reads, on its empty state")
         installed.state()  # a cache of these answers must not outlast the install
         installed.install(*snapshot)
-        if lost := lost_attributes(self.steady, installed):
-            case.history.append(f"  {lost}")
+        self._explain(_INSTALLED, "save and load" if installed.has_four_methods else "the install")
         self.compare()
+
+    def _explain(self, name: str, reload: str) -> None:
+        """Add the first differing value, type and key of a few attributes to the history."""
+        if self._unique is not None:
+            old, new = (objects_of(one.machine, 20_000) for one in (self.steady, self.others[name]))
+            lines: dict[Any, str] = {}
+            for path in (one for one in changed(old, new) if one not in self._unique):
+                attribute = re.findall(r"self\.\w*", path)[0]
+                was, now = shown_apart(old.get(path, "absent"), new.get(path, "absent"))
+                # A correct machine may drop a private cache, sort its keys, or load a tuple as a
+                # list. So these differences come last, and hide no other.
+                rank = "._" in attribute, "()" in path, was[:7] == now[:7] == "of type", attribute
+                line = f"  {attribute} differs after {reload}: {path} was {was}, and is {now}"
+                lines.setdefault(rank, line)
+            self._case.history += [lines[rank] for rank in sorted(lines)[:4]]
 
 
 def lost_attributes(saved: Driver, loaded: Driver) -> str:
     """Describe up to three attributes that differ between a machine and one that loaded its state.
 
-    A node would warn of the same attributes. The text is empty if none differs, or if the machine
-    is not written with `save` and `load`, as a `SimpleStateMachine` is.
+    A node would warn of the same attributes. The text is empty if none differs. The machines must
+    be written with `save` and `load`, as a `SimpleStateMachine` is.
     """
-    if not saved.has_four_methods:
-        return ""
     runner = loaded.machine.runner
     names = runner.thread.call(lambda: runner.differences_from(saved.machine.runner))
     return ", ".join(f"self.{name} differs after save and load" for name in names[:3])

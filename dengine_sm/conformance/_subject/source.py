@@ -34,6 +34,23 @@ _METHODS = {
 value has three lists of names, separated by spaces: for a `SimpleStateMachine`, for a full
 `StateMachine`, and for an engine.
 """
+_CLAUSES_OF_CALLS = {
+    "START-2": "__init__ start stop open close",
+    "APPLY-1": "write",
+    "APPLY-5": "apply apply_chunk flush flush_async last_applied len next_deadline",
+    "SNAP-1": "save generate_snapshot_data",
+    "SNAP-2": "load apply_snapshot_from_file reset",
+    "READ-1": "get get_many scan_prefix view scan",
+    "READ-5": "query handle_query",
+}
+"""The methods of a machine or an engine that break a clause if they do not return."""
+
+
+def clause_of_hang(hang: Finding) -> str:
+    """Return the clause of the method that hangs; empty if several methods block each other."""
+    names = re.findall(r"(?:^|meanwhile, )\S*?(\w+)\(", f"{hang.what} {hang.observed}")
+    found = [one for one, methods in _CLAUSES_OF_CALLS.items() if {*methods.split()} & {*names}]
+    return found[0] if len(found) == 1 else ""
 
 
 def source_of(finding: Finding, clause: str, machine: object) -> str:
@@ -42,7 +59,7 @@ def source_of(finding: Finding, clause: str, machine: object) -> str:
     These are the lines that the finding's text names. If it names none, they are the first lines of
     the methods that are responsible for the clause.
     """
-    if named := finding.source or lines_at([finding.observed, finding.what]):
+    if named := finding.source or lines_at([finding.what, *finding.observed.splitlines()]):
         return named
     four, twenty, of_engine = next(_METHODS[one] for one in _METHODS if clause.startswith(one))
     if isinstance(machine, Adapter):

@@ -40,7 +40,7 @@ from dengine_sm.conformance._subject.example_commands import (
 from dengine_sm.conformance._subject.key_value_workload import key_value_workload
 from dengine_sm.conformance._subject.large_states import Growth, find_growth
 from dengine_sm.conformance._subject.probes import Probes
-from dengine_sm.conformance._subject.source import source_of
+from dengine_sm.conformance._subject.source import clause_of_hang, source_of
 from dengine_sm.conformance._subject.subject import Subject, engine_of
 from dengine_sm.conformance.workload import Workload
 from dengine_sm.contract import SupportsEvaluation, SupportsSettings, Survives, destroy_method
@@ -85,6 +85,8 @@ class Trial(BaseTrial):
         """
         self.shrinking_steps = SHRINKING_STEPS
         """The steps that one search for a shorter history may replay."""
+        self.cases: list[Case] = []
+        """The cases in progress, the latest last. The report of a hang shows its history."""
         self._numbers = itertools.count(1)
         self._server = server
         self._seeded: dict[int, ForkServer] = {}
@@ -151,6 +153,11 @@ class Trial(BaseTrial):
             if self.workload.describe is not repr:
                 return shown(self.workload.describe(command))
         return shown_command(command)
+
+    def _with_history(self, hang: Finding) -> Finding:
+        # The commands of a `Machine` may have any name.
+        own = "" if "unstarted" in vars(self) and self.logs_effects else clause_of_hang(hang)
+        return attrs.evolve(hang, history=self.cases[-1].lines() if self.cases else (), clause=own)
 
     def _located(self, finding: Finding, clause: str) -> Finding:
         machine = vars(self).get("unstarted")  # its constructor may be the call that hangs

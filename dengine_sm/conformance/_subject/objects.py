@@ -1,0 +1,57 @@
+"""Lists the Python objects of a machine, to find the items that a reload changes."""
+
+from __future__ import annotations
+
+from collections import deque
+from contextlib import suppress
+from functools import cached_property
+from itertools import islice
+from types import ModuleType
+
+from dengine_sm._simple.attributes import attributes_of
+from dengine_sm._simple.boundary import authors_object
+
+_NO_STATE = {"dengine_sm", "asyncio", "concurrent", "logging", "pathlib", "threading"}
+"""The packages whose objects are not part of a machine's state."""
+_SCALARS = {"datetime", "decimal"}
+"""The packages whose objects show their whole value in their `repr`."""
+
+
+def objects_of(machine: object, most_items: int = 200) -> dict[str, str]:
+    """Return the value or the type of each object of a machine, by a path like `self.jobs[3].name`.
+
+    Outer objects come first. A key also has a path with its position, such as
+    `self.jobs.keys()[0]`, so that a changed order is a difference. `most_items` is the limit for
+    one container.
+    """
+    found, seen = dict[str, str](), dict[int, str]()
+    with suppress(Exception):  # a thread of the machine may change a container meanwhile
+        queue = deque((f"self.{k}", v) for k, v in attributes_of(authors_object(machine)).items())
+        while queue and len(found) < 10 * most_items:
+            path, value = queue.popleft()
+            if isinstance(value, (str, bytes, int, float, bytearray)) or value is None:
+                found[path] = repr(value)
+                continue
+            package, kind = type(value).__module__.partition(".")[0], type(value).__name__
+            found[path] = repr(value) if package in _SCALARS else f"of type {kind}"
+            if package in _NO_STATE | _SCALARS or callable(value) or isinstance(value, ModuleType):
+                continue
+            if seen.setdefault(id(value), path) != path and not isinstance(value, tuple):
+                found[path] += f", the same object as {seen[id(value)]}"
+                continue
+            if isinstance(value, (dict, list, tuple, set, frozenset, deque)):
+                of = f"{path}.keys()" if isinstance(value, dict) else path
+                queue += [(f"{of}[{at}]", one) for at, one in enumerate(islice(value, most_items))]
+                queue += [(f"len({path})", len(value))] * (len(value) > most_items)
+            if isinstance(value, dict):
+                queue += [(f"{path}[{k!r}]", v) for k, v in islice(dict.items(value), most_items)]
+            slots = ["maxlen"] if isinstance(value, deque) else getattr(value, "__slots__", ())
+            for name in getattr(value, "__dict__", slots):
+                if not isinstance(getattr(type(value), name, None), cached_property):
+                    queue.append((f"{path}.{name}", getattr(value, name, None)))
+    return found
+
+
+def changed(old: dict[str, str], new: dict[str, str]) -> list[str]:
+    """Return the paths that differ between two results of `objects_of`."""
+    return [] if old == new else [path for path in old | new if old.get(path) != new.get(path)]
