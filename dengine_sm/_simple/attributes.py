@@ -4,15 +4,23 @@ from __future__ import annotations
 
 import inspect
 from collections import deque
+from collections.abc import Iterable
+from contextlib import suppress
 from datetime import date
 from enum import Enum
 from functools import cached_property
+from itertools import islice
 from numbers import Number
 from pathlib import Path
 from typing import Any, NamedTuple
 
 _OTHER = object()
 """Stands for a value that is not compared, such as a lock or a connection."""
+_CONTAINERS = dict, list, tuple, set, frozenset, deque, bytearray
+_MOST_ITEMS = 8
+"""The number of items that are read from one container."""
+_MOST_CONTAINERS = 16
+"""The number of containers that are read within one attribute."""
 
 
 def slots_of(cls: type) -> list[str]:
@@ -32,41 +40,122 @@ class _Length(NamedTuple):
     items: int
 
 
-def outline_of(machine: object, directory: Path) -> dict[str, object]:
-    """Return the public attributes that are scalars, and the lengths of built-in containers."""
+class _Shape(NamedTuple):
+    """The kind of a container or a record, and a sample of its items."""
+
+    kind: str
+    items: list[tuple[Any, _Shape | None]]
+    """Some keys, positions or field names, each with the shape of its value if that was read."""
+
+
+Outline = dict[str, tuple[object, _Shape | None]]
+"""For each attribute, its value or length, and its shape."""
+
+
+def outline_of(machine: object, directory: Path) -> Outline:
+    """Return the public attributes that are scalars, and the lengths and shapes of containers."""
     cls = type(machine)
     return {
-        name: outline
+        name: (_outline(value), _shape(value))
         for name, value in attributes_of(machine).items()
         if isinstance(name, str) and not name.startswith("_")
         if not isinstance(getattr(cls, name, None), cached_property)
         # The path of the directory differs between instances.
         if not (isinstance(value, str) and str(directory) in value)
-        if (outline := _outline(value)) is not _OTHER
+        if _outline(value) is not _OTHER or _kind(value)
     }
 
 
-def differences(saved: dict[str, object], machine: object) -> list[str]:
+def differences(saved: Outline, machine: object) -> dict[str, str]:
     """Return the names of the attributes that a machine has not restored in `load`.
 
-    `saved` is what `outline_of` returned at `save`: each attribute's value, or a container's
-    length.
+    `saved` is what `outline_of` returned at `save`. Each name maps to a description of the kind of
+    container or key that has changed, or else to an empty text.
     """
-    found = []
-    for name, expected in saved.items():
+    found = {}
+    for name, (expected, shape) in saved.items():
         try:
-            observed = _outline(getattr(machine, name))
+            observed = _outline(value := getattr(machine, name))
+            change = _change_of_kind(shape, value)
             # NaN is the only scalar that differs from itself.
             is_nan = expected != expected and observed != observed
-            is_kept = observed is _OTHER or observed == expected or is_nan
+            is_kept = observed is _OTHER or expected is _OTHER or observed == expected or is_nan
         except Exception:
-            is_kept = False
-        if not is_kept:
-            found.append(name)
+            is_kept, change = False, ""
+        if change or not is_kept:
+            found[name] = change
     return found
 
 
 def _outline(value: object) -> object:
-    if isinstance(value, dict | list | tuple | set | frozenset | deque | bytearray):
+    if isinstance(value, _CONTAINERS):
         return _Length(len(value))
     return value if isinstance(value, Number | str | bytes | date | Enum | None) else _OTHER
+
+
+def _kind(value: object) -> str:
+    """Name the kind of a container, or of a record such as a dataclass; empty for other values."""
+    cls = type(value)
+    if isinstance(value, deque) and value.maxlen is not None:
+        return f"{cls.__name__} with a maxlen"
+    return cls.__name__ if issubclass(cls, _CONTAINERS) or hasattr(cls, "__match_args__") else ""
+
+
+def _first_items(value: Any) -> list[tuple[Any, object]]:
+    """Return a few keys, positions or field names of a container or a record, with their values."""
+    items: Iterable[tuple[Any, object]]
+    if isinstance(value, dict):
+        items = dict.items(value)  # a subclass may change when it is read, as an LRU cache does
+    elif isinstance(value, set | frozenset):
+        items = ((key, None) for key in value)
+    elif isinstance(value, _CONTAINERS):
+        items = enumerate(value)
+    else:
+        items = ((name, getattr(value, name)) for name in value.__match_args__ if name[0] != "_")
+    with suppress(Exception):  # a sample must not fail the snapshot
+        return [*islice(items, _MOST_ITEMS)]
+    return []
+
+
+def _shape(value: object) -> _Shape | None:
+    """Sample a container and those within it, the outer ones first; None for other values."""
+    if not _kind(value):
+        return None
+    pending = [(value, top := _Shape(_kind(value), []))]
+    for container, shape in islice(pending, _MOST_CONTAINERS):
+        for key, item in _first_items(container):
+            if inner := _Shape(kind, []) if (kind := _kind(item)) else None:
+                pending.append((item, inner))
+            shape.items.append((key, inner))
+    return top
+
+
+def _change_of_kind(saved: _Shape | None, value: Any) -> str:
+    """Describe the first container or key that has another kind now, without any stored value."""
+    if saved is None or (not _kind(value) and _outline(value) is _OTHER):
+        return ""
+    if saved.kind != _kind(value):
+        return f"the type {saved.kind} has become {_kind(value) or type(value).__name__}"
+    items = dict(_first_items(value)) if saved.items else {}
+    for key, shape in saved.items:
+        # `load` may change the order, so keys are looked up. That fails for a key that equals only
+        # itself.
+        if isinstance(value, dict | set | frozenset) and key not in value:
+            kinds = {_kind_of_key(one) for one in items}
+            is_comparable = (
+                key is None
+                or inspect.getattr_static(key, "__eq__") is not object.__eq__
+                or isinstance(key, Enum)
+            )
+            if is_comparable and kinds and _kind_of_key(key) not in kinds:
+                return f"a key of the type {_kind_of_key(key)} has become {min(kinds)}"
+        item = dict.get(value if isinstance(value, dict) else items, key, _OTHER)
+        if change := _change_of_kind(shape, item):
+            return change
+    return ""
+
+
+def _kind_of_key(key: object) -> str:
+    if isinstance(key, tuple):
+        return f"tuple[{', '.join(type(part).__name__ for part in key[:_MOST_ITEMS])}]"
+    return type(key).__name__

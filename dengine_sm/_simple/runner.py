@@ -17,7 +17,7 @@ from dengine_sm._base.shortage import raise_if_shortage
 from dengine_sm._base.source_lines import defined_at
 from dengine_sm._rejected import Rejected
 from dengine_sm._simple import sqlite
-from dengine_sm._simple.attributes import differences, outline_of, slots_of
+from dengine_sm._simple.attributes import Outline, differences, outline_of, slots_of
 from dengine_sm._simple.definition import violation
 from dengine_sm._simple.lost_rejection import warn_of_lost_class
 from dengine_sm._simple.thread import MachineThread
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 _BYTES = (bytes, bytearray, memoryview)
 _NOT_KEPT = (
-    "%s: the attribute %r differs after save and load, so a restart changes it. Write it in "
+    "%s: the attribute %r differs after save and load%s, so a restart changes it. Write it in "
     "save%s, and read it in load. If it is no state, begin its name with _, which is exempt"
 )
 _APPLIED = Outcome.APPLIED  # looking up a member is slow before Python 3.12
@@ -81,7 +81,7 @@ class Runner(ABC):
         """The entry at which `apply` has raised the thread's `failure`."""
         self.loaded_format = ""
         self.newest_snapshot: SnapshotMetadata | None = None
-        self.saved: tuple[LogId, dict[str, object]] = LogId.ZERO, {}
+        self.saved: tuple[LogId, Outline] = LogId.ZERO, {}
         """The last applied log id, and a summary of the machine's attributes, at the latest `save`.
 
         A second machine that loads the snapshot is compared with the summary, to find attributes
@@ -234,17 +234,21 @@ class Runner(ABC):
 
         `original` is the runner whose `save` wrote the snapshot that this runner has loaded.
         """
+        return [*self._changes_from(original)]
+
+    def _changes_from(self, original: Runner) -> dict[str, str]:
         last, outline = original.saved
-        names = differences(outline, self.machine()) if last == self.last else ()
-        return [name for name in names if name not in self._not_state]
+        found = differences(outline, self.machine()) if last == self.last else {}
+        return {name: found[name] for name in found if name not in self._not_state}
 
     def report_differences(self, original: Runner) -> None:
         """Warn of each attribute of the machine that has not survived `save` and `load`.
 
         `original` is the runner whose `save` wrote the snapshot that this runner has loaded.
         """
-        for name in self.differences_from(original):
-            arguments = self.cls.__name__, name, defined_at(self.machine(), "save")
+        for name, change in self._changes_from(original).items():
+            place = defined_at(self.machine(), "save")
+            arguments = self.cls.__name__, name, change and f" ({change})", place
             warn_once("dengine_sm.snapshots", _NOT_KEPT, *arguments, source=self.cls)
 
     def load(self, metadata: SnapshotMetadata, snapshot: Path) -> None:
