@@ -15,7 +15,8 @@ import logging
 import shutil
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, suppress
+from contextvars import copy_context
 from enum import Enum
 from functools import partial
 from typing import Any, TypeAlias
@@ -24,7 +25,9 @@ import attrs
 from hypothesis.errors import Unsatisfiable
 from hypothesis.strategies import SearchStrategy
 
+from dengine_sm._base.log_once import warn_once
 from dengine_sm.application import CommandFailed, Machine, Operation, Rejected, result_of
+from dengine_sm.application._code_warnings import CALLED, RUNNING
 from dengine_sm.application._hosted.conformance.arguments import (
     Arguments,
     Replacer,
@@ -60,6 +63,8 @@ class Step:
     """The values of the run that the arguments belong to. Another run has other random ids."""
     wait_ms: int = 0
     """The length of a wait. A call ignores it."""
+    is_outage: bool = False
+    """Whether the node is down during the wait, so that timers run only at its end."""
 
 
 class Search:
@@ -141,9 +146,13 @@ class Search:
 
     def _run(self, steps: Callable[[CallSequence], Iterable[Step]]) -> CallSequence:
         state_dir, node_dir = self._trial.directory(), self._trial.directory()
-        with _timer_failures() as failures, Case(self._trial) as case:
-            run = CallSequence(self._invariants, failures, self._time_ms)
+        run = CallSequence(self._invariants, self._time_ms, self._trial.effort(8, 40, 100))
+        warn_once.cache_clear()  # each history shows its own warnings
+        with ExitStack() as stack, Case(self._trial) as case:
+            logger.addFilter(run.note_logged)
+            stack.callback(logger.removeFilter, run.note_logged)
             with closing(EffectLog(case.open(state_dir), node_dir)) as reference:
+                case.history = run.history  # for the report of a hang
                 run.perform(reference, steps(run))
         for finding in case.findings:  # the machine itself has raised
             run.note("the sequence", finding.expected, finding.observed)
@@ -179,7 +188,8 @@ class Search:
             if (arguments := self._arguments(name, run, tries) if name else {}) is None:
                 continue
             self._trial.probes.take()
-            yield Step(next(self._numbers), name, arguments, run.values, rng.choice(_WAITS_MS))
+            number = next(self._numbers)
+            yield Step(number, name, arguments, run.values, rng.choice(_WAITS_MS), number % 2 == 0)
             if kinds := dict.fromkeys(self._kinds(name, run.values), 1):
                 changes.update(kinds)
                 for kind in kinds:
@@ -221,6 +231,7 @@ class Search:
             self._trial.probes.take()
             if (text := repr(arguments)) in tried:
                 continue
+            run.history.append(_shown_call(name, arguments))  # for the report, if the call hangs
             try:
                 with suppress(Rejected):
                     # `run_in` also encodes a rejection, whose fields may have the wrong types.
@@ -230,6 +241,8 @@ class Search:
                         return arguments
             except (Exception, *UNSAFE_TO_RAISE):  # the step itself reports the error
                 return arguments
+            finally:
+                run.history.pop()
             if (lines := len(self._trial.probes.take())) >= most_lines:
                 best, most_lines = [*arguments.items()], lines
             tried.add(text)
@@ -268,19 +281,45 @@ class Search:
 def _simpler(step: Step, samples: list[Arguments]) -> Iterator[Step]:
     """Yield a step with each shorter wait, or with each sample that is simpler than its own."""
     if not step.name:
-        yield from (Step(step.number, wait_ms=ms) for ms in _WAITS_MS if ms < step.wait_ms)
+        # A history keeps an outage only if the failure needs one.
+        for is_outage, ms in itertools.product((False, True), _WAITS_MS):
+            if (is_outage, ms) < (step.is_outage, step.wait_ms):
+                yield Step(step.number, wait_ms=ms, is_outage=is_outage)
     for simpler in samples[:_MOST_SIMPLER]:
         if simpler.items() <= step.arguments.items():
             return
         yield attrs.evolve(step, arguments=step.arguments | simpler)
 
 
+def _shown_call(name: str, arguments: Arguments) -> str:
+    return shown(f"{name}({', '.join(f'{key}={value!r}' for key, value in arguments.items())})")
+
+
+@attrs.frozen
+class _Invariant:
+    """Runs an invariant, which loops over selections as a query does, but only gets warnings."""
+
+    function: Callable[[Any], object]
+    machine: Machine
+
+    @property
+    def is_strict(self) -> bool:
+        """Whether warnings are errors, as they still are in a query that the invariant calls."""
+        return bool(RUNNING.get().is_strict and RUNNING.get().rows.has_savepoint)
+
+    def run(self) -> object:
+        if self.machine.__is_strict__:
+            RUNNING.set(self.machine.__scope__)
+            CALLED.set(self)
+        return self.function(self.machine)
+
+
 class CallSequence:
     """Runs one sequence of steps on a new machine, and collects its errors and findings."""
 
-    def __init__(
-        self, invariants: Invariants, timer_failures: list[tuple[str, str]], time_ms: int
-    ) -> None:
+    def __init__(self, invariants: Invariants, time_ms: int, most_stops: int) -> None:
+        self._most_stops = most_stops
+        """A wait stops at this many due times. The rest of it is an outage."""
         self.states: set[int] = set()
         self.values = Values()
         self.application: Any = None
@@ -293,8 +332,8 @@ class CallSequence:
         """The failures found, by the description of what failed. Each comes with the number of
         steps that led to it.
         """
-        self._invariants, self._timer_failures = invariants, timer_failures
-        self._history = [f"it is {shown_time(time_ms)}"] * (time_ms != FIRST_TIME_MS)
+        self._invariants, self._warnings = invariants, dict[str, None]()
+        self.history = [f"it is {shown_time(time_ms)}"] * (time_ms != FIRST_TIME_MS)
         self._time_ms, self._elapsed_ms = time_ms, 1
 
     def perform(self, reference: EffectLog, steps: Iterable[Step]) -> None:
@@ -309,9 +348,7 @@ class CallSequence:
             self.steps.append(step)
             result = None
             if not step.name:
-                self._history.append(f"wait {step.wait_ms} ms")
-                self._elapsed_ms += step.wait_ms
-                reference.evaluate(self._entry(b""))
+                self._wait(reference, step)
             else:
                 call = reference.machine().machine_class().operations[step.name]
                 result = self._call(reference, call, step.arguments)
@@ -322,23 +359,51 @@ class CallSequence:
     def note(self, what: str, expected: str, observed: str) -> None:
         """Record a failure of `what` with the steps so far, unless `what` has failed before."""
         if what not in self.findings:
-            finding = Finding(what, expected, shown(observed), tuple(self._history))
+            finding = Finding(
+                what, expected, shown(observed), (*self.history, *[*self._warnings][-3:])
+            )
             self.findings[what] = finding, len(self.steps)
+
+    def note_logged(self, record: logging.LogRecord) -> bool:
+        """Take a warning or a timer's failure from the machine's logger, as its filter."""
+        match record.args:
+            case (str(name), int(), CommandFailed() as error, *_) if not self._invariants:
+                self.note(f"scheduled {name}()", "a result, or Rejected", str(error))
+            # The history already shows a crashed command, whose record has only its name.
+            case (_, _, *_) if record.levelno >= logging.WARNING:
+                self._warnings[f"warning: {record.getMessage()}"] = None
+        return False  # Drop the log record, which shrinking would repeat hundreds of times.
+
+    def _wait(self, reference: EffectLog, step: Step) -> None:
+        """Let time pass, and send an empty command at each deadline of the machine."""
+        self.history.append(f"wait {step.wait_ms} ms")
+        end_ms, stops = self._elapsed_ms + step.wait_ms, 0
+        while (due_ms := self.application.next_deadline()) is not None and due_ms < end_ms:
+            is_endless = stops and due_ms <= self._elapsed_ms  # timers keep scheduling each other
+            if step.is_outage or stops == self._most_stops or is_endless:
+                self.history.append(
+                    f"  the node is down for the last {end_ms - self._elapsed_ms} ms"
+                )
+                break
+            self._elapsed_ms, stops = max(due_ms, self._elapsed_ms), stops + 1
+            reference.evaluate(self._entry(b""))
+            self._check_invariants()
+        self._elapsed_ms = end_ms
+        reference.evaluate(self._entry(b""))
 
     def _entry(self, data: bytes) -> Entry:
         return Entry(0, 1, self._time_ms + self._elapsed_ms - 1, self._elapsed_ms, data)
 
     def _call(self, reference: EffectLog, call: Operation[Any, Any, Any], kwargs: Arguments) -> Any:
-        words = ", ".join(f"{name}={value!r}" for name, value in kwargs.items())
-        self._history.append(shown(f"{call.name}({words})"))
+        self.history.append(_shown_call(call.name, kwargs))
         if call.is_read_only:
             result, error = self._query(reference, call, kwargs)
         else:
             result, error = self._command(reference, call, kwargs)
         if error is not None:
-            self._history[-1] += f" raises {type(error).__name__}"
+            self.history[-1] += f" raises {type(error).__name__}"
         elif result is not None:
-            self._history[-1] += f" returns {shown(repr(result))}"
+            self.history[-1] += f" returns {shown(repr(result))}"
         self.errors.append("" if error is None else shown(f"{type(error).__name__}: {error}"))
         return result
 
@@ -377,19 +442,19 @@ class CallSequence:
             self.note(what, expected, observed)
 
     def _look(self, number: int, result: Any) -> None:
-        for name, error in self._timer_failures:
-            self._note_call(f"scheduled {name}()", "a result, or Rejected", error)
-        self._timer_failures.clear()
+        self._check_invariants()
+        self.values.add(number, self.application.machine, result)
+        self.states.add(hash(self.values.state))
+
+    def _check_invariants(self) -> None:
         for name, invariant in self._invariants.items():
             try:
-                holds = invariant(self.application.machine)
+                holds = copy_context().run(_Invariant(invariant, self.application.machine).run)
             except Exception as exc:
                 self.note(f"{name}()", "no exception", describe_error(exc))
             else:
                 if holds is not None and not holds:
                     self.note(f"{name}()", "a true value, or None", repr(holds))
-        self.values.add(number, self.application.machine, result)
-        self.states.add(hash(self.values.state))
 
 
 def _sample(strategy: SearchStrategy[Arguments], count: int, seed: int) -> list[Arguments]:
@@ -399,24 +464,3 @@ def _sample(strategy: SearchStrategy[Arguments], count: int, seed: int) -> list[
     except Unsatisfiable:
         return []
     return drawn[:1] + sorted(drawn[1:], key=lambda one: (len(repr(one)), repr(one)))
-
-
-@contextmanager
-def _timer_failures() -> Iterator[list[tuple[str, str]]]:
-    """Yield a list that collects the name and the error of each scheduled command that fails.
-
-    The machine only logs these failures, so they are taken from its logger.
-    """
-    failures: list[tuple[str, str]] = []
-
-    def collect(record: logging.LogRecord) -> bool:
-        match record.args:
-            case (str(name), int(), CommandFailed() as error, *_):
-                failures.append((name, str(error)))
-        return False  # Drop the log record, which shrinking would repeat hundreds of times.
-
-    logger.addFilter(collect)
-    try:
-        yield failures
-    finally:
-        logger.removeFilter(collect)

@@ -65,13 +65,17 @@ class MachineTests(Fixtures):
 
     An invariant runs on the initial state, after every call, and after time has passed and due
     timers have run. It fails if it raises, or returns a false value other than None. It may read
-    fields and call queries, and its changes are discarded. A query may raise any exception.
+    fields and call queries, and its changes are discarded. It loops over a selection as a query
+    does, but `strict=True` does not turn its warnings into errors. A query may raise any exception.
 
     The profile `quick` runs 30 sequences of 30 steps, `standard` 200 of 50, and `deep` 3,000 of 80.
     Many continue an earlier sequence from a rare change of the state, and then take further steps.
     A step may first try its command with several arguments, and discard the changes. No task runs.
-    In a failure, `wait 1000 ms` advances the clock and runs the due timers. The seed does not fix
-    `self.random` or other random sources, so a failure that depends on them may shrink less.
+    In a failure, `wait 1000 ms` advances the clock and runs each timer at its due time. Half of the
+    waits are outages, after which the timers run late, and so is the rest of a wait after 8 due
+    times (`standard`: 40, `deep`: 100). The history then says that the node is down. The seed does
+    not fix `self.random` or other random sources, so a failure that depends on them may shrink
+    less.
 
     The reports name the checks `COMMANDS`, `INVARIANTS`, `UPGRADE` and `HISTORIES`. They also list
     the methods that never succeeded, in JSON and JUnit XML as `never_succeeded`; calls by timers

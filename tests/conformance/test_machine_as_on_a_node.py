@@ -1,0 +1,113 @@
+"""`MachineTests` runs timers and invariants as a node would, and its histories explain failures."""
+
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from functools import partial
+
+import pytest
+
+from dengine_sm import Machine, Rejected, Survives, Table, command, query, table
+from dengine_sm.application import Application
+from dengine_sm.application._hosted.conformance.sequences import Search, Step
+from dengine_sm.application._hosted.conformance.suite import machine_workload
+from dengine_sm.conformance._subject.subject import Subject
+from dengine_sm.conformance._subject.trial import Trial
+
+pytestmark = pytest.mark.slow
+WAIT, OUTAGE = Step(1, wait_ms=1000), Step(1, wait_ms=1000, is_outage=True)
+
+
+@pytest.fixture
+def history(tmp_path):
+    """Return a function that runs `begin` and some steps, and returns a shrunk failure's lines."""
+
+    def run(machine, invariant, *steps):
+        subject = Subject(
+            partial(Application, machine), Survives.NOTHING, machine_workload(machine)
+        )
+        search = Search(Trial(subject, "quick", tmp_path), machine, {}, {"holds": invariant})
+        steps = [Step(0, "begin"), *steps]
+        found = search._run(lambda _: steps).findings
+        return [line for one, _ in found.values() for line in search._shrink(one, steps).history]
+
+    return run
+
+
+class Bell(Machine):
+    is_late: bool = False
+    rings: int = 0
+
+    @command
+    def begin(self) -> None:
+        self.call_at(self.now, Bell.ring, self.now)
+
+    @command
+    def ring(self, due: datetime) -> None:
+        if self.rings == 5:
+            raise Rejected("enough")
+        self.rings += 1
+        self.is_late |= self.now != due
+        self.call_at(then := self.now + timedelta(milliseconds=100), Bell.ring, then)
+
+
+def test_a_timer_is_late_only_after_an_outage(history):
+    assert history(Bell, lambda bell: not bell.is_late, WAIT) == []
+    assert history(Bell, lambda bell: not bell.is_late, OUTAGE)[1:] == [
+        "wait 1 ms",
+        "  the node is down for the last 1 ms",
+    ]
+
+
+def test_an_invariant_sees_the_state_between_two_timers(history):
+    assert history(Bell, lambda bell: bell.rings != 3, WAIT)[1:] == ["wait 1000 ms"]
+
+
+def test_a_needless_outage_is_removed(history):
+    assert history(Bell, lambda bell: not bell.rings, OUTAGE)[1:] == ["wait 1 ms"]
+
+
+def test_a_rejected_timer_is_shown(history):
+    assert (
+        "ring was rejected"
+        in history(Bell, lambda bell: bell.rings < 5 or len(bell.__scope__.timers), WAIT)[-1]
+    )
+
+
+@dataclass
+class Vote:
+    rank: int | None
+
+
+class Poll(Machine):
+    votes: Table[int, Vote] = table(indexes=["rank"])
+
+    @command
+    def begin(self) -> None:
+        self.votes.add(Vote(None))
+
+    @query
+    def count_low(self) -> int:
+        return count_low(self)
+
+
+class StrictPoll(Poll, strict=True):
+    pass
+
+
+def count_low(poll):
+    return len([*poll.votes.index("rank").range(None, 5).values()])
+
+
+def loops_twice(poll):
+    votes = poll.votes.index("rank").find(None).values()
+    return sum(1 for _ in votes) == sum(1 for _ in votes)
+
+
+def test_an_invariant_loops_as_a_query_of_its_machine_does(history):
+    assert history(StrictPoll, loops_twice) == []
+    assert "a second loop over one values()" in history(Poll, loops_twice)[-1]
+
+
+def test_a_warning_is_an_error_only_in_a_query_that_an_invariant_calls(history):
+    assert history(StrictPoll, lambda poll: count_low(poll) >= 0) == []
+    assert history(StrictPoll, lambda poll: poll.count_low() >= 0) == ["begin()"]
