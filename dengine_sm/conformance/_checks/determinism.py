@@ -62,6 +62,7 @@ class DeterminismChecks:
 
         Traffic on a socket that was open before gets a warning, because the machine may keep its
         state on a server. Imports, logging, time zones and installed packages' data are allowed.
+        SQLite's clock and random functions count too, also in a `DEFAULT`, a trigger or a view.
         """
         with trial.case(trial.sample(trial.effort(200, 1000, 10_000))) as case:
             for place in sorted(expect_log_alone(case, case.chunks)):

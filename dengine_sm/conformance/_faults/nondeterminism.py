@@ -2,7 +2,7 @@
 
 It also notices functions whose results depend on the C library. Python reports every call to a
 profile function, and files and sockets to an audit hook, which stays until the process ends. Calls
-inside native libraries are not seen.
+inside native libraries are not seen, except for the clock and random functions of SQLite.
 """
 
 from __future__ import annotations
@@ -18,19 +18,23 @@ import os
 import random
 import re
 import socket
+import sqlite3
 import sys
 import threading
 import time
 import uuid
 import zoneinfo
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
+from tempfile import mkdtemp
 from types import CodeType, FrameType, ModuleType
 from typing import TYPE_CHECKING, Any
 
 from dengine_sm._base.frames import module_of
 from dengine_sm._base.installation import target_distribution, target_packages
+from dengine_sm.conformance._faults.sqlite_functions import replace_functions
 from dengine_sm.conformance._harness.findings import is_stdlib
 from dengine_sm.entries import EntryBlock
 from dengine_sm.storage._store import StoredEngine
@@ -98,6 +102,8 @@ _LOCAL_FORMAT = re.compile(r"(.?[<>=^])?[-+ z#\d.]*n")
 _ENVIRON = {
     getattr(type(os.environ), name).__code__ for name in ("__getitem__", "__iter__", "__len__")
 }
+_SQLITE = sqlite3.Connection, sqlite3.Cursor
+_CALL_EVENTS = ("c_call", "c_exception")
 _FILE_EVENTS = ("open", "os.listdir", "os.scandir")
 _OTHER_EVENTS = ("socket.", "subprocess.")
 _TRAFFIC_EVENTS = ("socket.sendto", "socket.sendmsg")
@@ -113,19 +119,22 @@ class NondeterminismDetector:
 
     Args:
         directory: the machine's own directory, whose files it may use.
+        sees_sql: whether to replace the functions of `sqlite3` connections, which cannot be undone.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, sees_sql: bool = False) -> None:
         self.found: dict[str, str] = {}
         """Maps each source of nondeterminism to the first line of code that used it."""
         self.traffic: set[str] = set()
         """The source lines that sent or received on a socket. They are kept apart from `found`,
         because the socket may lead to the machine's own storage.
         """
+        self.sql: dict[str, bool] = {}
+        """The source lines that called `sqlite3`, and whether one of their calls has raised."""
         places = directory, directory.resolve(), os.devnull, *zoneinfo.TZPATH, *target_packages()
         self._allowed = tuple(os.path.join(str(one), "") for one in places)
         self._unseeded: dict[int, random.Random] = {}
-        self._is_armed = False
+        self._is_armed, self._sees_sql = False, sees_sql
         _add_audit_hook()
         # A profile function is not told the arguments, so these functions are wrapped meanwhile.
         self._conversions = [
@@ -162,8 +171,14 @@ class NondeterminismDetector:
     def _profile(self, frame: FrameType, event: str, function: Any) -> None:
         if not self._is_armed:
             return
-        if event == "c_call":
-            self._called_builtin(function, frame)
+        # The owner may be any object: `hash`, `==` and `isinstance` would run its code.
+        owner: Any = getattr(function, "__self__", None) if event in _CALL_EVENTS else None
+        if issubclass(type(owner), _SQLITE) and (place := _blamed(frame, _MAY_TIME)):
+            self.sql[place] = self.sql.get(place) or event == "c_exception"
+            if self._sees_sql:
+                replace_functions(getattr(owner, "connection", owner), self._called_sql)
+        elif event == "c_call":
+            self._called_builtin(function, owner, frame)
         elif event == "call":
             self._called(frame)
 
@@ -177,9 +192,10 @@ class NondeterminismDetector:
         elif line := _line_of_local_format(frame.f_code):
             self._notice("the locale, by the format 'n'", _blamed(frame, _MAY_TIME, line))
 
-    def _called_builtin(self, function: Any, caller: FrameType) -> None:
-        # The owner may be any object: `hash`, `==` and `isinstance` would run its code.
-        owner: Any = getattr(function, "__self__", None)
+    def _called_sql(self, call: str) -> None:
+        self._notice(f"SQLite's {call}", _blamed(sys._getframe(2), _MAY_TIME))
+
+    def _called_builtin(self, function: Any, owner: Any, caller: FrameType) -> None:
         name, what = function.__name__, _FUNCTIONS.get(function)
         if what:
             if _is_harmless(function, caller):
@@ -212,7 +228,7 @@ class NondeterminismDetector:
         return path.startswith(self._allowed) or _is_installed(path)
 
     def _notice(self, what: str, place: str | None) -> None:
-        if place:
+        if place and self._is_armed:
             self.found.setdefault(what, place)
 
 
@@ -312,14 +328,7 @@ def apply_watched(
     Yield one pair. Its dict maps each source of nondeterminism to the line of code that used it.
     Its set has the lines that sent or received on a socket.
     """
-    detector = NondeterminismDetector(directory)
-    with detector:  # also watches the threads that `start` begins
-        driver = subject.open(directory)
-    detector.found.clear()
-    detector.traffic.clear()
-    for chunk in chunks:
-        with detector:
-            driver.apply(chunk)
+    detector = _watch(subject, directory, chunks, reads=False)
     yield detector.found, detector.traffic
 
 
@@ -330,12 +339,34 @@ def ask_watched(
 
     Yield each source of nondeterminism that a read has used, with the source line that used it.
     """
-    detector = NondeterminismDetector(directory)
-    with detector:
-        driver = subject.open(directory)
-    detector.found.clear()
-    for chunk in chunks:
-        driver.apply(chunk)
-        with detector:
-            driver.state()
-    yield from detector.found.items()
+    yield from _watch(subject, directory, chunks, reads=True).found.items()
+
+
+def _watch(
+    subject: Subject, directory: Path, chunks: Sequence[EntryBlock], *, reads: bool
+) -> NondeterminismDetector:
+    """Apply chunks to a new machine, and watch either that, or the reads after each chunk."""
+
+    def run(path: Path, *, sees_sql: bool) -> NondeterminismDetector:
+        with (detector := NondeterminismDetector(path, sees_sql=sees_sql)):
+            driver = subject.open(path)  # the threads that `start` begins are watched too
+        detector.found, detector.traffic, detector.sql = {}, set(), {}
+        for chunk in chunks:
+            if reads:
+                driver.apply(chunk)
+            with detector:
+                driver.state() if reads else driver.apply(chunk)
+        return detector
+
+    # SQLite treats a replaced function a little differently from its own. So only a second machine
+    # gets such functions, and its errors do not count.
+    if (plain := run(directory, sees_sql=False)).sql:
+        has_now = any(b"now" in entry.data.lower() for chunk in chunks for entry in chunk)
+        with suppress(Exception):
+            for what, place in run(
+                Path(mkdtemp(dir=directory.parent)), sees_sql=True
+            ).found.items():
+                # In an index or a CHECK, SQLite's own function refuses a command's text "now".
+                if "SQLite" in what and not (has_now and "'now'" in what and plain.sql.get(place)):
+                    plain.found.setdefault(what, place)
+    return plain

@@ -1,0 +1,49 @@
+"""Replaces SQLite's clock and random functions with ones that report their calls.
+
+SQLite calls a replaced function wherever it is named, also in a `DEFAULT`, a trigger or a view.
+"""
+
+import sqlite3
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache, partial
+from typing import Any
+from weakref import WeakValueDictionary
+
+_TIME_VALUES = dict.fromkeys(["date", "time", "datetime", "julianday", "unixepoch"], slice(1))
+"""The arguments of each date function that are times. Without them, it reads the clock."""
+_TIME_VALUES |= {"strftime": slice(1, 2), "timediff": slice(2)}
+_NAMES = {
+    *_TIME_VALUES,
+    "current_date",
+    "current_time",
+    "current_timestamp",
+    "random",
+    "randomblob",
+}
+_REPLACED = WeakValueDictionary[int, Any]()
+"""A replacement for each connection's id. The connection owns it, so both are freed together."""
+_plain_connection = cache(partial(sqlite3.connect, ":memory:", check_same_thread=False))
+
+
+def replace_functions(db: sqlite3.Connection, notice: Callable[[str], None]) -> None:
+    """Let a connection pass each nondeterministic call to `notice`; its own functions stay."""
+    if id(db) not in _REPLACED:
+        with suppress(sqlite3.Error):  # it is closed, or belongs to another thread
+            rows = sqlite3.Cursor(db).execute("PRAGMA function_list").fetchall()
+            # A schema that is not trusted may not call Python's functions.
+            db.set_authorizer(
+                lambda _, name, *__: sqlite3.SQLITE_IGNORE * (name == "trusted_schema")
+            )
+            for name in _NAMES - {name for name, is_built_in, *_ in rows if not is_built_in}:
+                _REPLACED[id(db)] = call = partial(_call, name, notice)
+                # An index or a generated column accepts only deterministic functions.
+                db.create_function(name, -1, call, deterministic=name in _TIME_VALUES)
+
+
+def _call(name: str, notice: Callable[[str], None], *args: object) -> Any:
+    times = {repr(one).lower().lstrip("b") for one in args[_TIME_VALUES.get(name, slice(0))]}
+    if (now := times & {"'now'", "'subsec'", "'subsecond'"}) or not times:
+        notice(name.upper() if name.startswith("current") else f"{name}({', '.join(now)})")
+    sql = f"SELECT [{name}]({','.join('?' * len(args))})"
+    return _plain_connection().execute(sql, args).fetchone()[0]
