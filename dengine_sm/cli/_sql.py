@@ -7,7 +7,6 @@ import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from datetime import UTC
-from itertools import count
 from pathlib import Path
 from types import NoneType
 from typing import Any
@@ -15,6 +14,7 @@ from typing import Any
 import attrs
 
 from dengine_sm._base.points_in_time import shown
+from dengine_sm._base.sql_names import distinct, quoted
 from dengine_sm._history.source import LogRange
 from dengine_sm.application._hosted.admin.past_rows import rows_at
 from dengine_sm.application._inspect import schema_reader, tabular
@@ -86,7 +86,7 @@ def _write(
     for schema in ("main", "staged"):
         database.executescript(f"PRAGMA {schema}.journal_mode=OFF; PRAGMA {schema}.synchronous=OFF")
     database.execute("BEGIN")
-    names = _distinct([one.name for one in tables], reserved="sqlite_")
+    names = distinct([one.name for one in tables], reserved="sqlite_")
     sizes = [one.size for one in tables if one.size is not None]
     total = sum(sizes) if len(sizes) == len(tables) else None
     with progress_bar("exporting", total, counts_bytes=False) as advance:
@@ -95,8 +95,8 @@ def _write(
                 out.notes.append(f"the field {table.name!r} is the table {name!r}")
             size, classes = _stage(database, table, advance)
             columns = ", ".join(_declarations(table, classes, out.notes))
-            database.execute(f"CREATE TABLE main.{_quoted(name)} ({columns})")
-            database.execute(f"INSERT INTO main.{_quoted(name)} SELECT * FROM staged.rows")  # noqa: S608 - quoted
+            database.execute(f"CREATE TABLE main.{quoted(name)} ({columns})")
+            database.execute(f"INSERT INTO main.{quoted(name)} SELECT * FROM staged.rows")  # noqa: S608 - quoted
             database.execute("DROP TABLE staged.rows")
             out.tables[name] = size
     database.execute("COMMIT")
@@ -135,33 +135,11 @@ def _stage(
 
 
 def _declarations(table: tabular.Flat, classes: list[set[type]], notes: list[str]) -> Iterator[str]:
-    names = _distinct([name for name, _ in table.columns])
+    names = distinct([name for name, _ in table.columns])
     for name, (wanted, usual), found in zip(names, table.columns, classes, strict=True):
         if name != wanted:
             notes.append(f"{table.name}: the field {wanted!r} is the column {name!r}")
         first, *others = sorted(_DECLARED[one] for one in found - {NoneType} or [usual])
         if others:
             notes.append(f"{table.name}: the column {name!r} has {' and '.join([first, *others])}")
-        yield _quoted(name) if others else f"{_quoted(name)} {first}"
-
-
-def _distinct(names: Sequence[str], reserved: str = "\0") -> list[str]:
-    """Make names valid and distinct for SQLite, which ignores the case of ASCII letters."""
-
-    def folded(name: str) -> bytes:
-        return name.encode().lower()
-
-    valid = [name.replace("\0", "_") for name in names]
-    valid = ["_" * folded(name).startswith(reserved.encode()) + name for name in valid]
-    wanted, found = {*map(folded, valid)}, dict[bytes, str]()
-    for name in valid:
-        if folded(name) in found:
-            numbered = (f"{name}_{number}" for number in count(2))
-            name = next(one for one in numbered if folded(one) not in wanted)
-            wanted.add(folded(name))
-        found[folded(name)] = name
-    return [*found.values()]
-
-
-def _quoted(name: str) -> str:
-    return '"' + name.replace('"', '""') + '"'
+        yield quoted(name) if others else f"{quoted(name)} {first}"

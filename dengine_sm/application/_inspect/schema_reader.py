@@ -103,6 +103,15 @@ def scalar_in(shape: Shape, data: Any, *, reveals: bool = False) -> Any:
     return data if reveals or not data or kind.endswith("Url") else MASK
 
 
+def may_be_masked(shape: Shape) -> bool:
+    """Tell whether any part of a value of this shape can be a secret."""
+    plain = {*_SCALARS, "enum", "flag", "literal"}
+    return any(
+        is_marked(one) or (isinstance(one, ScalarShape) and one.value_kind not in plain)
+        for one in shape.reachable()
+    )
+
+
 def fields_of(shape: RecordShape) -> dict[str, Shape]:
     """Return the fields of a record, without the private attributes of a pydantic model."""
     names = shape.order or shape.fields

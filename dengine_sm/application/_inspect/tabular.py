@@ -22,12 +22,12 @@ from dengine_sm.application._types.shapes import (
     UnionShape,
     member_in,
 )
-from dengine_sm.application._types.widening import widened
+from dengine_sm.application._types.widening import is_narrower, widened
 
 Cell: TypeAlias = Callable[[Any], Any]
 """A function that turns stored data other than None into the value of a column."""
 
-_MOST_COLUMNS = 2000
+MOST_COLUMNS = 2000
 """The most columns that a default build of SQLite allows."""
 _EXACT_DURATION = timedelta(days=36_500)
 """A float of seconds is exact to the microsecond for durations below this one."""
@@ -45,40 +45,68 @@ class Flat:
     size: int | None
 
 
-def flattened(field: schema_reader.StoredField, notes: list[str], *, reveals: bool) -> Flat:
-    """Return a stored field as a table, with a column for each field of its records.
+class Columns:
+    """The columns of a stored field's table, for `export` and `mirror` alike.
 
-    Warnings are appended to `notes`.
+    Args:
+        field: the stored field.
+        reveals: whether to leave secrets unmasked.
+        most: the most columns; a record that needs more becomes JSON.
+        order: the fields of the record that come first.
     """
-    shape, key_shape = field.shape, field.key_shape
-    head = [("key", _class_of(key_shape))] if key_shape else []
-    fields, extra, is_masked = {}, {}, schema_reader.is_marked(shape) and not reveals
-    if isinstance(shape, RecordShape) and not (schema_reader.is_root(shape) or is_masked):
-        fields = schema_reader.fields_of(shape)
-        extra = {EXTRA: "model_extra"} if shape.unset else {}
-    if len(head) + len(fields) > _MOST_COLUMNS:
-        notes.append(f"{field.name}: has too many fields for SQLite; 'value' has them as JSON")
-        fields = {}
-    # A shape has its fields in alphabetical order, but the data has them in the order of the class.
-    # If `fields` is not empty, the items are records.
-    items: Callable[[], Iterator[tuple[Any, Any, Any]]] = field.items
-    first = [schema_reader.filled(one, data) for _, one, data in islice(items(), 1) if fields]
-    names = [name for name in dict.fromkeys(chain(*first, fields)) if name in fields]
 
-    def rows() -> Iterator[list[Any]]:
-        key_cell, known = key_shape and _cell(key_shape, reveals), None
-        for key, present, data in items():
+    def __init__(
+        self,
+        field: schema_reader.StoredField,
+        *,
+        reveals: bool = False,
+        most: int = MOST_COLUMNS,
+        order: Sequence[str] = (),
+    ) -> None:
+        shape, key_shape = field.shape, field.key_shape
+        head = [("key", key_shape)] if key_shape else []
+        fields, extra, is_masked = {}, {}, schema_reader.is_marked(shape) and not reveals
+        if isinstance(shape, RecordShape) and not (schema_reader.is_root(shape) or is_masked):
+            fields = schema_reader.fields_of(shape)
+            extra = {EXTRA: "model_extra"} if shape.unset else {}
+        self.is_too_wide = len(head) + len(fields) > most
+        if self.is_too_wide:
+            fields = {}
+        # A shape has its fields in alphabetical order, but the data has them in the order of the
+        # class. If `fields` is not empty, the items are records.
+        items: Iterator[tuple[Any, Any, Any]] = field.items()
+        first = [schema_reader.filled(one, data) for _, one, data in islice(items, 1) if fields]
+        self.fields = [one for one in dict.fromkeys(chain(order, *first, fields)) if one in fields]
+        """The fields of the record that have a column, in the order of their columns."""
+        rest = [(extra.get(name, name), fields[name]) for name in self.fields]
+        self.shapes = head + (rest or [("value", shape)])
+        """The name of each column, and the shape of its values."""
+        self._key_cell, self._reveals = key_shape and _cell(key_shape, reveals), reveals
+
+    def rows(self, items: Iterable[tuple[Any, Any, Any]]) -> Iterator[list[Any]]:
+        """Yield a row for each item, which has the form of those of `StoredField.items`."""
+        names, key_cell, known = self.fields, self._key_cell, None
+        for key, present, data in items:
             if present is not known:
                 known = present
                 parts = [present.fields[name] for name in names] or [present]
-                cells = [_cell(one, reveals) for one in parts]
+                cells = [_cell(one, self._reveals) for one in parts]
             values = map(schema_reader.filled(present, data).get, names) if names else [data]
             row = [None if key is None else key_cell(key)] if key_cell else []
             row += [None if v is None else cell(v) for cell, v in zip(cells, values, strict=True)]
             yield row
 
-    columns = [(extra.get(name, name), _class_of(fields[name])) for name in names]
-    return Flat(field.name, head + (columns or [("value", _class_of(shape))]), rows(), field.size)
+
+def flattened(field: schema_reader.StoredField, notes: list[str], *, reveals: bool) -> Flat:
+    """Return a stored field as a table, with a column for each field of its records.
+
+    Warnings are appended to `notes`.
+    """
+    columns = Columns(field, reveals=reveals)
+    if columns.is_too_wide:
+        notes.append(f"{field.name}: has too many fields for SQLite; 'value' has them as JSON")
+    classes = [(name, _class_of(shape)) for name, shape in columns.shapes]
+    return Flat(field.name, classes, columns.rows(field.items()), field.size)
 
 
 def _class_of(shape: Shape) -> type:
@@ -86,6 +114,33 @@ def _class_of(shape: Shape) -> type:
         members = [one for one in shape.inner() if one.kind != NONE]
         return _class_of(members[0]) if len(members) == 1 else str
     return _CLASSES.get(shape.value_kind, str)
+
+
+def kind_of(shape: Shape) -> str:
+    """Return the kind of all values that a column can have while secrets are masked.
+
+    That is a scalar's kind, `json`, `number` for a union of numbers, or `mixed` for other unions.
+    """
+    if schema_reader.is_marked(shape):
+        return "str"
+    if root := _scalar_root(shape):
+        return kind_of(root)
+    if not _is_scalar(shape):
+        return "json"
+    if isinstance(shape, UnionShape):
+        kinds = {kind_of(one) for one in shape.inner() if one.kind != NONE}
+        if len(kinds) == 1:
+            return kinds.pop()
+        return "number" if kinds <= {"bool", "int", "float", "Decimal"} else "mixed"
+    if shape.kind == "literal":
+        return next((one for one in ("bool", "int", "str") if is_narrower(shape, one)), "mixed")
+    return shape.value_kind
+
+
+def _scalar_root(shape: Shape) -> Shape | None:
+    """Return the scalar that a `RootModel` stands for; None for any other shape."""
+    root = isinstance(shape, RecordShape) and schema_reader.is_root(shape) and shape.fields["root"]
+    return root if root and _is_scalar(root) else None
 
 
 def _is_scalar(shape: Shape) -> bool:
@@ -97,8 +152,7 @@ def _is_scalar(shape: Shape) -> bool:
 def _cell(shape: Shape, reveals: bool) -> Cell:
     if schema_reader.is_marked(shape) and not reveals:
         return lambda _: schema_reader.MASK
-    root = isinstance(shape, RecordShape) and schema_reader.is_root(shape) and shape.fields["root"]
-    if root and _is_scalar(root):
+    if root := _scalar_root(shape):
         cell = _cell(root, reveals)
         return lambda data: None if data["root"] is None else cell(data["root"])
     if not _is_scalar(shape):
