@@ -237,8 +237,23 @@ def write_block_stream(path: Path, blocks: Iterable[bytes], cancelled: threading
 def read_blocks(path: Path) -> Iterator[bytes]:
     """Yield the blocks that `write_blocks` wrote."""
     with open(path, "rb") as file:
-        while size := int.from_bytes(file.read(4), "big"):
-            yield file.read(size)
+        yield from _blocks_in(file)
+
+
+def read_archived_blocks(archive: IO[bytes], name: str) -> Iterator[bytes]:
+    """Verify an archive of `send_files`, and yield the blocks of one of its files."""
+    archive.seek(0)
+    verify_archive(archive)
+    archive.seek(0)
+    with tarfile.TarFile(fileobj=archive) as tar:
+        if name not in tar.getnames():
+            raise SnapshotError(f"the snapshot has no file {name!r}; take a new snapshot")
+        yield from _blocks_in(cast("IO[bytes]", tar.extractfile(name)))
+
+
+def _blocks_in(file: IO[bytes]) -> Iterator[bytes]:
+    while size := int.from_bytes(file.read(4), "big"):
+        yield file.read(size)
 
 
 @attrs.frozen

@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import chain, takewhile
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm._base.signatures import offered
@@ -250,6 +250,29 @@ class OnServers:
         except PurgedError as exc:
             raise SnapshotError(f"the snapshot at {start} was deleted meanwhile") from exc
         return store.publish(directory, published.metadata)
+
+    def download(self, start: LogId, file: IO[bytes]) -> None:
+        """Write the snapshot that ends at the log id `start` into a file, as a tar archive."""
+        self._run(self._manifest.download(self._published[start], file))
+
+    def follow(self, start: LogId) -> Iterator[EntryBlock | None]:
+        """Yield the entries after the log id `start` for ever, and None at each end of the log.
+
+        Each None follows all entries that the log had when the caller went on after the last None.
+        """
+        decoder = self._decoder(start)
+        place, waits = Place(decoder.position.sequence), False
+        while True:
+            end = self._call("find the end of the log", self._find_end)
+            while waits or place.position < end:
+                waits = False
+                if records := self._call("read the log", self._store.read, place):
+                    if any(one.data == SEAL for one in records):
+                        raise ConfigError(f"{self.name}: 'dengine-sm move' has moved its data")
+                    place, items = Place(*records[-1][:2]), decoder.read(records)
+                    yield from (one.entries for one in items if type(one) is Committed)
+            yield None
+            waits = True  # A read at the end waits for the next record, so no poll is needed.
 
     def blocks(
         self, start: LogId, on_answers: Callable[[Told], None] = lambda told: None

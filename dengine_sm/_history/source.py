@@ -28,6 +28,7 @@ from dengine_sm.errors import ConfigError, DEngineError, SnapshotError, StorageE
 from dengine_sm.log._embedded import Tail, first_id, segment_paths, time_at
 from dengine_sm.log._version_entries import first_change
 from dengine_sm.log.contract import PurgedError
+from dengine_sm.node._state.data_directory import DataDirectory
 from dengine_sm.node._state.formats import stored_formats
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 
@@ -323,6 +324,15 @@ class InDirectory:
         """Read the log up to its synced end."""
         tail = Tail(self._log, start) if self._is_copied else tail_of(self._log.parent, start)
         return tail.read()
+
+    def follow(self, start: LogId) -> Iterator[EntryBlock | None]:
+        """Yield the entries after the log id `start` for ever, and None at each end of the log."""
+        tail, directory = tail_of(self._log.parent, start), DataDirectory(self._log.parent)
+        while True:
+            directory.refuse_moved()
+            if tail.has_news():
+                yield from tail.read()
+            yield None
 
 
 class InBackup:

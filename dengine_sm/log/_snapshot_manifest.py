@@ -21,7 +21,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import aclosing, closing, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 import attrs
 
@@ -257,21 +257,26 @@ class SnapshotManifest:
             PurgedError: the snapshot was deleted in favour of newer ones.
             CommitLogError: the servers did not answer.
         """
-
-        async def download() -> None:
-            with (
-                storage_errors(directory, "fetch a snapshot"),
-                tempfile.TemporaryFile(dir=directory.parent) as file,
-            ):
-                async with aclosing(self._store.read_blob(published.blob)) as chunks:
-                    async for chunk in chunks:
-                        await asyncio.to_thread(file.write, chunk)
-                file.seek(0)
-                await in_thread(receive_files, file, directory)
-
-        await self._call("download a snapshot", download, may_be_long=True)
+        with (
+            storage_errors(directory, "fetch a snapshot"),
+            tempfile.TemporaryFile(dir=directory.parent) as file,
+        ):
+            await self.download(published, file)
+            file.seek(0)
+            await in_thread(receive_files, file, directory)
         if published.has_sessions and not await in_thread(sessions_in, directory):
             raise SnapshotError("the published snapshot has lost its session table", path=directory)
+
+    async def download(self, published: Published, file: IO[bytes]) -> None:
+        """Write a snapshot into an empty file, as a tar archive; see `fetch`."""
+
+        async def attempt() -> None:
+            file.seek(0)
+            async with aclosing(self._store.read_blob(published.blob)) as chunks:
+                async for chunk in chunks:
+                    await asyncio.to_thread(file.write, chunk)
+
+        await self._call("download a snapshot", attempt, may_be_long=True)
 
 
 def _pack(published: list[Published]) -> bytes:

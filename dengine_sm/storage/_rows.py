@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Protocol
 
@@ -62,7 +62,12 @@ def blocks_of(rows: Iterator[tuple[bytes, bytes]]) -> Iterator[list[list[bytes]]
 
 def read_rows(path: Path) -> Iterator[tuple[list[bytes], list[bytes]]]:
     """Yield keys and values of each block of a snapshot."""
-    for data in read_blocks(path):
+    return rows_in(read_blocks(path), path)
+
+
+def rows_in(blocks: Iterable[bytes], path: Path) -> Iterator[tuple[list[bytes], list[bytes]]]:
+    """Yield keys and values of each block; errors name the file `path`."""
+    for data in blocks:
         try:
             match decode(data):
                 case [list(keys), list(values)] if len(keys) == len(values) and {
