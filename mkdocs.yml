@@ -77,6 +77,7 @@ nav:
       - applications/values-and-tables.md
       - applications/tasks.md
       - applications/connect.md
+      - applications/sql.md
       - applications/import.md
       - applications/deploy.md
   - recipes.md
@@ -98,6 +99,7 @@ nav:
       - reference/commands.md
       - reference/configuration.md
       - reference/locations.md
+      - reference/sql-tables.md
       - reference/warnings.md
       - reference/metrics.md
       - reference/formats.md

@@ -39,28 +39,12 @@ def export(file: Path, at: Moment | None, reveal_secrets: bool, ask: Ask, as_jso
     code is not needed. A key-value store becomes the table `keys`. An earlier export in FILE is
     replaced when the new one is complete.
 
-    A Table, dict or list has a row for each item, with the column `key`; in a list, that is the
-    index. A set has a row for each item, and any other field has one row. A union such as `Order |
-    None` is in the column `value`. A column of mixed types has no declared type, and a record of
-    over 2,000 fields is JSON. Tasks, timers and private attributes are left out. The table
-    `_export` has the machine, its version, the position and the time. The table `keys` has `key`,
-    `value` and `ttl_ms`; bytes are TEXT if they are UTF-8, and otherwise BLOB.
+    The table `_export` has the machine, its version, the position and the time. The table `keys`
+    has `key`, `value` and `ttl_ms`; bytes are TEXT if they are UTF-8, and otherwise BLOB. The page
+    "Tables in SQL" of the reference describes the other tables. For a live copy, see `mirror`.
 
-    An int or a bool is INTEGER, or its digits as text beyond 64 bits. A float is REAL, and NaN the
-    text `NaN`. A timedelta is REAL in seconds, and from 100 years on, text such as `40000d`. Bytes
-    are BLOB, and None is NULL. A str, UUID, URL, the name of an enum's member, and a Decimal with
-    all its digits are TEXT. So are dates and times, in ISO 8601 with the offset and without the
-    zone's name; SQLite's `datetime()` converts them to UTC. A nested record or collection, a JSON
-    value, and a union with one of these are TEXT with the JSON that `dump` prints.
-
-    Tables and columns have the stored names, not aliases. If two names differ only in case, or a
-    field is named `key`, the second gets a number, as in `key_2`. A table whose name begins with
-    `sqlite_` gets a leading underscore. The command reports each such change.
-
-    Secrets are masked. That includes a custom subclass of SecretStr, and a text in a field whose
-    type is a custom subclass of str, or a URL class whose name does not end in Url. Only its owner
-    can read the file, and it replaces no file except an earlier export. On a server, it needs the
-    role root.
+    Secrets are masked. Only its owner can read the file, and it replaces no file except an earlier
+    export. On a server, it needs the role root.
 
     TMPDIR needs room for three times a backup, and the directory of FILE for twice the file. Memory
     is bounded, except that a key-value store's log after the snapshot is replayed in memory. It

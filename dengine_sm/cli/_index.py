@@ -41,6 +41,7 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         "history": ("_history", "List the commits in the retained history."),
         "dump": ("_load", "Print the state as lines of JSON."),
         "export": ("_export", "Write the state as an SQLite database."),
+        "mirror": ("_mirror", "Keep a live copy of the state in SQLite or PostgreSQL."),
     },
     "Back up and repair": {
         "backup": ("_backup", "Write the data into one file."),

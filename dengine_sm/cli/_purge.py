@@ -14,6 +14,8 @@ from dengine_sm.cli._target import Use, json_option
 _OUT_OF_REACH = [
     "backup files, earlier backup targets, old versions in a bucket, and its replicas",
     "exports, restored directories, and what the application has logged",
+    "mirrors, until their table _mirror has this position or a later one, with the status "
+    "'following'",
     "what is still state, such as the arguments in 'timers list' and 'tasks list'",
     "blocks that the file system or the disk has not overwritten yet",
 ]

@@ -296,6 +296,7 @@ def test_the_commands_of_the_guide_print_what_it_says(tmp_path):
         pytest.skip("needs the sqlite3 shell")
     shell.run("python shop.py")
 
-    [commands] = re.findall(r"```console\n(.*?)```", text, re.S)
+    reference = (Path(__file__).parents[2] / "docs/reference/sql-tables.md").read_text()
+    [commands] = re.findall(r"```console\n(.*?)```", reference, re.S)
     for line, expected in re.findall(r"^\$ (.*)\n(.*)", commands, re.M):
         assert shell.run(line) == expected

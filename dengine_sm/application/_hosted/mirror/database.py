@@ -1,0 +1,71 @@
+"""What a mirror needs of its destination."""
+
+import logging
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager
+from typing import Any, Protocol
+
+from dengine_sm.application._hosted.mirror.column_types import Types
+from dengine_sm.log.store import StoreUnavailableError
+
+logger = logging.getLogger("dengine_sm.mirror")
+
+
+class UnavailableError(StoreUnavailableError):
+    """The destination cannot be written now, and has to be opened again."""
+
+
+class BusyError(UnavailableError):
+    """A lock cannot be taken now; the text names its holders."""
+
+
+class Database(Protocol):
+    """An open connection to an SQLite file, or to a schema of PostgreSQL.
+
+    The methods raise `UnavailableError`, or `ConfigError` if the database refuses a statement.
+    """
+
+    name: str
+    """What messages call the destination; it has no password."""
+    types: Types
+    most_columns: int
+    altering_blocks_readers: bool
+
+    def close(self) -> None:
+        """Disconnect, and give up the claim."""
+
+    def claim(self) -> None:
+        """Become the destination's only mirror; raise `BusyError` if it has one."""
+
+    def names(self, wanted: Sequence[str], *, of_tables: bool) -> list[str]:
+        """Return valid and distinct names for some tables, or for the columns of one table."""
+
+    def qualified(self, table: str, /) -> str:
+        """Return the name of a table for a statement."""
+
+    def tables(self) -> set[str]:
+        """Return the names of all tables and views, also of the user's."""
+
+    def dependents(self, table: str, column: str = "") -> list[str]:
+        """Name the objects, such as indexes and views, that need a table or one of its columns."""
+
+    def run(self, statement: str, *values: object) -> list[Any]:
+        """Run a statement with the values of `$1`, `$2` and so on, and return its rows."""
+
+    def transaction(self) -> AbstractContextManager[object]:
+        """Commit all that the block writes, or nothing."""
+
+    def altering(self) -> AbstractContextManager[object]:
+        """Let a part of a transaction alter tables, or undo that part and raise `BusyError`."""
+
+    def retype(self, table: str, column: str, old: str, new: str) -> None:
+        """Empty a table, and change the type of a column; the user's objects stay."""
+
+    def delete(self, table: str, ids: Sequence[bytes]) -> None:
+        """Delete rows by their column `_id`."""
+
+    def insert(self, table: str, columns: Iterable[str], rows: Iterable[Sequence[Any]]) -> None:
+        """Insert any number of rows."""
+
+    def erase(self, tables: Sequence[str]) -> Iterator[str]:
+        """Erase the deleted values from the files, and yield the reason for each wait."""

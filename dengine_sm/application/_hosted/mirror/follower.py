@@ -1,0 +1,193 @@
+"""Applies a log to a mirror, and decides when to resume, to copy all rows again, and to erase."""
+
+import time
+from collections.abc import Generator, Iterator, Sequence
+from typing import Any, NamedTuple
+
+from dengine_sm._base.codec import decode_prefix
+from dengine_sm._history.source import NO_START
+from dengine_sm.application._containers import layout
+from dengine_sm.application._hosted.admin.past_rows import PastRows
+from dengine_sm.application._hosted.mirror.copy import ABOUT, Copy, time_text
+from dengine_sm.application._hosted.mirror.database import BusyError, logger
+from dengine_sm.application._hosted.mirror.replica import Source, batches, replica_at
+from dengine_sm.application._hosted.mirror.tables import MirroredField
+from dengine_sm.application._inspect import schema_reader
+from dengine_sm.application._runtime import effects
+from dengine_sm.application._runtime.purge import FIRST_REQUEST
+from dengine_sm.application._types.secret import SECRETS
+from dengine_sm.contract import Entry
+from dengine_sm.errors import ConfigError, StorageError
+from dengine_sm.storage._overlay import Patched
+from dengine_sm.storage._rows import STATE, Rows
+
+REPLACE = "check --target, or pass --replace to discard the copy"
+_OUT_OF_REACH = "your tables, materialized views, backups, a server's WAL, or free disk blocks"
+_HEARTBEAT_S = 1.0
+
+
+class Report(NamedTuple):
+    """How far a mirror is, after it has read to the end of the log or has failed to."""
+
+    position: int
+    waits_for: str = ""
+    """What keeps the copy from being up to date and erased; empty if nothing does."""
+
+
+def follow(source: Source, copy: Copy) -> Generator[Report]:
+    """Bring a copy up to date again and again, and yield a report each time."""
+    if not (starts := source.starts()):
+        raise StorageError(NO_START)
+    earlier = [one for one in starts if copy.effect and one.index <= copy.position]
+    start, is_seeking = (earlier or starts)[-1], bool(earlier)
+    with replica_at(source, start) as rows:
+        follower = _Follower(rows, copy)
+        if copy.effect and not earlier:
+            follower.note_marks(rows.get(SECRETS))
+            copy.details.must_copy = "the log no longer has the mirror's position"
+            copy.details.must_erase = True  # The missing entries may have had a purge.
+        for entries, current_at_s in batches(source, start):
+            if is_seeking:
+                known = [one for one in entries if one.index <= copy.position]
+                for _ in rows.commits(known):
+                    pass
+                if not (entries := entries[len(known) :]) and not current_at_s:
+                    continue
+                follower.resume()
+                is_seeking = False
+            follower.apply(entries, current_at_s)
+            if current_at_s:
+                waits_for = follower.copy_all(current_at_s) or follower.erase()
+                yield Report(copy.position, waits_for)
+
+
+class _Follower:
+    """Keeps a copy equal to a replica, except while `Details.must_copy` is set."""
+
+    def __init__(self, rows: PastRows, copy: Copy) -> None:
+        self._rows, self._copy, self._details = rows, copy, copy.details
+        self._fields: list[MirroredField] = []
+        self._erasure: Iterator[str] | None = None
+        self._has_rows = bool(copy.effect)
+        """Whether the destination has a copy of this history, however old."""
+        self._written_s = 0.0
+
+    def resume(self) -> None:
+        """Continue a copy whose position the replica should now have."""
+        copy, progress = self._copy, effects.Progress.unpack(self._rows.get(STATE))
+        if (progress.index, progress.base.hex()) != (copy.position, copy.effect):
+            text = f"the source does not have the commit that was copied at {copy.position}"
+            raise ConfigError(f"{copy.database.name}: {text}, as after a restore; {REPLACE}")
+        if not self._details.must_copy:
+            self._read_fields()
+            with copy.commit():
+                for field in self._fields:
+                    if field.salt:
+                        copy.refill(field)
+                copy.drop_unused(self._fields)
+            logger.info("resuming at position %d", copy.position)
+
+    def _changes_of(self, entries: Sequence[Entry]) -> dict[bytes, bytes | None]:
+        """Return the rows that entries change, and note the marks and purges that a copy needs."""
+        changes: dict[bytes, bytes | None] = {}
+        for _, effect in effects.commits(Patched(self._rows, changes), changes.update, entries):
+            if self._has_rows:
+                self.note_marks(effect.rows.get(SECRETS))
+                if FIRST_REQUEST in effect.notes and FIRST_REQUEST in effects.notes_of(effect)[2]:
+                    self._details.must_erase, self._erasure = True, None
+        return changes
+
+    def note_marks(self, row: bytes | None) -> None:
+        """Remember the fields in a row `SECRETS`; its parameters of commands have no column."""
+        details = self._details
+        marks = {one for one in decode_prefix(row) if not one.endswith(")")} if row else set()
+        if not marks.issubset(details.marks):
+            details.marks = sorted(marks.union(details.marks))
+            if self._has_rows:
+                details.must_copy = "a field was marked as secret"
+                details.must_erase, self._erasure = True, None
+
+    def apply(self, entries: Sequence[Entry], current_at_s: float) -> None:
+        """Apply entries to the replica, and their changes to the copy if those suffice."""
+        rows, copy, details = self._rows, self._copy, self._details
+        if not entries and time.monotonic() < self._written_s + _HEARTBEAT_S:
+            return
+        changes = self._changes_of(entries)
+        if layout.SCHEMA in changes and _types_in(rows) != _types_in(Patched(rows, changes)):
+            details.must_copy = details.must_copy or "a deploy has changed the fields"
+        if details.must_copy:
+            rows.write(changes)
+            return
+        keys = {field: field.own_keys(changes) for field in self._fields}
+        replaced = {field: field.ids(keys[field]) for field in self._fields}
+        rows.write(changes)
+        with copy.commit(**self._columns(current_at_s)):
+            for field in self._fields:
+                if layout.field_key(field.field.name) in changes and field.has_moved():
+                    copy.refill(field)
+                    continue
+                if replaced[field]:
+                    copy.database.delete(field.table, replaced[field])
+                if stored := [(key, row) for key in keys[field] if (row := changes[key])]:
+                    copy.database.insert(field.table, field.columns, field.rows(stored))
+        self._written_s = time.monotonic()
+
+    def copy_all(self, current_at_s: float) -> str:
+        """Copy all rows if that is needed; return what it has to wait for, if anything."""
+        if not self._details.must_copy:
+            return ""
+        self._rows.require_complete()
+        self.note_marks(self._rows.get(SECRETS))
+        if not (schema := layout.read(self._rows, layout.SCHEMA)):
+            return "the first deploy of the application"
+        earlier = (one for field in schema["fields"].values() for one in field["earlier"].values())
+        if any(version != schema["version"] for version, _ in earlier):
+            self._copy.announce("converting")
+            return f"the service to convert its data to version {schema['version']}"
+        self._copy.announce("copying")
+        self._read_fields()
+        try:
+            columns = self._columns(current_at_s)
+            self._copy.replace_all(self._fields, version=schema["version"], **columns)
+        except BusyError as exc:
+            return f"{exc}, to alter a table"
+        self._has_rows, self._erasure = True, None
+        logger.info("copied the state at position %d", self._copy.position)
+        return ""
+
+    def erase(self) -> str:
+        """Go on erasing if that is needed; return what it has to wait for, if anything."""
+        if self._details.must_erase:
+            self._erasure = self._erasure or self._copy.database.erase([*self._details.tables])
+            if reason := next(self._erasure, ""):
+                return f"{reason}, to erase old values"
+            self._details.must_erase, self._erasure = False, None
+            self._copy.announce("following")
+            logger.info("erased the old values. A mirror cannot reach %s", _OUT_OF_REACH)
+        return ""
+
+    def _read_fields(self) -> None:
+        database, orders = self._copy.database, self._details.orders
+        fields = schema_reader.fields_in(self._rows, self._details.marks)
+        tables = database.names([ABOUT, *fields], of_tables=True)[1:]
+        self._fields = [
+            MirroredField(field, self._rows, table, database, orders.get(field.name, ()))
+            for field, table in zip(fields.values(), tables, strict=True)
+        ]
+
+    def _columns(self, current_at_s: float) -> dict[str, Any]:
+        """Return the columns of `_mirror` for a copy that equals the replica."""
+        progress = effects.Progress.unpack(self._rows.get(STATE))
+        return {
+            "position": progress.index,
+            "effect": progress.base.hex(),
+            "time": time_text(progress.time_ms / 1000),
+            "status": "erasing" if self._details.must_erase else "following",
+        } | ({"heartbeat": time_text(current_at_s)} if current_at_s else {})
+
+
+def _types_in(rows: Rows) -> object:
+    """Return the parts of the stored schema that decide about the tables and their values."""
+    schema = layout.read(rows, layout.SCHEMA, {"version": 0, "fields": {}})
+    types = {name: (one["container"], one["types"]) for name, one in schema["fields"].items()}
+    return schema["version"], [*types.items()]

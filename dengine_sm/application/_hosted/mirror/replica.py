@@ -1,0 +1,68 @@
+"""Reads the source of a mirror. Its rows have unmasked secrets, so no file here has a name."""
+
+import sqlite3
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+
+from dengine_sm._base.progress import ProgressLog
+from dengine_sm._history.shared_log import OnServers
+from dengine_sm._history.source import InDirectory
+from dengine_sm.application._hosted.admin.past_rows import PastRows
+from dengine_sm.application._hosted.mirror.database import logger
+from dengine_sm.contract import Entry, LogId
+from dengine_sm.errors import StorageError
+from dengine_sm.files import storage_errors
+from dengine_sm.snapshots import read_archived_blocks, read_blocks
+from dengine_sm.storage._rows import SNAPSHOT_FILE, rows_in
+
+Source = InDirectory | OnServers
+
+_BATCH_BYTES = 1 << 20
+
+
+@contextmanager
+def replica_at(source: Source, start: LogId) -> Iterator[PastRows]:
+    """Yield the rows of the snapshot that ends at the log id `start`, in a temporary file."""
+    try:
+        with closing(sqlite3.connect("")) as database:
+            database.execute("PRAGMA secure_delete = ON")
+            rows = PastRows(database, lambda _: None)
+            if start != LogId.ZERO:
+                _install(source, start, rows)
+            yield rows
+    except sqlite3.Error as exc:
+        raise StorageError(f"cannot keep a replica of the rows in TMPDIR: {exc}") from exc
+
+
+def _install(source: Source, start: LogId, rows: PastRows) -> None:
+    progress, done, path = ProgressLog(logger), 0, Path(SNAPSHOT_FILE)
+    with storage_errors(path, "read the snapshot"), ExitStack() as stack:
+        if isinstance(source, OnServers):
+            source.download(start, archive := stack.enter_context(tempfile.TemporaryFile()))
+            blocks = read_archived_blocks(archive, SNAPSHOT_FILE)
+        elif snapshot := source.snapshot(start):
+            blocks = read_blocks(path := snapshot.directory / SNAPSHOT_FILE)
+        for keys, values in rows_in(blocks, path):
+            rows.write(dict(zip(keys, values, strict=True)))
+            progress.info("reading the snapshot: %d stored rows so far", done := done + len(keys))
+
+
+def batches(source: Source, start: LogId) -> Iterator[tuple[list[Entry], float]]:
+    """Yield the entries after the log id `start` for ever, in batches that may be empty.
+
+    Each batch comes with a Unix time at which the log had no later entry; 0 if more entries wait.
+    """
+    entries, size, asked_s, progress = list[Entry](), 0, time.time(), ProgressLog(logger)
+    for block in source.follow(start):
+        if block is None:
+            yield entries, asked_s
+            entries, size, asked_s, progress = [], 0, time.time(), ProgressLog(logger)
+        else:
+            entries += block
+            if (size := size + sum(map(len, block.payloads))) >= _BATCH_BYTES:
+                progress.info("reading the log: at position %d", block.last_id.index)
+                yield entries, 0
+                entries, size = [], 0

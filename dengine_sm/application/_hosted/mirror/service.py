@@ -1,0 +1,95 @@
+"""Opens the source and the destination of a mirror, and opens them again after a failure."""
+
+import os
+from collections.abc import Callable, Generator, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+
+from dengine_sm._base.format_names import MachineKind, data_name_in, kind_of
+from dengine_sm._history.shared_log import on_servers
+from dengine_sm._history.source import InDirectory, NoHistoryError
+from dengine_sm.application._hosted.mirror.copy import Copy
+from dengine_sm.application._hosted.mirror.database import Database, UnavailableError
+from dengine_sm.application._hosted.mirror.follower import REPLACE, Report, follow
+from dengine_sm.application._hosted.mirror.replica import Source
+from dengine_sm.config import NodeConfig
+from dengine_sm.errors import CommitLogError, ConfigError, DEngineError
+from dengine_sm.log._retry import is_outage
+
+_ATTEMPTS = 3
+"""How often an error other than an outage may repeat. A trim during a read causes such errors."""
+
+
+def mirror(
+    where: Path | NodeConfig, connect: Callable[[], Database], *, replace: bool, once: bool
+) -> Generator[Report]:
+    """Bring a mirror up to date again and again; the caller pauses after each report.
+
+    Args:
+        where: a data directory, or a configuration with a shared log.
+        connect: opens the destination.
+        replace: whether to discard the copy that the destination has.
+        once: whether an outage at the start is an error.
+    """
+    copy, has_started, failures = None, False, 0
+    with ExitStack() as destination:
+        while True:
+            try:
+                with _opened(where) as (source, identity):
+                    machine = _machine_of(source)
+                    # The claim on the destination outlasts a failure of the source.
+                    copy = copy or Copy(destination.enter_context(closing(connect())))
+                    _match(copy, identity, machine, replace)
+                    replace, has_started = False, True
+                    with closing(follow(source, copy)) as reports:
+                        for report in reports:
+                            failures = 0
+                            yield report
+            except DEngineError as exc:
+                if is_outage(exc) or (has_started and isinstance(exc, NoHistoryError)):
+                    if not has_started and (exc.is_lasting or once):
+                        raise
+                elif isinstance(exc, ConfigError) or (failures := failures + 1) == _ATTEMPTS:
+                    raise
+                if copy is None or isinstance(exc, UnavailableError):
+                    destination.close()
+                    copy = None
+                yield Report(copy.position if copy else 0, f"another attempt, after: {exc}")
+
+
+@contextmanager
+def _opened(where: Path | NodeConfig) -> Iterator[tuple[Source, str]]:
+    """Yield the source, and the text by which a mirror knows it."""
+    if isinstance(where, Path):
+        yield InDirectory(where), f"the directory {where.resolve()}"
+    else:
+        # A mirror unpacks no snapshot, so it needs no scratch directory.
+        with on_servers(where, Path(os.devnull), only_reads=True) as source:
+            yield source, f"the log {source.identity}"
+
+
+def _machine_of(source: Source) -> str:
+    if not (format := source.format):
+        raise CommitLogError("the source has no data yet; start the service")
+    if name := data_name_in(format):
+        return name
+    if kind_of(format) is MachineKind.KEY_VALUE:
+        found = "a key-value store; copy it with 'dengine-sm export', or follow it with 'watch'"
+    else:
+        found = "a custom state machine; give it a query, and run that with 'dengine-sm query'"
+    raise ConfigError(f"a mirror needs a Machine, but the source has {found}")
+
+
+def _match(copy: Copy, identity: str, machine: str, replace: bool) -> None:
+    """Load the copy's position, and check that it is of this source, or make it so."""
+    copy.load()
+    details = copy.details
+    if replace or not details.source:
+        if details.source:
+            details.must_copy, details.must_erase = "--replace was given", True
+        with copy.commit(machine=machine, position=0, effect="", status="copying"):
+            details.source, details.marks = identity, []
+        copy.load()
+    elif (copy.machine, details.source) != (machine, identity):
+        text = f"is a mirror of {copy.machine} in {details.source}, not of {machine} in {identity}"
+        raise ConfigError(f"{copy.database.name}: {text}; {REPLACE}")

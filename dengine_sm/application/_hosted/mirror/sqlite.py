@@ -1,0 +1,129 @@
+"""An SQLite file as the destination of a mirror; see `Database` for the methods."""
+
+import os
+import re
+import sqlite3
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from pathlib import Path
+from typing import Any
+
+from dengine_sm._base.platform import lock
+from dengine_sm._base.progress import ProgressLog
+from dengine_sm._base.sql_names import distinct, quoted
+from dengine_sm.application._hosted.mirror.column_types import SQLITE
+from dengine_sm.application._hosted.mirror.database import BusyError, UnavailableError, logger
+from dengine_sm.application._inspect.tabular import MOST_COLUMNS
+from dengine_sm.errors import ConfigError
+from dengine_sm.files import storage_errors
+
+_BUSY_S = 0.1
+"""How long SQLite waits for a lock at a time. No signal is handled meanwhile."""
+_WAL_BYTES = 16 << 20
+
+
+class Sqlite:
+    """A `Database` in WAL mode, in which readers and the mirror never wait for each other."""
+
+    types, most_columns, altering_blocks_readers = SQLITE, MOST_COLUMNS - 1, False
+
+    qualified = staticmethod(quoted)
+
+    def __init__(self, path: Path) -> None:
+        self.name, self._path, self._open = str(path), path.resolve(), ExitStack()
+        with storage_errors(path, "create"), suppress(FileExistsError):
+            self._path.touch(0o600, exist_ok=False)  # SQLite gives its other files this mode.
+        self._status = self._path.stat()
+        with self._errors():
+            self._connection = sqlite3.connect(self._path, timeout=_BUSY_S, isolation_level=None)
+
+    def close(self) -> None:
+        with self._open:
+            self._connection.close()
+
+    def claim(self) -> None:
+        # A lock on the database's own file would interfere with SQLite's locks.
+        with storage_errors(self._path, "lock"):
+            fd = os.open(f"{self._path}.lock", os.O_CREAT | os.O_RDWR, 0o600)
+            self._open.callback(os.close, fd)
+            try:
+                lock(fd, is_shared=False)
+            except BlockingIOError:
+                raise BusyError("the file is locked") from None
+        for one in ("journal_mode=WAL", "synchronous=NORMAL", f"journal_size_limit={_WAL_BYTES}"):
+            self.run(f"PRAGMA {one}")
+
+    def names(self, wanted: Sequence[str], *, of_tables: bool) -> list[str]:
+        return distinct(wanted, reserved="sqlite_") if of_tables else distinct(wanted)
+
+    def tables(self) -> set[str]:
+        found = self.run("SELECT name FROM sqlite_master WHERE type IN ('table', 'view')")
+        return {name for (name,) in found if not name.startswith("sqlite_")}
+
+    def dependents(self, table: str, column: str = "") -> list[str]:
+        # SQLite records no dependencies, so any object counts whose definition has these names.
+        words = [rf"(?i)(?<!\w){re.escape(one)}(?!\w)" for one in (table, column or table)]
+        query = "SELECT type || ' ' || name, sql FROM sqlite_master WHERE type != 'table'"
+        found = self.run(f"{query} AND sql NOT NULL")
+        return [name for name, sql in found if all(re.search(word, sql) for word in words)]
+
+    def run(self, statement: str, *values: object) -> list[Any]:
+        named, progress = {str(n): one for n, one in enumerate(values, 1)}, ProgressLog(logger)
+        with self._errors():
+            while True:
+                try:
+                    return self._connection.execute(statement, named).fetchall()
+                except sqlite3.OperationalError as exc:
+                    if not exc.sqlite_errorname.startswith("SQLITE_BUSY"):
+                        raise
+                    progress.info("%s: waiting for another program's lock", self.name)
+
+    @contextmanager
+    def transaction(self) -> Iterator[None]:
+        if not (self._path.exists() and os.path.samestat(self._path.stat(), self._status)):
+            raise UnavailableError(f"{self.name}: the file was deleted or replaced")
+        self.run("BEGIN IMMEDIATE")
+        with self._errors(), self._connection:
+            yield
+
+    def altering(self) -> AbstractContextManager[object]:
+        return nullcontext()
+
+    def retype(self, table: str, column: str, old: str, new: str) -> None:
+        # SQLite cannot change a type, so the table is created again, with its indexes and triggers.
+        query = "SELECT sql FROM sqlite_master WHERE tbl_name = $1 COLLATE NOCASE AND sql NOT NULL"
+        created, *others = self.run(f"{query} ORDER BY type != 'table'", table)
+        before, after = (f", {quoted(column)} {one}".rstrip() for one in (old, new))
+        self.run(f"DROP TABLE {quoted(table)}")
+        for (definition,) in [[created[0].replace(before, after)], *others]:
+            self.run(definition)
+
+    def delete(self, table: str, ids: Sequence[bytes]) -> None:
+        with self._errors(table):
+            self._connection.executemany(f"DELETE FROM {quoted(table)} WHERE _id = ?", zip(ids))
+
+    def insert(self, table: str, columns: Iterable[str], rows: Iterable[Sequence[Any]]) -> None:
+        names = [*map(quoted, columns)]
+        into = f"{quoted(table)} ({', '.join(names)}) VALUES ({', '.join('?' * len(names))})"
+        with self._errors(table):
+            self._connection.executemany(f"INSERT INTO {into}", rows)
+
+    def erase(self, tables: Sequence[str]) -> Iterator[str]:
+        if self.run("SELECT 1 FROM sqlite_master WHERE name = 'sqlite_stat4'"):
+            self.run("DELETE FROM sqlite_stat4")  # These statistics are samples of the values.
+        self.run("VACUUM")
+        while self.run("PRAGMA wal_checkpoint(TRUNCATE)")[0][0]:
+            yield "the open transaction of a reader"
+
+    @contextmanager
+    def _errors(self, table: str = "") -> Iterator[None]:
+        try:
+            yield
+        except sqlite3.Error as exc:
+            text = f"{self.name}: {exc}"
+            if getattr(exc, "sqlite_errorname", "").startswith(("SQLITE_FULL", "SQLITE_IOERR")):
+                raise UnavailableError(text) from exc
+            query = "SELECT name FROM pragma_index_list($1) WHERE `unique` AND origin = 'c'"
+            if isinstance(exc, sqlite3.IntegrityError) and (found := self.run(query, table)):
+                text += f"; drop your unique index {' or '.join(name for (name,) in found)}"
+            raise ConfigError(text) from exc

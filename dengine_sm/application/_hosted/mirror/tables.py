@@ -1,0 +1,117 @@
+"""Turns the stored rows of a field into the rows of its table in a mirror."""
+
+import hmac
+import os
+from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
+from itertools import starmap, tee
+from typing import Any
+
+from dengine_sm._base.codec import decode_prefix
+from dengine_sm._base.log_once import warn_once
+from dengine_sm.application._containers.layout import field_key
+from dengine_sm.application._hosted.mirror.database import Database, logger
+from dengine_sm.application._inspect import tabular
+from dengine_sm.application._inspect.diff import prefix_of
+from dengine_sm.application._inspect.schema_reader import StoredField, may_be_masked
+from dengine_sm.storage._rows import Rows
+
+
+class MirroredField:
+    """A field as a table of `export`, with the primary key `_id` before its other columns.
+
+    A key can be masked, huge or ambiguous, so `_id` is the item's place in the stored container.
+
+    Args:
+        field: the stored field.
+        rows: the rows that `field` reads.
+        table: the name of the table.
+        database: the destination.
+        order: the fields of the record, in the order in which they have got their columns.
+    """
+
+    def __init__(
+        self, field: StoredField, rows: Rows, table: str, database: Database, order: Sequence[str]
+    ) -> None:
+        self.field, self._rows, self.table = field, rows, table
+        self._mapping = tabular.Columns(field, most=database.most_columns, order=order)
+        self.order = self._mapping.fields
+        warn = partial(warn_once, logger.name, "%s: %s", source=database.name)
+        if table != field.name:
+            warn(field.name, f"the table is named {table!r}")
+        if self._mapping.is_too_wide:
+            warn(table, "the record has too many fields; 'value' has them as JSON")
+        shapes, types = self._mapping.shapes, database.types
+        names = database.names(["_id", *(name for name, _ in shapes)], of_tables=False)
+        self.columns = {"_id": types["bytes"][0]}
+        """The type of each column, by its name."""
+        self._adapters = []
+        for at, (name, (wanted, shape)) in enumerate(zip(names[1:], shapes, strict=True)):
+            if name != wanted:
+                warn(table, f"the field {wanted!r} is the column {name!r}")
+            self.columns[name], adapt = types.get(tabular.kind_of(shape), types["str"])
+            if adapt:
+                self._adapters.append((at, adapt, partial(warn, f"{table}.{name}")))
+        sort_key = field.kind == "Table" and field.key_shape
+        self.salt = os.urandom(32) if sort_key and may_be_masked(sort_key) else b""
+        """The place of an item in a `Table` is its key, so a secret one is hashed with this salt.
+        The salt is never stored, because guesses of a key could then be tested.
+        """
+        self._prefix, self._start = self._origin()
+
+    def _origin(self) -> tuple[bytes, int]:
+        """Return the prefix of the items' rows, and the place of a list's first item."""
+        is_list = self.field.kind == "list"
+        return prefix_of(self.field), self.field.container._header()[1] if is_list else 0
+
+    def own_keys(self, keys: Iterable[bytes]) -> list[bytes]:
+        """Return those of some rows' keys that belong to the items of this field."""
+        if self.field.kind is None:
+            return [own] if (own := field_key(self.field.name)) in keys else []
+        return [key for key in keys if key.startswith(self._prefix)] if self._prefix else []
+
+    def has_moved(self) -> bool:
+        """Tell whether all items have changed their places since the last call, as by `clear()`."""
+        before = self._prefix, self._start
+        self._prefix, self._start = after = self._origin()
+        return before != after
+
+    def ids(self, keys: Iterable[bytes]) -> list[bytes]:
+        """Return the `_id` of each item that is stored under one of these keys."""
+        return [self._id(key, row) for key in keys if (row := self._rows.get(key))]
+
+    def all_rows(self) -> Iterator[list[Any]]:
+        """Yield the rows of the whole table."""
+        if self.field.kind is None:
+            return self.rows([(key := field_key(self.field.name), self._rows.get(key) or b"")])
+        if not (prefix := self._prefix):
+            return iter(())
+        return self.rows(self._rows.scan(prefix, prefix[:-1] + bytes([prefix[-1] + 1])))
+
+    def rows(self, stored: Iterable[tuple[bytes, bytes]]) -> Iterator[list[Any]]:
+        """Yield the table's row for each stored row, which is given with its key."""
+        for_ids, for_items = tee(stored)
+        rows = self._mapping.rows(starmap(self._item, for_items))
+        for id, row in zip(starmap(self._id, for_ids), rows, strict=True):
+            for at, adapt, warn in self._adapters:
+                if row[at] is not None:
+                    row[at] = adapt(row[at], warn)
+            yield [id, *row]
+
+    def _id(self, key: bytes, row: bytes) -> bytes:
+        if self.field.kind in ("dict", "set"):
+            return row[:8]
+        place = key[len(self._prefix) :]
+        return hmac.digest(self.salt, place, "sha256") if self.salt else place
+
+    def _item(self, key: bytes, row: bytes) -> tuple[Any, Any, Any]:
+        field, name = self.field, None
+        if field.kind == "list":
+            name = int.from_bytes(key[len(self._prefix) :], signed=True) - self._start
+        elif field.kind == "set":
+            row = field.container._item_in(row)[0]
+        elif field.kind:
+            packed, row = field.container._item_in(row)
+            name = decode_prefix(packed[1:])
+        _, shape, data = field.unpack(row)
+        return name, shape, data

@@ -1,0 +1,299 @@
+"""What a mirror does at a restart, a deploy, a purge and a restore, and beside a user's objects."""
+
+import secrets
+import shutil
+
+import pytest
+from mirror.destinations import serving
+from support.applications import program
+from support.cli import cli
+from support.migrations import DROP, FILL, NEW, OLD, edited, served
+from support.polling import until
+
+from dengine_sm import ConfigError
+from dengine_sm.application._runtime import maintenance
+
+STREETS = "SELECT street FROM customers ORDER BY key"
+BOTH, MASKED = [("1 Elm",), ("2 Oak",)], [("**********",)] * 2
+MARK = "street: str", "street: __import__('typing').Annotated[str, Secret]"
+WIDEN = "visits: int = 0", "visits: float = 0"
+ADD = "street: str", "street: str; floor: int = 3"
+VERSION_2 = """
+class Shop(Shop, version=2):
+    customers: Table[int, str]
+
+    @staticmethod
+    def convert_customers(old: Customer) -> str:
+        return old.street
+"""
+
+
+@pytest.fixture
+def old(data):
+    served(code := program(OLD), data, FILL)
+    return code
+
+
+@pytest.fixture
+def private():
+    return secrets.token_hex()
+
+
+def test_a_restart_copies_only_the_changes(copy, data, old):
+    copy.once(data)
+    copy.sql("UPDATE customers SET street = 'not copied again' WHERE key = 1")
+    with serving(old, data) as do:
+        index = do("self.customers[2].street = 'moved'")
+        printed = copy.once(data, "--json")
+
+    assert copy.sql(STREETS) == [("not copied again",), ("moved",)]
+    assert f'{{"position": {index}}}' in printed
+    about = copy.sql("SELECT format, machine, version, status, time <= heartbeat FROM _mirror")
+    assert about == [("mirror/1", "Shop", 1, "following", True)]
+
+
+def test_the_heartbeat_advances_only_while_the_source_is_there(copy, data, old):
+    copy.follow(data)
+    first = copy.about("heartbeat")
+    until(lambda: copy.step() or copy.about("heartbeat") > first, interval_s=0.1)
+    away = data.rename(data.with_name("away"))
+    until(copy.step)
+    last = copy.about("heartbeat")
+
+    assert all(copy.step() for _ in range(5))
+    assert copy.about("heartbeat") == last
+    away.rename(data)
+    copy.catch_up()
+    assert copy.about("heartbeat") > last
+
+
+def test_indexes_and_views_outlast_deploys(copy, data, old, caplog):
+    copy.follow(data)
+    copy.sql("CREATE INDEX by_street ON customers (street)", "CREATE INDEX mine ON visits (value)")
+    copy.sql("CREATE VIEW names AS SELECT name FROM customers")
+
+    served(edited(NEW, WIDEN), data, "self.visits = 0.5")
+    copy.catch_up()
+
+    assert copy.objects() == {"customers", "addresses", "visits", "by_street", "mine", "names"}
+    assert copy.sql("SELECT value FROM addresses ORDER BY key") == BOTH
+    assert copy.sql("SELECT name, value FROM names, visits") == [("n", 0.5)] * 2
+    assert copy.sql(STREETS) == [(None,)] * 2
+    assert "customers.street is no longer a field, but stays empty for index" in caplog.text
+    copy.close()
+    copy.sql("DROP INDEX by_street")
+    copy.once(data)
+    assert copy.columns("customers") == ["_id", "key", "name"]
+
+
+def test_a_removed_table_stays_empty_for_a_view(copy, data, old):
+    copy.once(data)
+    copy.sql("CREATE VIEW mine AS SELECT * FROM visits")
+
+    served(edited(OLD, ("visits: int = 0", ""), ("strict", "dropped=['visits'], strict")), data)
+    copy.once(data)
+
+    assert copy.sql("SELECT * FROM mine") == []
+
+
+def test_a_table_that_the_user_has_dropped_returns(copy, data, old):
+    copy.once(data)
+    copy.sql("DROP TABLE customers")
+
+    copy.once(data)
+
+    assert copy.sql(STREETS) == BOTH
+
+
+def test_the_old_copy_stays_during_a_conversion(copy, data, old, monkeypatch):
+    copy.follow(data)
+    before = copy.sql("SELECT position, heartbeat FROM _mirror")
+    with monkeypatch.context() as patch:
+        patch.setattr(maintenance, "convert", lambda *_: None)
+        served(new := program(OLD, VERSION_2), data)
+
+    assert copy.step() == "the service to convert its data to version 2"
+    assert copy.sql("SELECT position, heartbeat FROM _mirror") == before
+    assert (copy.about("status"), copy.sql(STREETS)) == ("converting", BOTH)
+    with serving(new, data):
+        copy.catch_up()
+    assert (copy.about("version"), copy.sql("SELECT value FROM customers ORDER BY key")) == (
+        2,
+        BOTH,
+    )
+
+
+def test_the_deletion_of_a_dropped_field_does_not_stop_it(copy, data, old, monkeypatch):
+    copy.follow(data)
+    monkeypatch.setattr(maintenance, "convert", lambda *_: None)
+
+    served(edited(OLD, ("street: str", ""), DROP), data, "self.customers.add(Customer('m'))")
+
+    assert copy.step() == ""
+    assert [row[1:] for row in copy.sql("SELECT * FROM customers")] == [
+        (1, "n"),
+        (2, "n"),
+        (3, "m"),
+    ]
+
+
+def test_a_mark_erases_and_outlasts_its_rollback_until_replace(copy, data, old, private):
+    served(old, data, f"self.customers[1].street = {private!r}")
+    copy.follow(data)
+    with serving(edited(OLD, MARK), data) as do:
+        do()
+    served(old, data)
+    copy.catch_up()
+    copy.close()
+    served(old, data, f"self.customers[2].street = {private!r}")
+    copy.once(data)
+
+    assert copy.sql(STREETS) == MASKED
+    assert not copy.has_trace_of(private)
+    copy.once(data, "--replace")
+    assert copy.sql(STREETS) == [(private,)] * 2
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+def test_a_purge_erases_files_and_statistics(copy, data, old, private, is_running):
+    with serving(old, data) as do:
+        do(f"for _ in range(50): self.customers.add(Customer('n', {private!r}))")
+        copy.follow(data)
+        copy.sql("CREATE INDEX mine ON customers (street)", "ANALYZE customers")
+        if not is_running:
+            copy.close()
+        assert copy.has_trace_of(private)
+        do("self.customers.clear()")
+
+        assert "mirrors" in cli("purge", "--target", data, "--yes").output
+        copy.catch_up() if is_running else copy.once(data)
+
+    assert not copy.has_trace_of(private)
+    assert (copy.about("status"), copy.sql(STREETS)) == ("following", [])
+
+
+def test_an_erasure_waits_for_a_reader_while_changes_arrive(copy, data, old, private, monkeypatch):
+    async def keep_the_log(*_):
+        """Only the purge's own entry tells the mirror of it then."""
+
+    monkeypatch.setattr("dengine_sm._admin.purge._delete_up_to", keep_the_log)
+    with serving(old, data) as do:
+        do(f"self.customers[1].street = {private!r}")
+        copy.follow(data)
+        with copy.transaction("SELECT * FROM _mirror"):
+            do("del self.customers[1]")
+            cli("purge", "--target", data, "--yes")
+            assert "transaction" in copy.step()
+            do("self.customers[2].street = 'moved'")
+            assert "to erase old values" in copy.step()
+            assert (copy.about("status"), copy.sql(STREETS)) == ("erasing", [("moved",)])
+            copy.close()
+
+        copy.once(data)
+
+    assert copy.about("status") == "following"
+    assert not copy.has_trace_of(private)
+
+
+@pytest.mark.parametrize("commands", [0, 20])
+def test_a_restored_source_needs_replace(copy, data, old, commands):
+    shutil.copytree(data, backup := data.with_name("backup"))
+    with serving(old, data) as do:
+        for _ in range(8):
+            do("self.customers.clear()")
+        copy.follow(data)
+    shutil.rmtree(data)
+    backup.rename(data)
+
+    with serving(old, data) as do:
+        do(*[""] * commands)
+        with pytest.raises(ConfigError, match=r"as after a restore; .* --replace"):
+            copy.catch_up()
+
+    assert copy.sql(STREETS) == []
+    copy.once(data, "--replace")
+    assert copy.sql(STREETS) == BOTH
+
+
+def test_another_source_is_refused(copy, data, old):
+    copy.once(data)
+    other = shutil.copytree(data, data.with_name("other"))
+
+    assert f"is a mirror of Shop in the directory {data}, not" in copy.once(other, code=3)
+
+
+def test_a_second_mirror_is_refused(copy, data, old):
+    copy.follow(data)
+
+    assert "has another mirror" in copy.once(data, "--replace", code=5)
+
+
+def test_a_table_of_the_user_is_never_replaced(copy, data, old):
+    copy.once(data)
+    copy.sql("CREATE TABLE addresses AS SELECT 7 AS mine")
+    served(program(NEW), data)
+
+    assert "'addresses', which the mirror has not created" in copy.once(data, "--replace", code=3)
+    assert copy.sql("SELECT * FROM addresses") == [(7,)]
+
+
+def test_a_unique_index_in_the_way_is_named(copy, data, old):
+    copy.once(data)
+    copy.sql("CREATE UNIQUE INDEX one_each ON customers (street)")
+    served(old, data, "self.visits = 1; self.customers[2].street = '1 Elm'")
+
+    assert "one_each" in copy.once(data, code=3)
+    assert (copy.sql(STREETS), copy.sql("SELECT value FROM visits")) == (BOTH, [(0,)])
+
+
+def test_a_later_format_is_refused(copy, data, old):
+    copy.once(data)
+    copy.sql("UPDATE _mirror SET format = 'mirror/2'")
+
+    assert "observed ['mirror/2']" in copy.once(data, "--replace", code=4)
+
+
+def test_a_deleted_file_is_written_again(lite, data, old):
+    lite.follow(data)
+    lite.where.unlink()
+    served(old, data)
+
+    lite.catch_up()
+
+    assert lite.sql(STREETS) == BOTH
+    assert {one.stat().st_mode & 0o777 for one in data.parent.glob("copy*")} == {0o600}
+
+
+@pytest.mark.slow
+def test_a_view_on_a_retyped_column_is_named(postgres, data, old):
+    postgres.once(data)
+    postgres.sql("CREATE VIEW mine AS SELECT value FROM visits")
+    served(edited(OLD, WIDEN), data)
+
+    assert f"view {postgres.schema}.mine" in postgres.once(data, code=3)
+    assert postgres.sql("SELECT * FROM mine") == [(0,)]
+
+
+@pytest.mark.slow
+def test_no_foreign_key_deletes_rows_of_the_user(postgres, data, old):
+    postgres.once(data)
+    postgres.sql("CREATE TABLE notes (about bytea REFERENCES customers ON DELETE CASCADE)")
+    postgres.sql("INSERT INTO notes SELECT _id FROM customers")
+    served(old, data, "self.customers[2].street = 'moved'")
+
+    assert "notes_about_fkey" in postgres.once(data, code=3)
+    assert postgres.sql("SELECT count(*) FROM notes") == [(2,)]
+
+
+@pytest.mark.slow
+def test_a_new_column_waits_for_a_reader_without_holding_a_lock(postgres, data, old):
+    postgres.follow(data)
+    served(edited(OLD, ADD), data)
+
+    with postgres.transaction(STREETS) as reader:
+        waiting = f"the transaction of process {reader.info.backend_pid}, to alter a table"
+        assert [postgres.step(), postgres.step()] == [waiting] * 2
+        assert (postgres.about("status"), postgres.sql(STREETS)) == ("copying", BOTH)
+    postgres.catch_up()
+
+    assert postgres.sql("SELECT floor FROM customers") == [(3,)] * 2
