@@ -124,7 +124,7 @@ def test_a_call_that_hangs_is_named_and_the_run_has_a_summary(tmp_path, call):
     assert (finished.returncode, result["verdict"]) == (1, "failed")
     assert finding["what"].startswith(f"{call}() (")
     assert finding["what"] in finished.stdout
-    assert finding["history"] or call == "trim"
+    assert finding["history"]
     assert "1 failed" in finished.stdout.splitlines()[-2]
     assert finished.stdout.endswith(f"verdict: failed ({result['clauses'][0]['clause']})\n")
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
 from dengine_sm._base.codec import decode, encode
+from dengine_sm._base.source_lines import raised_at
 from dengine_sm._loader.structure import check_store
 from dengine_sm.conformance._harness.base_trial import BaseTrial
 from dengine_sm.conformance._harness.findings import Finding, describe_error, expect, require, shown
@@ -93,6 +94,10 @@ class StoreTrial(BaseTrial):
             )
             self.keep([Finding(what, expected, observed, [*map(hide, self.history)])])
         return [*self.findings.values()]
+
+    def _with_history(self, hang: Finding) -> Finding:
+        hide = self.subject.redacted
+        return Finding(hang.what, hang.expected, hide(hang.observed), [*map(hide, self.history)])
 
     async def _run(self, check: Callable[[StoreTrial], Awaitable[None]]) -> None:
         try:
@@ -205,7 +210,7 @@ class StoreClient:
                 outcome = f"raised {type(exc).__name__}"
                 raise
             raise MismatchError(
-                what, f"an answer within {self._trial.timeout_s:g} s", cause
+                what, f"an answer within {self._trial.timeout_s:g} s", cause + raised_at(exc)
             ) from None
         finally:
             if not what.endswith(".close()"):
