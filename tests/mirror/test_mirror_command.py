@@ -120,7 +120,8 @@ def test_names_stay_data(copy, data):
 @pytest.mark.slow
 def test_postgresql_gets_every_value_and_each_change_is_logged_once(postgres, data, caplog):
     head = "from datetime import *\nfrom decimal import Decimal"
-    fields = "a: list[Decimal]; b: list[timedelta]; c: list[tuple[int, float]]; d: list[float]; e: list[str]"
+    fields = "a: list[Decimal]; b: list[timedelta]; c: list[tuple[int, float]]"
+    fields += "; d: list[float]; e: list[str]"
     values = """
 self.a = [Decimal("1E+200000"), Decimal("1E-20000"), Decimal("1.10")]
 self.b = [timedelta.max, timedelta.min, -timedelta(40_000, 1, 1)]
