@@ -49,6 +49,7 @@ PARTS = {
     "each_write": ("SNAP-1", _run("each_write_beside_a_view", past)),
     "paused_reads": ("READ-1", _run("paused_reads", races)),
     "paused_writes": ("READ-1", _run("paused_writes", races)),
+    "paused_flushes": ("READ-1", _run("paused_flushes", races)),
     "edges": ("READ-3", _run("edges")),
     "ranges": ("READ-2", _run("ranges")),
     "old_views": ("SNAP-1", _run("old_views")),
@@ -434,6 +435,13 @@ class BindsViewsToTheirThread(DictEngine):
 
         def close(self):
             require(self.thread is threading.current_thread())
+
+
+@found_by("paused_flushes")
+class HidesItsRowsDuringAFlush(DictEngine):
+    def flush(self):
+        buffer, self.rows = self.rows, {}
+        self.rows = buffer.copy()
 
 
 @found_by("concurrent_writes")

@@ -84,7 +84,8 @@ class Bank(BaseStateMachine):
         return self.state
 
     def dump(self):
-        return json.dumps([attrs.astuple(self.last_applied()), self.opened, self.now()[1]])
+        last, accounts = self.now()
+        return json.dumps([attrs.astuple(last), self.opened, accounts])
 
     def restore(self, text):
         last, self.opened, accounts = json.loads(text)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
-from itertools import chain, cycle
+from itertools import chain, cycle, product
 from pathlib import Path
 
 from dengine_sm.conformance._checks import size_checks
@@ -13,19 +13,19 @@ from dengine_sm.conformance._engine import faults as engine_faults
 from dengine_sm.conformance._faults import kills
 from dengine_sm.conformance._faults.aimed_kills import aimed_kills
 from dengine_sm.conformance._faults.full_disk import SIZES, FullDiskOutcome, fill_disk
-from dengine_sm.conformance._faults.kills import ReturnedCall, with_calls, work
+from dengine_sm.conformance._faults.kills import Call, ReturnedCall, flush_beside, with_calls, work
 from dengine_sm.conformance._faults.power_loss import fail_power
 from dengine_sm.conformance._subject.case import Case, Chunks
 from dengine_sm.conformance._subject.driver import Driver, Reads
 from dengine_sm.conformance._subject.example_commands import at_once, in_chunks_of
-from dengine_sm.conformance._subject.large_states import noise
+from dengine_sm.conformance._subject.large_states import keys_in, noise
 from dengine_sm.conformance._subject.shared_histories import (
     changes,
     item_reads,
     long_fields,
     long_texts,
 )
-from dengine_sm.conformance._subject.subject import Subject
+from dengine_sm.conformance._subject.subject import Subject, key_reads
 from dengine_sm.conformance._subject.trial import Trial, check
 from dengine_sm.contract import LogId, Survives
 from dengine_sm.errors import StorageError
@@ -59,50 +59,48 @@ class CrashChecks:
         if not (trial.findings or trial.has_engine):
             _kill_in(trial, *_long_history(trial))
         with trial.case(trial.sample(400)) as case:
-            for directory, _ in _kills(trial, case):
-                _expect_recovered(case, directory, LogId.ZERO)
+            for directory, durable in _kills(trial, case):
+                _expect_recovered(case, directory, durable, "CRASH-2")
 
     @check("CRASH-2", needs=Survives.KILL)
     def test_crash_2_a_killed_machine_keeps_what_was_flushed(self, trial: Trial) -> None:
-        """Kill processes at random instants; compare `last_applied()` with the latest `flush`.
+        """Kill processes after `flush` and `stop`; nothing from before these may be lost.
 
-        The same holds for `flush_async`, `save_hard_state` and both `persist_` methods. Another
-        thread flushes while chunks are applied. Kills also follow commands with unusual texts, and
-        a `flush` after over a thousand chunks.
+        The same holds for `flush_async`, `save_hard_state` and both `persist_` methods. Kills also
+        follow commands with unusual texts, a `flush` after over a thousand chunks, and commands
+        that reach rare lines of your code. A `flush` in another thread is paused at its calls while
+        a chunk is applied, and the reverse.
         """
         with trial.case(trial.sample(400)) as case:
-            for directory, durable in _kills(trial, case):
-                driver = case.open(directory)
-                _expect_kept(case, durable, driver.last_applied())
-                driver.stop()
-            for name in ["flush", *case.open(start=False).own_flushes()]:
-                directory = trial.directory()
-                process = trial.spawn(work, directory, with_calls(case.chunks, ["flush", name]))
-                *_, step = process
-                process.wait()
-                case.history = [str(step), "the process is killed"]
-                _expect_recovered(case, directory, step.last_applied)
+            for name in ["flush", "stop", *case.open(start=False).own_flushes()]:
+                case.history = [f"{name}(), after the second chunk"]
+                _crash_after(case, with_calls(case.chunks, ["flush", name]), Survives.KILL)
         size_checks.kill_after_many_chunks(trial)
         size_checks.kill_after_odd_texts(trial)
+        _crash_after_overlaps(trial, Survives.KILL)
 
     @check("CRASH-3", needs=Survives.POWER_LOSS)
     def test_crash_3_a_power_failure_is_as_a_kill(self, trial: Trial) -> None:
         """Start on what is left if the power fails at each sync.
 
         The power also fails while a state of hundreds of items is flushed, which may compact a
-        journal. In `standard`, it fails at the first 30 syncs near which a history of megabytes
-        adds, renames or deletes a file. A machine may refuse to open after a power failure before
-        its first `flush` or `stop` has returned. The check needs `strace`.
+        journal. In a history of megabytes, it fails in and after the first chunk that changes the
+        files in each new way, as a rollover does. It also fails after the rare commands and the
+        paused calls of CRASH-2. A machine may refuse to open after a power failure before its first
+        `flush` or `stop` has returned. The check needs `strace`.
         """
         with trial.case(trial.sample(trial.effort(30, 200, 2000))) as case:
             _expect_power_failures(case, cycle(_BETWEEN))
-        # Long chunks make a journal large enough to be compacted.
-        with trial.case(trial.large_sample(800)) as case:
-            names = [*case.open(start=False).own_flushes(), *["flush"] * 3]
-            _expect_power_failures(case, names)
-        if trial.profile != "quick" and not (trial.findings or trial.logs_effects):
+        if not trial.is_only_an_engine:  # for an engine, the long history is enough
+            with trial.case(trial.large_sample(800)) as case:
+                names = [*case.open(start=False).own_flushes(), *["flush"] * 3]
+                _expect_power_failures(case, names)
+        if not (trial.findings or trial.logs_effects):
             with trial.case(*_long_history(trial)) as case:
-                _expect_power_failures(case, _rare_flushes(case), trial.effort(0, 30, 200))
+                few = ["flush" * (at in (15, 63)) for at in range(len(case.chunks) - 1)]
+                after = [*few, "flush"] if trial.profile == "quick" else _rare_flushes(case)
+                _expect_power_failures(case, after, trial.effort(20, 120, 800))
+        _crash_after_overlaps(trial, Survives.POWER_LOSS)
 
     @check("CRASH-4", needs=Survives.KILL)
     def test_crash_4_a_full_disk_is_reported(self, trial: Trial) -> None:
@@ -168,6 +166,55 @@ def _kill_in(trial: Trial, history: Chunks, reads: Reads) -> None:
             case.close(driver)
 
 
+def crash_after_last_command(fault: Survives, case: Case) -> None:
+    """Flush before and after the last chunk, so that only its own code can make it durable."""
+    case.reads = key_reads(keys_in(case.chunks[-1].payloads))
+    calls = with_calls(case.chunks, [""] * (len(case.chunks) - 2) + ["flush"] * 2)
+    case.history = ["flush(), before and after the last chunk"]
+    _crash_after(case, calls, fault)
+
+
+def _crash_after_overlaps(trial: Trial, fault: Survives) -> None:
+    """Pause a flush during a chunk, and the reverse; crash at once, or after one more flush."""
+    if trial.findings:
+        return
+    entries = [*chain.from_iterable(trial.large_sample(40))]
+    with trial.case([entries[:-39], *zip(entries[-39:])], item_reads(trial, 40)) as case:
+        earlier, later = case.chunks[:-39], case.chunks[-39:]
+        pauses: list[tuple[str, int | None]] = []
+        for paused in "flush", "apply_chunk":
+            (driver := case.open()).apply_all(earlier)
+            # A flush that calls nothing has at most two steps, its beginning and its end.
+            if (steps := flush_beside(driver, later, paused, 0)) <= 2:
+                break
+            few = 3 if paused == "flush" or not trial.is_only_an_engine else 1
+            gap = 1 + steps // trial.if_fast(trial.effort(few, 30, 300))
+            # At step 0 the calls do not overlap, so a mistake that needs no race is shown without.
+            pauses += product([paused], [0, None, *range(gap // 2 + 1, steps, gap)][bool(pauses) :])
+        # Only the worst fault that the machine survives needs to follow the second flush.
+        endings = [0] * (fault is Survives.KILL) + [1] * (fault is trial.subject.survives)
+        for (paused, step), flushes in product(pauses, endings):
+            how = f"{paused}() is paused at {f'step {step}' if step else 'each step'} for the other"
+            line = f"flush() and apply_chunk() of a later chunk: {'in turn' if step == 0 else how}"
+            case.history = [line, *["flush()"] * flushes]
+            calls = [*with_calls(earlier, cycle([""])), ("flush_beside", later, paused, step)]
+            _crash_after(case, calls + [("flush",)] * flushes, fault)
+            if case.findings:
+                break
+
+
+def _crash_after(case: Case, calls: list[Call], fault: Survives) -> None:
+    """Make calls in another process, which a kill or a power failure then ends; check the state."""
+    if fault is Survives.POWER_LOSS:
+        ((event, directory, steps),) = fail_power(case.trial, calls, 0)
+    else:
+        process = case.trial.spawn(work, directory := case.trial.directory(), calls)
+        event, steps = "the process is killed", [*process]
+        process.wait()
+    case.history.append(event)
+    case.close(_expect_recovered(case, directory, _durable(steps)))
+
+
 def _fill_disks(trial: Trial) -> None:
     # A node writes thousands of rows at once, so one case has two very large chunks. The disk is
     # full for the second.
@@ -192,7 +239,7 @@ def _fill_disk(size: float, case: Case) -> None:
     case.expect("last_applied() after the rest", case.last_id, last)
 
 
-def _expect_power_failures(case: Case, after: Iterable[str], most: int = 0) -> None:
+def _expect_power_failures(case: Case, after: Iterable[str], most: int | None = None) -> None:
     for event, directory, steps in fail_power(case.trial, with_calls(case.chunks, after), most):
         case.history = [*map(str, steps), event]
         try:

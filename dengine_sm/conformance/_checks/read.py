@@ -40,6 +40,7 @@ class ReadChecks:
         run_on_engine(trial, operations.other_threads)
         run_on_engine(trial, races.paused_reads)
         run_on_engine(trial, races.paused_writes)
+        run_on_engine(trial, races.paused_flushes)
         run_on_engine(trial, operations.concurrent_writes)
         if trial.findings:
             return

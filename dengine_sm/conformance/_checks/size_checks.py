@@ -2,24 +2,22 @@
 
 from __future__ import annotations
 
-import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from itertools import chain, islice
 from pathlib import Path
 
 from dengine_sm.conformance._commands.mutations import with_odd_texts
+from dengine_sm.conformance._faults.kills import flush_beside
 from dengine_sm.conformance._subject.case import Case, Chunks
 from dengine_sm.conformance._subject.divergence import run_on_replicas
 from dengine_sm.conformance._subject.driver import Driver, Reads
 from dengine_sm.conformance._subject.example_commands import at_once
 from dengine_sm.conformance._subject.large_states import REMEDY, Growth, other_growths
-from dengine_sm.conformance._subject.observers import in_threads, stumbling
 from dengine_sm.conformance._subject.replicas import Replicas
 from dengine_sm.conformance._subject.shared_histories import changes, item_reads
 from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.conformance._subject.trial import Trial
-from dengine_sm.contract import Entry
 from dengine_sm.entries import EntryBlock
 
 _USUAL = 100
@@ -211,16 +209,10 @@ def _kill_after(trial: Trial, history: Chunks, what: str) -> None:
     trial.attempt(run, history, reads=item_reads(trial, _count(trial)))
 
 
-def _apply_and_flush(
-    subject: Subject, directory: Path, chunks: Sequence[Sequence[Entry]]
-) -> Iterator[None]:
-    driver = subject.open(directory)
-
-    def flush_until(has_ended: threading.Event) -> None:
-        while not has_ended.wait(0.005):
-            driver.machine.flush()
-
-    with in_threads(stumbling(flush_until)):  # a compaction must not lose concurrent chunks
-        driver.apply_all(chunks)
+def _apply_and_flush(subject: Subject, directory: Path, chunks: list[EntryBlock]) -> Iterator[None]:
+    driver, rest = subject.open(directory), iter(chunks)
+    for chunk in rest:  # a flush that compacts a long journal must not lose concurrent chunks
+        driver.apply(chunk)
+        flush_beside(driver, rest, "flush", None, 1 + len(chunks) // 80)
     driver.flush()
     yield

@@ -1,4 +1,4 @@
-"""Pauses an engine's read at each of its steps during a write, and the reverse (READ-1)."""
+"""Pauses an engine's reads, writes and flushes at their steps, within each other (READ-1)."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
 from itertools import product
+from typing import Any
 
 from dengine_sm._base.source_lines import defined_at
+from dengine_sm.conformance._engine.writes import longest_value
 from dengine_sm.conformance._harness.overlap import overlap
 from dengine_sm.conformance._subject.observers import Meanwhile, has_other_threads, read_beside
 from dengine_sm.conformance._subject.trial import Trial
@@ -82,13 +84,30 @@ def paused_writes(trial: Trial, engine: ModelledEngine) -> None:
             _race(engine, thread, _get_and_view, rows, None)
 
 
+def paused_flushes(trial: Trial, engine: ModelledEngine) -> None:
+    """Overlap flushes with reads, and with writes that are large enough to begin a new file."""
+    if getattr(engine.engine.flush, "__func__", None) is Engine.flush:
+        return
+    keys, flush, value = [b"a 1", b"a 2"], engine.flush, trial.rng.randbytes(longest_value(trial))
+    writes = map(engine.write, [{b"large": value}] * trial.if_fast(12))
+    read, write = partial(engine.compare, keys), partial(next, writes, None)
+    races: list[Any] = [(read, step, flush) for step in range(2, trial.effort(8, 60, 300))]
+    with ThreadPoolExecutor(1) as thread:
+        for paused, step, meanwhile in [*races, (flush, None, read), (flush, None, write)]:
+            engine.write(dict.fromkeys(keys, trial.rng.randbytes(8)))
+            if has_other_threads():
+                engine.note(Meanwhile("the next flush(), during the calls next to it"))
+            overlap(thread, paused, step if has_other_threads() else 0, meanwhile)
+            read()
+
+
 def _race(
     engine: ModelledEngine, thread: Executor, read: _Read, rows: Changes, step: int | None
 ) -> int:
     """Overlap a write and a read of its first two rows; return the steps of the paused call.
 
     The read is paused at `step`; with None, the write is paused at every step. Without other
-    threads, the write follows the read, and the result is 0.
+    threads, the write is made between two reads and under an open view, and the result is 0.
     """
     keys, steps = [*rows][:2], 0
     allowed = [[*map(of.get, keys)] for of in (engine.rows, rows)]
@@ -101,7 +120,11 @@ def _race(
     if not has_other_threads():
         engine.note(f"a read of {keys[0]!r} with {names[read]}")
         reading()
-        engine.write(rows)
+        with engine.view() as view:
+            engine.write(rows)
+            view.get(keys)
+            view.scan(keys[0], keys[-1] + b"\0")
+        reading()
     elif step is None:
         engine.note(Meanwhile(f"{keys[0]!r} is read with {names[read]} during the next write"))
         steps = overlap(thread, partial(engine.write, rows), step, reading)[1]

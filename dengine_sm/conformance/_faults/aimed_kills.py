@@ -73,17 +73,20 @@ def _work_s() -> float:
     return process_time() + monotonic() / 6
 
 
-def _files(directory: Path | str) -> _Files:
+def files_in(directory: Path | str) -> _Files:
+    """Return the present state of the files below a directory."""
     files: _Files = {}
     with suppress(OSError):  # another thread has removed a file
         for one in [*os.scandir(directory)]:
             stat = one.stat(follow_symlinks=False)
             own = {one.path: (stat.st_ino, stat.st_size, stat.st_mtime_ns)}
-            files |= _files(one.path) if one.is_dir(follow_symlinks=False) else own
+            files |= files_in(one.path) if one.is_dir(follow_symlinks=False) else own
     return files
 
 
-def _effect(before: _Files, after: _Files) -> _Effect:
+def effect_on(before: _Files, after: _Files) -> _Effect:
+    """Return what has happened between two results of `files_in`."""
+
     def change(path: str) -> str:
         if not ((old := before.get(path)) and (new := after.get(path))):
             return "deleted" if old else "created"
@@ -101,13 +104,13 @@ def _survey(
     These are the first, the third and the last call with each effect. Effects that destroy
     something come first, except those of a restart, whose many steps would use up the kills.
     """
-    owner, files, spent_s = opener(subject, directory), _files(directory), 0.0
+    owner, files, spent_s = opener(subject, directory), files_in(directory), 0.0
     by_effect: dict[_Effect, list[tuple[int, float]]] = defaultdict(list)
     for at, call in enumerate(calls):
         began_s = _work_s()
         make(owner, directory, *call)
         spent_s += _work_s() - began_s
-        if effect := _effect(files, files := _files(directory)):
+        if effect := effect_on(files, files := files_in(directory)):
             by_effect[effect].append((at, spent_s))
         if spent_s > most_s or len(files) > _MOST_FILES:
             break
@@ -135,7 +138,7 @@ def _die(
                 return
             with lock:  # no other thread may begin its next change before the exit
                 # The many writes that fill one file count as a few changes.
-                if effect := _effect(files, files := _files(directory)):
+                if effect := effect_on(files, files := files_in(directory)):
                     effects[effect] = min(effects[effect] + 1, _MOST_REPEATS)
                 if effects.total() >= changes:
                     os._exit(1)  # a child of the plugin must not seem to have finished
@@ -151,7 +154,7 @@ def _die(
     for call in calls[:-1]:
         make(owner, directory, *call)
     sys.addaudithook(watch_its_thread)
-    files = _files(directory)  # from here on, this thread is watched
+    files = files_in(directory)  # from here on, this thread is watched
     make(owner, directory, *calls[-1])
     sys.setprofile(None)
     yield True

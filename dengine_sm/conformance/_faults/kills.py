@@ -5,7 +5,8 @@ from __future__ import annotations
 import random
 import tempfile
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from itertools import dropwhile, islice
 from pathlib import Path
 from typing import Any
@@ -13,13 +14,16 @@ from typing import Any
 import attrs
 
 from dengine_sm.conformance._harness.fork_server import Process
+from dengine_sm.conformance._harness.overlap import overlap
 from dengine_sm.conformance._subject.driver import Driver
 from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 
 Call = tuple[Any, ...]
-"""The name of a method of a `Driver` or of a `ModelledEngine`, followed by its arguments."""
+"""The name of a method of a `Driver` or of a `ModelledEngine`, or `flush_beside`, followed by its
+arguments.
+"""
 METHODS = {"apply": "apply_chunk", "snapshot": "generate_snapshot_data", "reopen": "close and open"}
 """The plugin's methods for those calls that have another name."""
 _RUNNING: list[Driver] = []
@@ -41,7 +45,7 @@ class ReturnedCall:
     @property
     def is_durable(self) -> bool:
         """Whether the call promises that everything applied is kept."""
-        return self.call in (*Driver.FLUSHES, "stop")
+        return self.call in (*Driver.FLUSHES, "flush_beside", "stop")
 
 
 def with_calls(chunks: Iterable[EntryBlock], after: Iterable[str]) -> list[Call]:
@@ -52,21 +56,38 @@ def with_calls(chunks: Iterable[EntryBlock], after: Iterable[str]) -> list[Call]
     return calls
 
 
+def flush_beside(
+    driver: Driver, chunks: Iterable[EntryBlock], paused: str, step: int | None, each: int = 1
+) -> int:
+    """Flush in another thread while the next `each` chunks are applied, as `overlap` does.
+
+    `paused` is "flush" or "apply_chunk". Return the number of steps of that call.
+    """
+    rest, is_apply = iter(chunks), paused != "flush"
+    calls = [driver.machine.flush, lambda: driver.apply_all(islice(rest, each))]
+    with ThreadPoolExecutor(1) as thread:
+        return overlap(thread, calls[is_apply], step, calls[not is_apply], pauses_here=is_apply)[1]
+
+
 def make(owner: Any, directory: Path, name: str, *arguments: Any) -> None:
     """Make a call of the `Driver` or the `ModelledEngine` of a directory."""
     if name == "snapshot":
         arguments = (Path(tempfile.mkdtemp(dir=directory.parent), name),)
-    owner.flush(name) if name in Driver.FLUSHES[1:] else getattr(owner, name)(*arguments)
+    if name == "flush_beside":
+        flush_beside(owner, *arguments)
+    else:
+        owner.flush(name) if name in Driver.FLUSHES[1:] else getattr(owner, name)(*arguments)
 
 
-def work(subject: Subject, directory: Path, calls: Sequence[Call]) -> Iterator[ReturnedCall]:
+def work(subject: Subject, directory: Path, calls: Iterable[Call]) -> Iterator[ReturnedCall]:
     """Make the calls from the first chunk that the machine lacks, and yield each that returns."""
     _RUNNING.append(driver := subject.open(directory))
     first = last = driver.last_applied()
     yield ReturnedCall("start", first)
     for call in dropwhile(lambda one: one[0] != "apply" or one[1].last_id <= first, calls):
         make(driver, directory, *call)
-        last = last if call == ("stop",) else driver.last_applied()
+        # A flush promises nothing for the chunks beside it.
+        last = last if call[0] in ("stop", "flush_beside") else driver.last_applied()
         yield ReturnedCall(METHODS.get(call[0]) or call[0], last)
 
 

@@ -7,7 +7,6 @@ O_SYNC counts as durable from the next sync of its file on.
 
 from __future__ import annotations
 
-import math
 import os
 import random
 import re
@@ -15,7 +14,6 @@ import signal
 import stat
 import subprocess
 import time
-from collections import deque
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from itertools import takewhile
@@ -24,6 +22,7 @@ from typing import IO
 
 from dengine_sm._base.platform import IS_LINUX, allow_tracing
 from dengine_sm._base.processes import thread_ids
+from dengine_sm.conformance._faults.aimed_kills import effect_on, files_in
 from dengine_sm.conformance._faults.kills import Call, ReturnedCall, work
 from dengine_sm.conformance._harness.skips import not_tested
 from dengine_sm.conformance._subject.subject import Subject
@@ -66,6 +65,16 @@ class _Disk:
         elif path.exists():
             self._contents[self._inode(path)] = path.read_bytes()
 
+    def unsynced(self) -> str:
+        """Name the first files and directories that have changed since their last sync."""
+        names = [
+            f"the {'directory' if path.is_dir() else 'file'} {path.name}"
+            for path in [self._root, *sorted(self._root.rglob("*"))]
+            if (path.is_dir() and self._names.get(self._inode(path), {}) != self._entries(path))
+            or (path.is_file() and self._contents.get(self._inode(path), b"") != path.read_bytes())
+        ]
+        return f"; not synced: {', '.join(names[:5])}" if names else ""
+
     def leave(self, target: Path, rng: random.Random | None = None) -> Path:
         """Write the files that a power failure would leave into `target`, and return `target`.
 
@@ -104,13 +113,13 @@ def _mix(durable: bytes, present: bytes, rng: random.Random) -> bytes:
 
 
 def fail_power(
-    trial: Trial, calls: list[Call], most: int = 0
+    trial: Trial, calls: list[Call], most: int | None = None
 ) -> Iterator[tuple[str, Path, list[ReturnedCall]]]:
-    """Make the calls in another process, and let the power fail at each sync.
+    """Make the calls in another process, and let the power fail at each sync and at the end.
 
-    With `most`, it fails at no more than that many syncs, and only at those that closely follow a
-    new, renamed or deleted file. The syncs of a long history are too many to try them all. Such a
-    history also ends after a fifth as many seconds of processor time.
+    The syncs of a long history are too many to try them all. With `most`, the power fails at no
+    more than that many: the first sync after each flush, and those that follow a new kind of change
+    of the files. Such a history also ends after a twelfth as many seconds of processor time.
 
     Yields:
         A description of the failure, a directory with the files that it leaves, and the flushes and
@@ -120,25 +129,30 @@ def fail_power(
         not_tested("syncs are followed with strace", "run the kit on Linux")
     directory = Path(os.path.realpath(trial.directory())) / "state"
     directory.mkdir()
-    process = trial.spawn(_work_traced, directory, calls, most / 5 or math.inf)
+    process = trial.spawn(_work_traced, directory, calls, most_s := (most or 0) / 12)
     next(process)
     with closing(_Disk(directory)) as disk, _trace(process.pid) as log:
         steps: list[ReturnedCall] = []
-        listings, failures = deque[object](maxlen=4), 0
+        files, seen, failures = files_in(directory), set[object](), 0
+        effects, until_s = tuple[object, ...](), time.process_time() + 2 * most_s
         try:
             for path in _syncs(log, process.pid):
-                steps += process.available()
-                listings.append(frozenset((at, at.lstat().st_ino) for at in directory.rglob("*")))
-                is_tried = not most or len({*listings}) > 1
-                if 0 < most < (failures := failures + is_tried):
+                steps += (returned := process.available())
+                # A change may do harm only once the next sync has made it durable.
+                effects = (*effects[-1:], effect_on(files, files := files_in(directory)))
+                is_new = most is None or (steps and effects not in seen)
+                seen.add(effects if steps else ())  # a short history covers the first start
+                failures += bool(rngs := [None, trial.rng] if is_new else [None] * bool(returned))
+                if most and (failures > most or time.process_time() > until_s):
                     return
-                for rng in (None, trial.rng) if is_tried else ():
+                for rng in () if most == 0 else rngs:
                     left = trial.directory() / "state"
-                    yield f"power fails while {path.name} is synced", disk.leave(left, rng), steps
+                    event = f"power fails while {path.name} is synced{disk.unsynced()}"
+                    yield event, disk.leave(left, rng), steps
                     trial.retire_copy(left)
                 disk.sync(path)
             steps += process.available()
-            yield "power fails", disk.leave(trial.directory() / "state"), steps
+            yield f"power fails{disk.unsynced()}", disk.leave(trial.directory() / "state"), steps
         finally:
             process.kill()
 
@@ -154,9 +168,25 @@ def _work_traced(
     yield None
     while not signals:
         time.sleep(0.001)
-    steps = takewhile(lambda _: time.process_time() < most_s, work(subject, directory, calls))
+    steps = work(subject, directory, _with_flushes(directory, calls, most_s) if most_s else calls)
     # The kit reads only at a sync, so a message for each of a thousand chunks would fill the pipe.
     yield from (one for one in steps if one.is_durable)
+
+
+def _with_flushes(directory: Path, calls: list[Call], most_s: float) -> Iterator[Call]:
+    """Yield the calls, and a flush after each chunk that changes the files in a new way.
+
+    A rollover that omits a sync breaks a promise only if a flush follows it, and a later compaction
+    hides the mistake. The next chunk is flushed too, since it may be the first in a new file.
+    """
+    files, seen, flushes = files_in(directory), set[object](), 0
+    for call in takewhile(lambda _: time.process_time() < most_s, calls):
+        yield call
+        effect = effect_on(files, files := files_in(directory))
+        if call[0] == "apply" and (flushes := flushes - 1 if effect in seen else 2) > 0:
+            seen.add(effect)
+            yield ("flush",)
+            files = files_in(directory)
 
 
 @contextmanager

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import re
 import sys
 import threading
 from collections import Counter
 from collections.abc import Callable
-from concurrent.futures import Executor
+from concurrent.futures import Executor, ThreadPoolExecutor
 from queue import SimpleQueue
 from types import FrameType
-from typing import TypeVar
+from typing import Any, TypeVar
+from unittest import mock
+
+from dengine_sm._base.frames import module_of
 
 T = TypeVar("T")
 
@@ -17,55 +21,85 @@ _WAITS, _WAIT_S = 10, 0.001
 """A paused call waits this often for the other call, which may need a lock that the paused call
 holds. Several short waits, unlike a long one, do not all pass while the process gets no CPU.
 """
+_UNLOCKS = "release", "__exit__"
+"""After these native methods, a paused call waits again, so that the other gets the lock."""
+_STANDARD = "asyncio|concurrent|contextlib|functools|inspect|pathlib|selectors|threading|_weak.*"
+_PLUMBING = re.compile(rf"({_STANDARD}|dengine_sm(?!\.storage\._memory))\b")
+"""The modules whose many inner calls would hide the few steps of the plugin."""
 
 
 def overlap(
-    thread: Executor, paused: Callable[[], T], step: int | None, meanwhile: Callable[[], object]
+    thread: Executor,
+    paused: Callable[[], T],
+    step: int | None,
+    meanwhile: Callable[[], object],
+    *,
+    pauses_here: bool = False,
 ) -> tuple[T, int]:
     """Run `paused` in another thread, and stop it at one of its steps while `meanwhile` runs.
 
-    A step is a call or a return within `paused`, counted from 1. In a loop, only the 1st, 2nd, 4th,
-    8th and so on of the passes count. If `paused` ends before that step, `meanwhile` runs after it.
-    If `step` is None, `meanwhile` runs at every step, unless its previous run is still waiting.
+    A step is a call or a return within `paused` or its jobs in thread pools, counted from 1. In a
+    loop, only the 1st, 2nd, 4th, 8th and so on of the passes count. If `paused` has no such step,
+    `meanwhile` runs after it. If `step` is None, `meanwhile` runs at every step, unless its
+    previous run is still waiting.
+
+    With `pauses_here`, the two calls swap their threads. A machine may rely on getting all chunks
+    in one thread.
 
     Returns:
         The result of `paused`, and the number of its steps.
     """
     stops, has_begun, is_idle = SimpleQueue[bool](), threading.Semaphore(0), threading.Event()
     passes: Counter[object] = Counter()
-    steps, has_run = 0, False
+    steps, results, submit = 0, list[T](), ThreadPoolExecutor.submit
 
-    def count(frame: FrameType, event: str, _: object) -> None:
+    def count(frame: FrameType, event: str, function: object) -> None:
         nonlocal steps
-        passes[place := (frame.f_code, frame.f_lasti, event)] += 1
-        if (
-            passes[place].bit_count() == 1
-            and step in (steps := steps + 1, None)
-            and is_idle.is_set()
-        ):
+        caller = frame if event.startswith("c_") else frame.f_back or frame
+        passes[place := (frame.f_code, frame.f_lasti, caller.f_lasti, event)] += 1
+        is_plumbing = _PLUMBING.match(module_of(frame)) and _PLUMBING.match(module_of(caller))
+        if is_plumbing or passes[place].bit_count() > 1:
+            return
+        if step in (steps := steps + 1, None) and is_idle.is_set():
             is_idle.clear()
             stops.put(True)
             has_begun.acquire()
-            any(is_idle.wait(_WAIT_S) for _ in range(_WAITS))
+        elif event != "c_return" or getattr(function, "__name__", "") not in _UNLOCKS:
+            return
+        any(is_idle.wait(_WAIT_S) for _ in range(_WAITS))
 
-    def run() -> T:
+    def watched(call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         sys.setprofile(count)
         try:
-            return paused()
+            return call(*args, **kwargs)
         finally:
             sys.setprofile(None)
+
+    def submit_watched(pool: ThreadPoolExecutor, /, *job: Any, **kwargs: Any) -> object:
+        return submit(pool, *[watched] * (sys.getprofile() is count), *job, **kwargs)
+
+    def run() -> None:
+        try:
+            with mock.patch.object(ThreadPoolExecutor, "submit", submit_watched):
+                results.append(watched(paused))
+        finally:
             stops.put(False)
 
-    is_idle.set()
-    running = thread.submit(run)
-    try:
-        while stops.get():
-            has_begun.release()
+    def interrupt() -> None:
+        has_run = False
+        try:
+            while stops.get():
+                has_begun.release()
+                meanwhile()
+                has_run = True
+                is_idle.set()
+        finally:
+            has_begun.release()  # after a KeyboardInterrupt, `paused` must not wait for ever
+        if not has_run:
             meanwhile()
-            has_run = True
-            is_idle.set()
-    finally:
-        has_begun.release()  # after a KeyboardInterrupt, the other thread must not wait for ever
-    if not has_run:
-        meanwhile()
-    return running.result(), steps
+
+    is_idle.set()
+    running = thread.submit(interrupt if pauses_here else run)
+    run() if pauses_here else interrupt()
+    running.result()
+    return results[0], steps

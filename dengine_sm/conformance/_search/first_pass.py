@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
+from itertools import product
 from typing import Any
 
 import attrs
+import pytest
 
 from dengine_sm._base.source_lines import defined_at
 from dengine_sm._simple.adapter import Adapter
+from dengine_sm.conformance._checks.crash import crash_after_last_command
 from dengine_sm.conformance._checks.each_command import snapshot_before_last_command
 from dengine_sm.conformance._engine.operations import run_scenarios
 from dengine_sm.conformance._harness.findings import CLAUSES, Finding, describe_error, differ, shown
@@ -23,12 +27,13 @@ from dengine_sm.conformance._search.diagnosis import (
 )
 from dengine_sm.conformance._search.guided import GuidedSearch
 from dengine_sm.conformance._search.histories import Histories, History
-from dengine_sm.conformance._subject.case import Case
+from dengine_sm.conformance._subject.case import Case, Chunks
 from dengine_sm.conformance._subject.driver import Driver
 from dengine_sm.conformance._subject.replicas import lost_attributes
 from dengine_sm.conformance._subject.subject import query_reads
 from dengine_sm.conformance._subject.tally import Tally
 from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.contract import Survives
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import QueryError
 
@@ -112,10 +117,22 @@ class FirstPass:
             )
             return None
         # The library saves a class with four methods between two chunks.
-        if "SNAP-1" not in self._clauses or isinstance(self._trial.unstarted, Adapter):
-            return None
-        found = snapshot_before_last_command(self._trial, search.rare_commands())
-        return found and attrs.evolve(found, clause="SNAP-1")
+        is_plain = isinstance(self._trial.unstarted, Adapter)
+        return None if is_plain else self._with_faults([*search.rare_commands()])
+
+    def _with_faults(self, histories: Chunks) -> Finding | None:
+        """Let the last command of each history meet a snapshot, a kill and a power failure."""
+        trial, faults = self._trial, {"CRASH-2": Survives.KILL, "CRASH-3": Survives.POWER_LOSS}
+        if "SNAP-1" in self._clauses and (found := snapshot_before_last_command(trial, histories)):
+            return attrs.evolve(found, clause="SNAP-1")
+        for clause, log in product(faults, histories[: trial.effort(8, 40, 400)]):
+            is_bound = trial.subject.survives in (faults[clause], Survives.POWER_LOSS)
+            if is_bound and clause in self._clauses:
+                with suppress(pytest.skip.Exception):  # the clause's check says what is missing
+                    trial.attempt(partial(crash_after_last_command, faults[clause]), [*zip(log)])
+                for found in trial.findings.values():
+                    return attrs.evolve(found, clause=clause)
+        return None
 
     def _test(
         self, history: History, shrink: Callable[[Callable[..., bool]], History] | None = None

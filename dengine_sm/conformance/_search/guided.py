@@ -6,9 +6,10 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from functools import partial
-from itertools import pairwise
+from itertools import chain, pairwise
 from random import Random
 from time import process_time
+from typing import Any
 
 import attrs
 
@@ -33,7 +34,7 @@ _MOST_S = 15, 100, 3600
 less, unless a command does much work in native code, which the probes do not count.
 """
 
-_Key = tuple[tuple[Hashable, ...], str, int]
+_Key = tuple[tuple[Any, ...], str, int]
 """A path, which begins with whether its step was accepted, and the name and value of a context."""
 
 
@@ -97,12 +98,16 @@ class GuidedSearch:
         """Yield each run, with its history if that is suspicious or new, and needs all tests."""
         budget, spent, spent_on_long, sampled = self._budget(), 0.0, 0.0, 0.0
         until_s = process_time() + self._trial.effort(*_MOST_S)
-        while self._steps and spent < budget:
+        # Reloads use up the budget of a full machine in a few runs, so some without them follow.
+        more = 0 if isinstance(self._trial.unstarted, Adapter) else self._trial.if_fast(25)
+        while self._steps and (spent < budget or (more := more - 1) >= 0):
             run = Run(self._trial, is_watchful=self._rng.random() < 0.3, until_s=until_s)
             is_long = spent > budget / 5 and spent_on_long < _SHARE_OF_LONG * spent
-            plan = (
-                self._plan(run, is_long) if spent > min(budget / 5, 5000) else self._in_order(run)
-            )
+            is_early = spent <= min(budget / 5, 5000)
+            plan = self._in_order(run) if is_early else self._plan(run, is_long)
+            if spent >= budget:
+                steps = self._parent()[:_SHORT]
+                plan = chain(steps, steps[-1:] * 11, self._more(15, -1, run))
             restarts = self._trial.subject.is_durable and self._rng.random() < 0.5
             run.follow(plan, restarts=restarts, elsewhere=self._rng.random() < 0.15)
             if process_time() > until_s and not run.is_suspicious:
@@ -143,15 +148,17 @@ class GuidedSearch:
     def rare_commands(self) -> Iterator[list[tuple[bytes, int]]]:
         """Yield the kept histories that end with an accepted command, each command with its wait.
 
-        The shortest history of each path comes first, and then the path's other contexts.
+        First come those whose last command reaches a statement that it reaches in no shorter one,
+        the longest first. The shortest of each other path follows, and then the other contexts.
         """
-        trial, ranked = self._trial, []
+        trial, ranked, seen = self._trial, [], set[int]()
         ranks: Counter[Hashable] = Counter()
         by_length = sorted(self._histories.items(), key=lambda one: one[1][1])
         for (path, *_), (steps, length, last) in by_length:
             if path[0] and not last.is_query and length <= trial.effort(_SHORT, 300, 3000):
                 ranks[path] += 1
-                ranked.append((ranks[path], [*steps[:length], last]))
+                seen |= (new := {probe for probe, _ in path[1:]} - seen)
+                ranked.append((-length if new else ranks[path], [*steps[:length], last]))
         ranked.sort(key=lambda one: one[0])
         for _, steps in ranked[: trial.if_fast(trial.effort(15, 200, 2000))]:
             (run := Run(trial, reloads=False)).follow(iter(steps))
