@@ -468,6 +468,18 @@ class ShowsLargeWritesInParts(DictEngine):
         super().write(rows)
 
 
+class PinsNothing(DictEngine):
+    class View(DictView):
+        def get(self, key):
+            return self.engine.get(key)
+
+
+class WritesNotAfterAView(ShowsLargeWritesInParts):
+    def write(self, rows):
+        require(not (self.rows and self.was_viewed.wait(None if self.new_threads() else 0)))
+        DictEngine.write(self, rows)
+
+
 class WritesNotBesideAView(ShowsLargeWritesInParts):
     """As a database that is locked by its readers, a write fails if a view is opened meanwhile."""
 

@@ -115,6 +115,8 @@ def test_the_base_of_the_layered_engines_is_sound(trial_of):
         (broken_engines.WritesNotBesideAView, "large_values", True),
         (broken_engines.LimitsTheBytesOfAWrite, "large_values", False),
         (broken_engines.CachesAbsentKeys, "paused_reads", False),
+        (broken_engines.PinsNothing, "paused_reads", False),
+        (broken_engines.WritesNotAfterAView, "concurrent_writes", False),
     ],
 )
 def test_a_finding_says_whether_it_needs_two_threads(engine, part, needs_threads, trial_of):

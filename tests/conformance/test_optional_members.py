@@ -77,7 +77,13 @@ class NeverApplies(AppliesNotBesideARead):
     is_locked = True
 
 
-@pytest.mark.parametrize("machine", [AppliesNotBesideARead, NeverApplies])
+class AppliesNotAfterARead(AppliesNotBesideARead):
+    def len(self):
+        self.is_locked = True
+        return super().len()
+
+
+@pytest.mark.parametrize("machine", [AppliesNotBesideARead, NeverApplies, AppliesNotAfterARead])
 def test_a_failed_chunk_says_whether_it_needs_the_readers(machine, tmp_path):
     def run(trial):
         with trial.case([[(b"a", 0)]]) as case:

@@ -17,6 +17,7 @@ from dengine_sm import Survives
 from dengine_sm.conformance._checks import crash
 from dengine_sm.conformance._engine import operations, races
 from dengine_sm.conformance._search.first_pass import FirstPass
+from dengine_sm.conformance._subject.observers import observe
 
 pytestmark = pytest.mark.slow
 repeated = partial(pytest.param, marks=pytest.mark.exhaustive)
@@ -70,6 +71,18 @@ def test_a_crash_follows_a_flush_beside_a_chunk(plugin, mistake, expected, histo
     part = partial(crash._crash_after_overlaps, fault=plugin.survives)
 
     assert re.search(expected, history_of(part, plugin, mistake))
+
+
+def test_a_read_meets_each_step_of_a_chunk(tmp_path):
+    seen = []
+
+    def read(trial):
+        with trial.case([[(b"push %d x" % number, 0)] for number in range(8)]) as case:
+            seen.extend(one for one in observe(case) if one.name == "len()")
+
+    after(read, subject_with(QueuesInOneFile, "id_before_state"), tmp_path)
+
+    assert any(one.value < one.before.index for one in seen)
 
 
 def test_a_loss_that_needs_no_race_is_shown_without_one(history_of):

@@ -30,12 +30,14 @@ class ReadChecks:
     def test_read_1_threads_see_whole_chunks(self, trial: Trial) -> None:
         """Read from threads while entries are applied; compare with the state at chunk ends.
 
-        Readers pause at their calls while a chunk is applied, so that races show. The files must
-        not grow because a thread has read and is idle since.
+        Reads pause at their calls while chunks are applied. Chunks, a flush and reads pause at
+        theirs while another thread reads. The files must not grow because a thread has read and is
+        idle since.
 
-        An engine gets every call from another thread, 32 concurrent views, and reads and flushes
-        during writes of 2,500 rows. A read is paused at each of its calls during a write, and a
-        write of up to 300 kB (`standard`: 5 MB) during reads. No old value may stay in a cache.
+        An engine gets every call from another thread, 32 concurrent views, and reads during writes
+        of 2,500 rows. A read is paused at its calls during a write or a flush, a write of up to
+        300 kB (`standard`: 5 MB) during reads, and a flush during both. No old value may stay in a
+        cache.
         """
         run_on_engine(trial, operations.other_threads)
         run_on_engine(trial, races.paused_reads)

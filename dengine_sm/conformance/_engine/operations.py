@@ -5,11 +5,12 @@ from __future__ import annotations
 import re
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 from itertools import chain
 from random import Random
+from typing import Any
 
 import attrs
 
@@ -83,7 +84,7 @@ def run_scenarios(trial: Trial) -> str | None:
 def run_on_engine(trial: Trial, run: Callable[[Trial, ModelledEngine], None]) -> None:
     """Call `run` with an open, empty engine, and note any exception as a finding.
 
-    If other threads have read before a finding, `run` is repeated without them. The finding then
+    If other threads have read before a finding, `run` is repeated in one thread. The finding then
     either comes from that simpler run, or says that it needs two threads. Nothing is done if the
     machine has no engine, or if the trial has a finding already.
     """
@@ -178,20 +179,30 @@ def _of_restart(error: MismatchError, engine: ModelledEngine, history: Sequence[
 
 
 @contextmanager
-def _beside(
-    engine: ModelledEngine,
-    calls: str,
-    *loops: Callable[[threading.Event], None],
-    switch_interval_s: float | None = None,
-) -> Iterator[Sequence[Future[None]]]:
-    """Run `loops` as `in_threads` does, and name their `calls` in the history."""
-    if not has_other_threads():
-        yield ()
+def _beside(engine: ModelledEngine, calls: str, *reads: Callable[[], object]) -> Iterator[Any]:
+    """Repeat each read in a thread during the block, which also overlaps native code.
+
+    The futures of the threads are yielded. Without other threads, the reads precede and follow
+    the block, and a view stays open during it.
+    """
+
+    def repeat(read: Callable[[], object], has_ended: threading.Event) -> None:
+        while not has_ended.wait(0.0005):
+            read_beside("a call", read)
+
+    if has_other_threads():
+        engine.note(Meanwhile(f"{calls}, again and again during the next writes"))
+        loops = [partial(repeat, one) for one in reads]
+        with in_threads(*loops, switch_interval_s=1e-4 if len(loops) > 1 else None) as running:
+            yield running
         return
-    engine.note(Meanwhile(f"{calls}, again and again during the next writes"))
-    readers = [partial(read_beside, "a read", loop) for loop in loops]
-    with in_threads(*readers, switch_interval_s=switch_interval_s) as running:
-        yield running
+    with engine.view() as view:
+        for read in reads:
+            read()
+        yield ()
+        view.scan()
+    for read in reads:
+        read()
 
 
 def numbered(rng: Random, count: int, value_bytes: int = 8) -> dict[bytes, bytes]:
@@ -269,13 +280,12 @@ def _write_watched(engine: ModelledEngine, rows: Changes) -> None:
     ends = [next(iter(rows)), list(rows)[-1]]
     whole = [[*map(of.get, ends)] for of in (engine.rows, rows)]
 
-    def watch(has_ended: threading.Event) -> None:
-        while not has_ended.wait(0.0005):
-            with closing(engine.engine.view()) as view:
-                is_whole = [*map(view.get, ends)] in whole
-            if not is_whole:
-                observed = f"a part{defined_at(engine.engine, 'write')}"
-                raise MismatchError("a view during a large write", "all or none", observed)
+    def watch() -> None:
+        with closing(engine.engine.view()) as view:
+            is_whole = [*map(view.get, ends)] in whole
+        if not is_whole:
+            observed = f"a part{defined_at(engine.engine, 'write')}"
+            raise MismatchError("a view during a large write", "all or none", observed)
 
     with _beside(engine, "Engine.view() and View.get()", watch):
         engine.write(rows)
@@ -447,37 +457,20 @@ def concurrent_writes(trial: Trial, engine: ModelledEngine) -> None:
     """Read and flush in threads while large writes change every row."""
     count, raw = 2500, engine.engine
     ends = (b"row %05d" % 2, b"row %05d" % (count - 1))
+    scan = partial(latest_generation, raw, count, 0, "a scan during a write")
 
-    def scan(has_ended: threading.Event) -> None:
-        while not has_ended.wait(0.001):
-            latest_generation(raw, count, 0, "a scan during a write")
-
-    def get(has_ended: threading.Event) -> None:
-        latest = b"0"
-        while not has_ended.wait(0.0001):
-            for key in ends:
-                value = raw.get(key)
-                if value is None or value < latest:
-                    what = "Engine.get() during a write"
-                    raise MismatchError(
-                        what, f"{latest!r} or later", repr(value) + defined_at(raw, "get")
-                    )
-                latest = value
+    def get() -> None:
+        latest = engine.rows[ends[0]]  # the model changes after the write has returned
+        for key in ends * 2:
+            if (value := raw.get(key)) is None or value < latest:
+                observed = repr(value) + defined_at(raw, "get")
+                raise MismatchError("Engine.get() during a write", f"{latest!r} or later", observed)
+            latest = value
 
     engine.write(generation(1, count))
-    flushes = []
-    calls = "Engine.get(), Engine.view() and View.scan()"
-    with (
-        ThreadPoolExecutor(1) as pool,
-        _beside(engine, calls, scan, get, get, switch_interval_s=1e-4) as reads,
-    ):
+    with _beside(engine, "get(), flush() and View.scan()", scan, get, get, raw.flush) as reads:
         for number in range(2, trial.effort(8, 40, 400)):
             if any(read.done() for read in reads):
                 break  # a reader has failed
-            if number % 4 == 0 and has_other_threads():
-                engine.note(Meanwhile("Engine.flush()"))
-                flushes.append(pool.submit(raw.flush))
             engine.write(generation(number, count))
-    for flush in flushes:
-        flush.result()
     _compare_twice(trial, engine, ends)

@@ -127,9 +127,9 @@ def _race(
         reading()
     elif step is None:
         engine.note(Meanwhile(f"{keys[0]!r} is read with {names[read]} during the next write"))
-        steps = overlap(thread, partial(engine.write, rows), step, reading)[1]
+        steps = overlap(thread, partial(engine.write, rows), step, reading)
     else:
         engine.note(Meanwhile(f"the next write overtakes a read of {keys[0]!r} with {names[read]}"))
-        steps = overlap(thread, reading, step, partial(engine.write, rows))[1]
+        steps = overlap(thread, reading, step, partial(engine.write, rows))
     engine.get(keys)
     return steps

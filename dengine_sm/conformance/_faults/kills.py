@@ -66,7 +66,7 @@ def flush_beside(
     rest, is_apply = iter(chunks), paused != "flush"
     calls = [driver.machine.flush, lambda: driver.apply_all(islice(rest, each))]
     with ThreadPoolExecutor(1) as thread:
-        return overlap(thread, calls[is_apply], step, calls[not is_apply], pauses_here=is_apply)[1]
+        return overlap(thread, calls[is_apply], step, calls[not is_apply], pauses_here=is_apply)
 
 
 def make(owner: Any, directory: Path, name: str, *arguments: Any) -> None:

@@ -10,12 +10,10 @@ from collections.abc import Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
 from queue import SimpleQueue
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
 from dengine_sm._base.frames import module_of
-
-T = TypeVar("T")
 
 _WAITS, _WAIT_S = 10, 0.001
 """A paused call waits this often for the other call, which may need a lock that the paused call
@@ -30,12 +28,12 @@ _PLUMBING = re.compile(rf"({_STANDARD}|dengine_sm(?!\.storage\._memory))\b")
 
 def overlap(
     thread: Executor,
-    paused: Callable[[], T],
+    paused: Callable[[], object],
     step: int | None,
     meanwhile: Callable[[], object],
     *,
     pauses_here: bool = False,
-) -> tuple[T, int]:
+) -> int:
     """Run `paused` in another thread, and stop it at one of its steps while `meanwhile` runs.
 
     A step is a call or a return within `paused` or its jobs in thread pools, counted from 1. In a
@@ -47,11 +45,11 @@ def overlap(
     in one thread.
 
     Returns:
-        The result of `paused`, and the number of its steps.
+        The number of steps of `paused`.
     """
     stops, has_begun, is_idle = SimpleQueue[bool](), threading.Semaphore(0), threading.Event()
     passes: Counter[object] = Counter()
-    steps, results, submit = 0, list[T](), ThreadPoolExecutor.submit
+    steps, submit = 0, ThreadPoolExecutor.submit
 
     def count(frame: FrameType, event: str, function: object) -> None:
         nonlocal steps
@@ -81,7 +79,7 @@ def overlap(
     def run() -> None:
         try:
             with mock.patch.object(ThreadPoolExecutor, "submit", submit_watched):
-                results.append(watched(paused))
+                watched(paused)
         finally:
             stops.put(False)
 
@@ -102,4 +100,4 @@ def overlap(
     running = thread.submit(interrupt if pauses_here else run)
     run() if pauses_here else interrupt()
     running.result()
-    return results[0], steps
+    return steps

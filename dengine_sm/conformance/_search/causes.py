@@ -33,7 +33,7 @@ _SPOIL_NOTHING = {"CRASH-3", "SNAP-4", "READ-4", "SHARE-1"}
 """The clauses on which no other check relies, so that no check is skipped if one of them is broken.
 """
 _IN_FIRST_PASS = {*TESTS.values(), "APPLY-1", "APPLY-2", "APPLY-5", "CRASH-2", "SNAP-1", "READ-1"}
-_IN_FIRST_PASS |= {clause for clause, _ in scenarios(True)}
+_IN_FIRST_PASS |= {"CRASH-3", *(clause for clause, _ in scenarios(True))}
 _NEED_A_STATE = {"SNAP-2", "DET-1", "DET-2"}
 _EXPLAINING = {"APPLY-5", "SNAP-2", "READ-5"}
 """The clauses whose warnings from the first pass may explain why two answers differ."""

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import sys
 import threading
-import time
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
 from itertools import cycle, takewhile
 from operator import eq
-from random import Random
 from typing import TYPE_CHECKING, Any
 
 import attrs
@@ -35,6 +33,8 @@ any two lines of the machine's code.
 """
 NEEDS_THREADS = "  this needs two threads: the same calls pass without the other thread"
 """The last line of the history of a finding that has vanished without the other threads."""
+_Look = Callable[..., None]
+"""Makes the named reads of a `Driver`, or else all reads, and notes their answers."""
 _HAS_THREADS = ContextVar("has_threads", default=True)
 
 
@@ -96,7 +96,7 @@ def without_threads() -> Iterator[None]:
         _HAS_THREADS.reset(token)
 
 
-def read_beside(name: str, read: Callable[..., None], *arguments: Any) -> None:
+def read_beside(name: str, read: Callable[..., object], *arguments: Any) -> None:
     """Make a read beside a write; if it raises, let the finding name the read and not the write."""
     try:
         read(*arguments)
@@ -104,20 +104,6 @@ def read_beside(name: str, read: Callable[..., None], *arguments: Any) -> None:
         raise
     except Exception as exc:
         raise MismatchError(f"{name} during a write", "no exception", describe_error(exc)) from exc
-
-
-def stumbling(loop: Callable[[threading.Event], None]) -> Callable[[threading.Event], None]:
-    """Wrap a function for `in_threads` so that its thread pauses at random calls.
-
-    The pauses resemble those on a busy computer, and make races more likely.
-    """
-
-    def run(has_ended: threading.Event) -> None:
-        rng = Random(0)  # noqa: S311 - no secret
-        sys.setprofile(lambda *_: time.sleep(0.0005) if rng.random() < 0.03 else None)
-        loop(has_ended)
-
-    return run
 
 
 def log_to_observe(trial: Trial) -> Chunks:
@@ -131,7 +117,10 @@ def log_to_observe(trial: Trial) -> Chunks:
 
 
 def observe(case: Case, reads: Reads | None = None) -> list[Observation]:
-    """Apply the case's log while two threads read; return their answers, without repetitions.
+    """Apply the case's log while another thread reads; return the answers, without repetitions.
+
+    The reader first runs freely, because `overlap` can pause neither native code nor the machine's
+    own threads.
 
     Args:
         case: the case that has the log.
@@ -140,20 +129,21 @@ def observe(case: Case, reads: Reads | None = None) -> list[Observation]:
     driver = case.open()
     reads = reads or driver.reads
     seen: list[Observation] = []
-    has_read = threading.Event()
+    has_read, latest = threading.Event(), dict[str, Observation]()
+
+    def look(driver: Driver, *names: str) -> None:
+        for name in names or reads:
+            if (one := _observation(driver, name, reads[name])) != latest.get(name):
+                latest[name] = one
+                seen.append(one)
+            has_read.set()
 
     def read_until(has_ended: threading.Event) -> None:
-        latest: dict[str, Observation] = {}
         while not has_ended.is_set():
-            for name, read in reads.items():
-                if (one := _observation(driver, name, read)) != latest.get(name):
-                    latest[name] = one
-                    seen.append(one)
-                has_read.set()
+            look(driver)
 
     try:
-        readers = read_until, stumbling(read_until)
-        with in_threads(*readers, switch_interval_s=_SWITCH_INTERVAL_S) as running:
+        with in_threads(read_until, switch_interval_s=_SWITCH_INTERVAL_S) as running:
             for chunk in case.chunks:
                 # On a busy computer, all chunks could otherwise be applied between two reads.
                 while not (has_read.wait(0.1) or running[0].done()):
@@ -163,34 +153,52 @@ def observe(case: Case, reads: Reads | None = None) -> list[Observation]:
         # The library's own reads of the other machines are atomic.
         if not (driver.has_four_methods or case.trial.is_only_an_engine or case.trial.logs_effects):
             case.history = []
-            seen += _overtaken_reads(case, reads)
+            with ThreadPoolExecutor(1) as thread:
+                _overtake_reads(case, thread, [*reads], look)
+                _pause_at_each_step(case, thread, [*reads], look)
     except Exception:
         history, case.history = case.history, []
-        case.open().apply_all(case.chunks)  # this raises too, unless the error needs the readers
+        alone = case.open()
+        for chunk in case.chunks:  # this raises too, unless the error needs the other thread
+            alone.state(reads)
+            alone.apply(chunk)
+        alone.flush()
         case.history = [*history, NEEDS_THREADS]
         raise
     case.history = [f"entries 1 to {len(case.log)} are applied, while other threads read"]
     return seen
 
 
-def _overtaken_reads(case: Case, reads: Reads) -> Iterator[Observation]:
+def _overtake_reads(case: Case, thread: Executor, names: list[str], look: _Look) -> None:
     """Apply the log to a new machine, every second chunk in the middle of a read.
 
     The read is then repeated, because it may have left an old value in a cache. The other chunks
     clear such a cache for the next read.
     """
-    driver, names, steps = case.open(), cycle(reads), dict.fromkeys(reads, 0)
-    with ThreadPoolExecutor(1) as thread:
-        for number, chunk in enumerate(case.chunks):
-            if number % 2:
-                driver.apply(chunk)
-                continue
-            name = next(names)
-            read = partial(_observation, driver, name, reads[name])
-            # Multiples of the golden ratio spread evenly, however few there are.
-            step = 1 + int(steps[name] * (number * 0.309017 % 1))
-            one, steps[name] = overlap(thread, read, step, partial(driver.apply, chunk))
-            yield from (one, read())
+    driver, turns, steps = case.open(), cycle(names), dict.fromkeys(names, 0)
+    for number, chunk in enumerate(case.chunks):
+        if number % 2:
+            driver.apply(chunk)
+            continue
+        read = partial(look, driver, name := next(turns))
+        # Multiples of the golden ratio spread evenly, however few there are.
+        step = 1 + int(steps[name] * (number * 0.309017 % 1))
+        steps[name] = overlap(thread, read, step, partial(driver.apply, chunk))
+        read()
+
+
+def _pause_at_each_step(case: Case, thread: Executor, names: list[str], look: _Look) -> None:
+    """Read at each step of chunks, of a flush and of reads; then apply at each step of reads."""
+    trial, most = case.trial, case.trial.if_fast(case.trial.effort(10, 60, 600))
+    driver, some = case.open(), partial(trial.rng.sample, names, min(len(names), 1 + most // 4))
+    chunks: list[Any] = [partial(driver.apply, one) for one in case.chunks[:most]]
+    for call in [*chunks, driver.flush, partial(look, driver, *some())]:
+        overlap(thread, call, None, partial(look, driver, *some()), pauses_here=True)
+    for name in some():
+        applies = map((driver := case.open()).apply, case.chunks[: 5 * most])
+        for _ in applies:
+            overlap(thread, partial(look, driver, name), None, partial(next, applies, None))
+        case.close(driver)
 
 
 def _observation(driver: Driver, name: str, read: Callable[[Any], Any]) -> Observation:
