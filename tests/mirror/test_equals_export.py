@@ -262,3 +262,19 @@ def test_a_mirror_equals_an_export(log, destination, seed, request, tmp_path):
     assert copy.sql("SELECT key, value FROM numbers") == [(1, "555")]
     assert not copy.has_trace_of("HIDDEN")
     assert [*scratch.iterdir()] == []
+
+
+def test_each_change_of_a_container_arrives_by_itself(lite, data, tmp_path):
+    """Above, a commit that fills a table again can hide a wrong change just before it."""
+    changes = """queue = [*range(9)]; queue.pop(0); queue.insert(0, 9); queue.pop(); queue.pop(2);
+        queue.pop(-2); queue[1:4] = []; queue.reverse(); queue.clear(); queue.append(1);
+        prices[Decimal("1.0")] = 1; prices[self.prices.popitem()[0] * Decimal("1.0")] = 1"""
+    code = shop("queue: list[int]; prices: dict[Decimal, int]", "from decimal import Decimal")
+    with serving(code, data) as do:
+        lite.follow(data)
+        for change in changes.split(";"):
+            index = do(f"self.{change.strip()}")
+            lite.catch_up()
+
+            assert lite.about("position") >= index
+            assert_equals_export(lite, data, tmp_path / "export.sqlite")
