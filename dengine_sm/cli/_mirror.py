@@ -1,5 +1,6 @@
 """`mirror`: a live copy of the state in SQL."""
 
+import logging
 import signal
 import time
 from collections.abc import Callable, Iterator
@@ -113,6 +114,8 @@ def _until_stopped(*, is_failure: bool) -> Iterator[list[int]]:
 
     def interrupt(number: int, frame: object) -> None:
         signals.append(number)
+        # asyncio would report each interrupted call of the log's store as an error.
+        logging.getLogger("asyncio").disabled = True
         raise KeyboardInterrupt
 
     earlier = {one: signal.signal(one, interrupt) for one in (signal.SIGTERM, signal.SIGINT)}

@@ -11,6 +11,7 @@ from support.migrations import DROP, FILL, NEW, OLD, edited, served
 from support.polling import until
 
 from dengine_sm import ConfigError
+from dengine_sm.application._hosted.mirror.tables import MirroredField
 from dengine_sm.application._runtime import maintenance
 
 STREETS = "SELECT street FROM customers ORDER BY key"
@@ -137,10 +138,11 @@ def test_the_deletion_of_a_dropped_field_does_not_stop_it(copy, data, old, monke
     ]
 
 
-def test_a_mark_erases_and_outlasts_its_rollback_until_replace(copy, data, old, private):
+@pytest.mark.parametrize("record", ["Customer", "Client"])
+def test_a_mark_erases_and_outlasts_its_rollback_until_replace(copy, data, old, private, record):
     served(old, data, f"self.customers[1].street = {private!r}")
     copy.follow(data)
-    with serving(edited(OLD, MARK), data) as do:
+    with serving(edited(OLD, MARK, ("Customer", record)), data) as do:
         do()
     served(old, data)
     copy.catch_up()
@@ -244,6 +246,75 @@ def test_a_unique_index_in_the_way_is_named(copy, data, old):
 
     assert "one_each" in copy.once(data, code=3)
     assert (copy.sql(STREETS), copy.sql("SELECT value FROM visits")) == (BOTH, [(0,)])
+
+
+def test_an_index_whose_expression_fails_is_named(copy, data, old):
+    served(old, data, "for one in self.customers.values(): one.street = '1'")
+    copy.once(data)
+    copy.sql(
+        f"CREATE INDEX mine ON customers (({'street::int' if copy.schema else 'json(street)'}))"
+    )
+    served(edited(OLD, MARK), data)
+
+    assert "mine" in copy.once(data, code=3).partition("your objects on 'customers'")[2]
+
+
+def test_a_table_that_the_user_has_replaced_is_theirs(copy, data, old):
+    copy.follow(data)
+    copy.sql("DROP TABLE visits", "CREATE TABLE visits AS SELECT 7 AS value")
+
+    served(edited(OLD, ("visits: int = 0", ""), ("strict", "dropped=['visits'], strict")), data)
+    copy.catch_up()
+
+    assert copy.sql("SELECT value FROM visits") == [(7,)]
+
+
+def test_deploys_that_undo_each_other_arrive_together(lite, data, old):
+    lite.once(data)
+    served(edited(OLD, ADD), data)
+    with serving(edited(OLD, ("name: str", "name: str; __dropped__ = ('floor',)")), data) as do:
+        do("", "", "self.customers[1].street = 'moved'")
+
+    lite.once(data)
+
+    assert lite.sql(STREETS) == [("moved",), ("2 Oak",)]
+
+
+def test_a_column_can_give_way_to_one_in_another_case(lite, data, old):
+    lite.once(data)
+    served(edited(OLD, ("street: str", "Street: str = 'new'"), DROP), data)
+
+    lite.once(data)
+
+    assert lite.sql(STREETS) == [("new",)] * 2
+
+
+def test_an_interrupted_first_copy_is_erased(lite, data, old, private, monkeypatch):
+    def interrupted(field, all_rows=MirroredField.all_rows):
+        yield from all_rows(field)
+        raise KeyboardInterrupt
+
+    served(old, data, f"for _ in range(9): self.customers.add(Customer('n', {private!r} * 9000))")
+    lite.sql("PRAGMA journal_mode = WAL")
+    with lite.connect() as reader:
+        reader.execute("SELECT * FROM sqlite_master").fetchall()  # The WAL stays, as after a kill.
+        with monkeypatch.context() as patch:
+            patch.setattr(MirroredField, "all_rows", interrupted)
+            lite.once(data, code=130)
+        assert lite.has_trace_of(private)
+        served(old, data, "self.customers.clear()")
+
+        lite.once(data)
+
+        assert not lite.has_trace_of(private)
+
+
+def test_a_restored_directory_needs_no_node(lite, data, old):
+    cli("restore", data, "--target", restored := data.with_name("restored"))
+
+    lite.once(restored)
+
+    assert lite.sql(STREETS) == BOTH
 
 
 def test_a_later_format_is_refused(copy, data, old):

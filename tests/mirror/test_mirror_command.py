@@ -146,8 +146,8 @@ self.e = ["a\\0", "\\0"]
 
 @pytest.mark.slow
 def test_the_logs_database_can_hold_the_mirror_but_not_its_schema(postgres):
-    served(program(OLD), url := f"{postgres.where}?schema=shop", "self.visits = 4")
-    wrong = postgres.where.replace("@", "hunter2@")
+    served(program(OLD), url := f"{postgres.where}?sslmode=disable&schema=shop", "self.visits = 4")
+    wrong = postgres.where.replace("@", "?hunter2@")
 
     assert "another schema" in cli("mirror", url, "--target", url, code=3).output
     assert "hunter2" not in cli("mirror", wrong, "--target", url, code=5).output
@@ -166,10 +166,14 @@ def test_it_outlasts_a_restart_of_the_servers_and_stops_at_sigterm(log, lite, tm
         with server.down():
             pass
         copy.wait_for(do("self.visits = 4"), process)
+        last = copy.about("heartbeat")
+        until(lambda: copy.about("heartbeat") > last, interval_s=0.3)  # It is idle again.
         process.terminate()
 
         assert (process.wait(), copy.sql(VISITS)) == (0, [(4,)])
-        assert [json.loads(line)["message"] for line in process.stderr][-1] == "stopped"
+        logged = [*map(json.loads, process.stderr)]
+        assert logged[-1]["message"] == "stopped"
+        assert "asyncio" not in {one["logger"] for one in logged}
 
 
 @pytest.mark.slow

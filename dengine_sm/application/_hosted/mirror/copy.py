@@ -39,6 +39,8 @@ class Details:
     """The `MirroredField.order` of each field, which decides between names that collide."""
     marks: list[str] = attrs.Factory(list)
     """Every place that `Secret` has ever marked; the marks flip during a rolling deploy."""
+    records: dict[str, list[str]] = attrs.Factory(dict)
+    """The names of the classes of records in each field, when its marks were last read."""
     must_copy: str = "this is the first copy"
     """Why all rows have to be copied; empty if the changes suffice."""
     must_erase: bool = False
@@ -53,7 +55,8 @@ class Copy:
         try:
             database.claim()
         except BusyError:
-            raise BusyError(f"{database.name}: has another mirror", is_lasting=True) from None
+            text = "has another mirror, or a pooler has kept the session of one"
+            raise BusyError(f"{database.name}: {text}", is_lasting=True) from None
         if not self._exists():
             columns = _ABOUT_COLUMNS.format(time=database.types.get("datetime", ["text"])[0])
             with database.transaction():
@@ -71,12 +74,18 @@ class Copy:
                 raise StorageFormatError(f"{name}: expected the format {FORMAT}, observed {found}")
         return bool(tables)
 
-    def load(self) -> None:
+    def load(self) -> Details:
         """Read the position and the details that were last committed."""
         [row] = self.database.run(f"SELECT position, effect, machine, details FROM {self._about}")
         self.position, self.effect, self.machine, self._saved = row
         self.details = Details(**json.loads(self._saved))
-        for table in self.details.tables.keys() - self.database.tables():
+        self._forget_dropped()
+        return self.details
+
+    def _forget_dropped(self) -> None:
+        """Forget each table that the user has dropped, and perhaps replaced with their own."""
+        present = self.database.tables()
+        for table in [one for one in self.details.tables if _tag(one) not in present.get(one, "")]:
             del self.details.tables[table]
             self.details.must_copy = f"the table {table!r} was dropped"
 
@@ -109,12 +118,22 @@ class Copy:
                 yield row
 
         self.database.run(f"DELETE FROM {self.database.qualified(field.table)}")
-        self.database.insert(field.table, field.columns, rows())
+        self.insert(field, rows())
+
+    def insert(self, field: MirroredField, rows: Iterator[list[Any]]) -> None:
+        """Add rows to a table, as a part of a commit; an error names what may have refused them."""
+        try:
+            self.database.insert(field.table, field.columns, rows)
+        except ConfigError as exc:
+            self.database.run("ROLLBACK")  # PostgreSQL answers no query before that.
+            users = self._users(field.table) or "none"
+            raise ConfigError(f"{exc}; your objects on {field.table!r} are: {users}") from exc
 
     def replace_all(self, fields: Sequence[MirroredField], **columns: Any) -> None:
         """Copy all rows in one commit, and adapt the tables, or raise `BusyError`."""
         database, details = self.database, self.details
-        for table in {one.table for one in fields} & (database.tables() - details.tables.keys()):
+        self._forget_dropped()
+        for table in {one.table for one in fields} & (database.tables().keys() - details.tables):
             text = f"a field needs the table {table!r}, which the mirror has not created"
             raise ConfigError(f"{database.name}: {text}; rename yours")
         retyped = [one for one in fields if self._new_types(one)]
@@ -130,6 +149,8 @@ class Copy:
                     self._add_columns(field)
         logger.info("copying %d rows: %s", sum(one.field.size for one in fields), details.must_copy)
         with self.commit(**columns):
+            if not database.altering_blocks_readers:
+                self.drop_unused(fields)  # SQLite refuses a new name that differs only in case.
             for field in fields:
                 self._add_columns(field)
                 if field.table not in details.tables:
@@ -141,7 +162,8 @@ class Copy:
                 self.refill(field)
             for field in fields:
                 details.tables.setdefault(field.table, {}).update(field.columns)
-            self.drop_unused(fields)
+            if database.altering_blocks_readers:
+                self.drop_unused(fields)
             details.orders, details.must_copy = {one.field.name: one.order for one in fields}, ""
 
     def _create_table(self, field: MirroredField) -> None:

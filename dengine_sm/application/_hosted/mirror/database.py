@@ -43,8 +43,8 @@ class Database(Protocol):
     def qualified(self, table: str, /) -> str:
         """Return the name of a table for a statement."""
 
-    def tables(self) -> set[str]:
-        """Return the names of all tables and views, also of the user's."""
+    def tables(self) -> dict[str, str]:
+        """Map the name of each table or view to a text with the name of its primary key."""
 
     def dependents(self, table: str, column: str = "") -> list[str]:
         """Name the objects, such as indexes and views, that need a table or one of its columns."""

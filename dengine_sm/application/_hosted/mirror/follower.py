@@ -2,9 +2,9 @@
 
 import time
 from collections.abc import Generator, Iterator, Sequence
+from operator import itemgetter
 from typing import Any, NamedTuple
 
-from dengine_sm._base.codec import decode_prefix
 from dengine_sm._history.source import NO_START
 from dengine_sm.application._containers import layout
 from dengine_sm.application._hosted.admin.past_rows import PastRows
@@ -16,6 +16,7 @@ from dengine_sm.application._inspect import schema_reader
 from dengine_sm.application._runtime import effects
 from dengine_sm.application._runtime.purge import FIRST_REQUEST
 from dengine_sm.application._types.secret import SECRETS
+from dengine_sm.application._types.shapes import RecordShape
 from dengine_sm.contract import Entry
 from dengine_sm.errors import ConfigError, StorageError
 from dengine_sm.storage._overlay import Patched
@@ -43,7 +44,7 @@ def follow(source: Source, copy: Copy) -> Generator[Report]:
     with replica_at(source, start) as rows:
         follower = _Follower(rows, copy)
         if copy.effect and not earlier:
-            follower.note_marks(rows.get(SECRETS))
+            follower.note_marks(rows)
             copy.details.must_copy = "the log no longer has the mirror's position"
             copy.details.must_erase = True  # The missing entries may have had a purge.
         for entries, current_at_s in batches(source, start):
@@ -92,15 +93,23 @@ class _Follower:
         changes: dict[bytes, bytes | None] = {}
         for _, effect in effects.commits(Patched(self._rows, changes), changes.update, entries):
             if self._has_rows:
-                self.note_marks(effect.rows.get(SECRETS))
+                if SECRETS in effect.rows or layout.SCHEMA in effect.rows:
+                    self.note_marks(Patched(self._rows, changes | effect.rows))
                 if FIRST_REQUEST in effect.notes and FIRST_REQUEST in effects.notes_of(effect)[2]:
                     self._details.must_erase, self._erasure = True, None
         return changes
 
-    def note_marks(self, row: bytes | None) -> None:
-        """Remember the fields in a row `SECRETS`; its parameters of commands have no column."""
+    def note_marks(self, rows: Rows) -> None:
+        """Remember the fields that a state marks as secret, without the parameters of commands."""
         details = self._details
-        marks = {one for one in decode_prefix(row) if not one.endswith(")")} if row else set()
+        marks = {one for one in layout.read(rows, SECRETS, ()) if not one.endswith(")")}
+        for name, field in schema_reader.fields_in(rows).items():
+            # A mark names the class of its record, so a renamed class inherits it.
+            shapes = [*field.shape.reachable(), *(field.key_shape or field.shape).reachable()]
+            now = {one.name for one in shapes if isinstance(one, RecordShape)}
+            before, details.records[name] = {*details.records.get(name, ())}, sorted(now)
+            for record, _, part in (one.partition(".") for one in details.marks):
+                marks |= {f"{new}.{part}" for new in now - before if record in before - now}
         if not marks.issubset(details.marks):
             details.marks = sorted(marks.union(details.marks))
             if self._has_rows:
@@ -129,7 +138,7 @@ class _Follower:
                 if replaced[field]:
                     copy.database.delete(field.table, replaced[field])
                 if stored := [(key, row) for key in keys[field] if (row := changes[key])]:
-                    copy.database.insert(field.table, field.columns, field.rows(stored))
+                    copy.insert(field, field.rows(stored))
         self._written_s = time.monotonic()
 
     def copy_all(self, current_at_s: float) -> str:
@@ -137,7 +146,7 @@ class _Follower:
         if not self._details.must_copy:
             return ""
         self._rows.require_complete()
-        self.note_marks(self._rows.get(SECRETS))
+        self.note_marks(self._rows)
         if not (schema := layout.read(self._rows, layout.SCHEMA)):
             return "the first deploy of the application"
         earlier = (one for field in schema["fields"].values() for one in field["earlier"].values())
@@ -150,6 +159,7 @@ class _Follower:
             columns = self._columns(current_at_s)
             self._copy.replace_all(self._fields, version=schema["version"], **columns)
         except BusyError as exc:
+            self._details = self._copy.load()
             return f"{exc}, to alter a table"
         self._has_rows, self._erasure = True, None
         logger.info("copied the state at position %d", self._copy.position)
@@ -189,5 +199,5 @@ class _Follower:
 def _types_in(rows: Rows) -> object:
     """Return the parts of the stored schema that decide about the tables and their values."""
     schema = layout.read(rows, layout.SCHEMA, {"version": 0, "fields": {}})
-    types = {name: (one["container"], one["types"]) for name, one in schema["fields"].items()}
-    return schema["version"], [*types.items()]
+    parts = itemgetter("container", "types", "stamp")
+    return schema["version"], [(name, parts(one)) for name, one in schema["fields"].items()]

@@ -17,14 +17,19 @@ from dengine_sm.application._hosted.mirror.database import BusyError, Unavailabl
 from dengine_sm.errors import ConfigError
 
 _LONGEST_NAME = 63
+_STATISTICS = "pg_statistic, pg_statistic_ext_data"
 _SYSTEM_COLUMNS = "tableoid", "xmin", "cmin", "xmax", "cmax", "ctid"
 _DEFAULTS = """fallback_application_name='dengine-sm mirror' target_session_attrs=read-write
     connect_timeout=10 keepalives_idle=5 keepalives_interval=2 tcp_user_timeout=15000"""
+_SCHEMA = re.compile("(?<=[?&])schema=([^&]*)&?")
 _REFUSED_LOGIN = re.compile("password|authentication|pg_hba|does not exist|denied|invalid")
 """Matches the failures of a login that waiting does not end. libpq gives them no code."""
 # A commit that a crash loses is repeated from the log, so none waits for a disk or a standby.
 _SETTINGS = """SET LOCAL synchronous_commit = off; SET LOCAL statement_timeout = 0;
-    SET LOCAL lock_timeout = 0; SET LOCAL idle_in_transaction_session_timeout = 0"""
+    SET LOCAL lock_timeout = '20s'; SET LOCAL idle_in_transaction_session_timeout = 0"""
+_TABLES = """SELECT relname, coalesce(conname, '')
+    FROM pg_class c LEFT JOIN pg_constraint ON conrelid = c.oid AND contype = 'p'
+    WHERE relnamespace = to_regnamespace($1) AND relkind != 'i'"""
 _DEPENDENTS = """SELECT DISTINCT pg_describe_object(classid, objid, 0) FROM pg_depend
     WHERE refclassid = 'pg_class'::regclass AND refobjid = $1::regclass AND deptype IN ('n', 'a')
     AND ($2 = '' OR refobjsubid IN
@@ -55,20 +60,18 @@ class Postgres:
     types, most_columns, altering_blocks_readers = POSTGRES, 300, True
 
     def __init__(self, url: str, schema: str | None) -> None:
-        address, _, query = url.partition("://")[2].partition("?")
-        options = dict(one.partition("=")[::2] for one in query.split("&") if one)
-        in_url = unquote(options.pop("schema", "mirror"))
-        schema = in_url if schema is None else schema
+        in_url = _SCHEMA.findall(url) or ["mirror"]
+        schema = unquote(in_url[-1]) if schema is None else schema
         if not 0 < len(schema.encode()) <= _LONGEST_NAME:
             raise ConfigError(f"schema: expected 1 to {_LONGEST_NAME} bytes, observed {schema!r}")
-        if "pgbouncer" in options:
+        if re.search("[?&]pgbouncer=", url):
             raise ConfigError("a mirror needs a session of its own; give the server's direct URL")
         self.name, self._schema = f"the schema {schema!r}", quoted(schema)
         self._in_the_way: set[tuple[int, str]] = set()
         """The process and transaction of each reader that has made the last alteration fail."""
-        query = "&".join(map("=".join, options.items()))
+        address = _SCHEMA.sub("", url).partition("://")[2]
         try:
-            given: Any = conninfo_to_dict(f"postgresql://{address}?{query}", client_encoding="UTF8")
+            given: Any = conninfo_to_dict(f"postgresql://{address}", client_encoding="UTF8")
             self._connection = psycopg.connect(_DEFAULTS, autocommit=True, **given)
         except (psycopg.Error, UnicodeError) as exc:
             text = " ".join(without_secrets(f"cannot open the destination: {exc}", url).split())
@@ -100,9 +103,8 @@ class Postgres:
     def qualified(self, table: str) -> str:
         return f"{self._schema}.{quoted(table)}"
 
-    def tables(self) -> set[str]:
-        query = "SELECT relname FROM pg_class WHERE relnamespace = to_regnamespace($1)"
-        return {name for (name,) in self.run(f"{query} AND relkind != 'i'", self._schema)}
+    def tables(self) -> dict[str, str]:
+        return dict(self.run(_TABLES, self._schema))
 
     def dependents(self, table: str, column: str = "") -> list[str]:
         found = self.run(_DEPENDENTS, self.qualified(table), column)
@@ -133,7 +135,7 @@ class Postgres:
                 with self._connection.transaction():
                     self.run("SET LOCAL lock_timeout = '500ms'")
                     yield
-                    self.run("SET LOCAL lock_timeout = 0")
+                    self.run(_SETTINGS)
                 return
             except BusyError:
                 self._in_the_way = readers & {*self.run(_READERS, self._schema)}
@@ -166,35 +168,34 @@ class Postgres:
             [(newest,)] = self.run("SELECT pg_current_xact_id()::xid::text")
         while older := self.run(_OLDER_TRANSACTIONS, newest):
             yield ", ".join(sorted(name for (name,) in older))
-        query = "SELECT conname FROM pg_constraint WHERE conrelid = $1::regclass AND contype = 'p'"
-        left = [*map(self.qualified, tables)]
+        keys = self.tables()
+        left = [f"CLUSTER {self.qualified(one)} USING {quoted(keys[one])}" for one in tables]
         while left:
             try:
                 # CLUSTER does the work of VACUUM FULL, but may run in a transaction.
                 with self.transaction(), self.altering():
-                    self.run(f"CLUSTER {left[-1]} USING {quoted(self.run(query, left[-1])[0][0])}")
+                    self.run(left[-1])
                 left.pop()
             except BusyError as exc:
                 yield str(exc)
         file = self.run(find_file := "SELECT pg_relation_filenode('pg_statistic')")
-        self.run("VACUUM (FULL, SKIP_LOCKED) pg_statistic")  # It skips if the role is no owner.
+        self.run(f"VACUUM (FULL, SKIP_LOCKED) {_STATISTICS}")  # Only the owner's has an effect.
         if self.run(find_file) == file:
-            logger.warning("old statistics remain; run VACUUM FULL pg_statistic as a superuser")
+            logger.warning("old statistics remain; as a superuser, run VACUUM FULL %s", _STATISTICS)
 
     @contextmanager
     def _errors(self) -> Iterator[None]:
         try:
             yield
         except psycopg.errors.LockNotAvailable as exc:
-            raise BusyError("another session's lock") from exc
+            raise BusyError(f"another session's lock in {self.name}") from exc
         except psycopg.Error as exc:
             # The details of an error are left out, because they may quote a row.
             text = f"{self.name}: {' '.join((exc.diag.message_primary or str(exc)).split())}"
             # These classes of codes stand for lost connections, standbys, deadlocks and shortages.
             if (exc.sqlstate or "08")[:2] in ("08", "25", "40", "53", "57", "58"):
                 raise UnavailableError(text) from exc
-            advice = "; drop that object of yours" * isinstance(exc, psycopg.IntegrityError)
-            raise ConfigError(text + advice) from exc
+            raise ConfigError(text) from exc
 
 
 def _shortened(name: str) -> str:

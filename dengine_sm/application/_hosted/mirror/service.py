@@ -7,7 +7,7 @@ from pathlib import Path
 
 from dengine_sm._base.format_names import MachineKind, data_name_in, kind_of
 from dengine_sm._history.shared_log import on_servers
-from dengine_sm._history.source import InDirectory, NoHistoryError
+from dengine_sm._history.source import InDirectory, NoHistoryError, range_of
 from dengine_sm.application._hosted.mirror.copy import Copy
 from dengine_sm.application._hosted.mirror.database import Database, UnavailableError
 from dengine_sm.application._hosted.mirror.follower import REPLACE, Report, follow
@@ -69,7 +69,8 @@ def _opened(where: Path | NodeConfig) -> Iterator[tuple[Source, str]]:
 
 
 def _machine_of(source: Source) -> str:
-    if not (format := source.format):
+    # A restored directory has the format only in its snapshot, until a node has opened it.
+    if not (format := source.format or range_of(source, None, None).format):
         raise CommitLogError("the source has no data yet; start the service")
     if name := data_name_in(format):
         return name
@@ -82,8 +83,9 @@ def _machine_of(source: Source) -> str:
 
 def _match(copy: Copy, identity: str, machine: str, replace: bool) -> None:
     """Load the copy's position, and check that it is of this source, or make it so."""
-    copy.load()
-    details = copy.details
+    details = copy.load()
+    # A first copy that was interrupted has left values in the files, which a purge may concern.
+    details.must_erase |= bool(details.source) and not copy.effect
     if replace or not details.source:
         if details.source:
             details.must_copy, details.must_erase = "--replace was given", True

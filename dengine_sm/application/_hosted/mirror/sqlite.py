@@ -56,9 +56,9 @@ class Sqlite:
     def names(self, wanted: Sequence[str], *, of_tables: bool) -> list[str]:
         return distinct(wanted, reserved="sqlite_") if of_tables else distinct(wanted)
 
-    def tables(self) -> set[str]:
-        found = self.run("SELECT name FROM sqlite_master WHERE type IN ('table', 'view')")
-        return {name for (name,) in found if not name.startswith("sqlite_")}
+    def tables(self) -> dict[str, str]:
+        found = self.run("SELECT name, sql FROM sqlite_master WHERE type IN ('table', 'view')")
+        return {name: sql for name, sql in found if not name.startswith("sqlite_")}
 
     def dependents(self, table: str, column: str = "") -> list[str]:
         # SQLite records no dependencies, so any object counts whose definition has these names.
@@ -99,13 +99,13 @@ class Sqlite:
             self.run(definition)
 
     def delete(self, table: str, ids: Sequence[bytes]) -> None:
-        with self._errors(table):
+        with self._errors():
             self._connection.executemany(f"DELETE FROM {quoted(table)} WHERE _id = ?", zip(ids))
 
     def insert(self, table: str, columns: Iterable[str], rows: Iterable[Sequence[Any]]) -> None:
         names = [*map(quoted, columns)]
         into = f"{quoted(table)} ({', '.join(names)}) VALUES ({', '.join('?' * len(names))})"
-        with self._errors(table):
+        with self._errors():
             self._connection.executemany(f"INSERT INTO {into}", rows)
 
     def erase(self, tables: Sequence[str]) -> Iterator[str]:
@@ -116,14 +116,11 @@ class Sqlite:
             yield "the open transaction of a reader"
 
     @contextmanager
-    def _errors(self, table: str = "") -> Iterator[None]:
+    def _errors(self) -> Iterator[None]:
         try:
             yield
         except sqlite3.Error as exc:
             text = f"{self.name}: {exc}"
             if getattr(exc, "sqlite_errorname", "").startswith(("SQLITE_FULL", "SQLITE_IOERR")):
                 raise UnavailableError(text) from exc
-            query = "SELECT name FROM pragma_index_list($1) WHERE `unique` AND origin = 'c'"
-            if isinstance(exc, sqlite3.IntegrityError) and (found := self.run(query, table)):
-                text += f"; drop your unique index {' or '.join(name for (name,) in found)}"
             raise ConfigError(text) from exc
