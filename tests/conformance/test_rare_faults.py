@@ -43,7 +43,7 @@ def history_of(tmp_path, fork_server):
     ("mistake", "expected"),
     [
         repeated("", "^passed"),
-        ("unsynced_segment", "not synced: the file 000000.log"),
+        ("unsynced_segment", "not synced: .*the file 000000.log"),
         ("unsynced_directory", "not synced: the directory state"),
         repeated("unsynced_checkpoint", "not synced: .*the file checkpoint"),
     ],

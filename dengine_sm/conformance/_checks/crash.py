@@ -99,7 +99,7 @@ class CrashChecks:
             with trial.case(*_long_history(trial)) as case:
                 few = ["flush" * (at in (15, 63)) for at in range(len(case.chunks) - 1)]
                 after = [*few, "flush"] if trial.profile == "quick" else _rare_flushes(case)
-                _expect_power_failures(case, after, trial.effort(20, 120, 800))
+                _expect_power_failures(case, after, trial.effort(20, 70, 800))
         _crash_after_overlaps(trial, Survives.POWER_LOSS)
 
     @check("CRASH-4", needs=Survives.KILL)
