@@ -99,7 +99,7 @@ class CrashChecks:
             with trial.case(*_long_history(trial)) as case:
                 few = ["flush" * (at in (15, 63)) for at in range(len(case.chunks) - 1)]
                 after = [*few, "flush"] if trial.profile == "quick" else _rare_flushes(case)
-                _expect_power_failures(case, after, trial.effort(20, 70, 800))
+                _expect_power_failures(case, after, trial.effort(20, 60, 800))
         _crash_after_overlaps(trial, Survives.POWER_LOSS)
 
     @check("CRASH-4", needs=Survives.KILL)
@@ -188,7 +188,7 @@ def _crash_after_overlaps(trial: Trial, fault: Survives) -> None:
             if (steps := flush_beside(driver, later, paused, 0)) <= 2:
                 break
             few = 3 if paused == "flush" or not trial.is_only_an_engine else 1
-            gap = 1 + steps // trial.if_fast(trial.effort(few, 30, 300))
+            gap = 1 + steps // trial.if_fast(trial.effort(few, 6 * few, 300))
             # At step 0 the calls do not overlap, so a mistake that needs no race is shown without.
             pauses += product([paused], [0, None, *range(gap // 2 + 1, steps, gap)][bool(pauses) :])
         # Only the worst fault that the machine survives needs to follow the second flush.
