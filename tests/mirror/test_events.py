@@ -368,3 +368,24 @@ def test_a_new_column_waits_for_a_reader_without_holding_a_lock(postgres, data, 
     postgres.catch_up()
 
     assert postgres.sql("SELECT floor FROM customers") == [(3,)] * 2
+
+
+def test_a_trigger_that_rolls_back_is_named(lite, data, old):
+    lite.once(data)
+    lite.sql("CREATE TRIGGER mine INSERT ON visits BEGIN SELECT RAISE(ROLLBACK, 'no'); END")
+    served(old, data, "self.visits = 1")
+
+    assert "trigger mine" in lite.once(data, code=3)
+
+
+@pytest.mark.slow
+def test_an_erasure_outlasts_a_table_that_is_dropped_meanwhile(postgres, data, old):
+    postgres.follow(data)
+    with postgres.transaction("SELECT 1"):
+        served(edited(OLD, MARK), data)
+        assert "to erase" in postgres.step()
+        postgres.sql("DROP TABLE visits")
+
+    postgres.catch_up()
+
+    assert postgres.sql(STREETS) == MASKED

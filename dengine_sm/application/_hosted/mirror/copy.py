@@ -7,7 +7,7 @@ has the columns `effect`, with the id of the last effect in hexadecimal, and `de
 
 import json
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from hashlib import sha256
 from typing import Any
@@ -125,7 +125,8 @@ class Copy:
         try:
             self.database.insert(field.table, field.columns, rows)
         except ConfigError as exc:
-            self.database.run("ROLLBACK")  # PostgreSQL answers no query before that.
+            with suppress(ConfigError):  # A trigger in SQLite may have ended the transaction.
+                self.database.run("ROLLBACK")  # PostgreSQL answers no query before that.
             users = self._users(field.table) or "none"
             raise ConfigError(f"{exc}; your objects on {field.table!r} are: {users}") from exc
 

@@ -169,6 +169,7 @@ class Postgres:
         while older := self.run(_OLDER_TRANSACTIONS, newest):
             yield ", ".join(sorted(name for (name,) in older))
         keys = self.tables()
+        tables = [one for one in tables if one in keys]  # The user may have dropped one meanwhile.
         left = [f"CLUSTER {self.qualified(one)} USING {quoted(keys[one])}" for one in tables]
         while left:
             try:
