@@ -248,7 +248,10 @@ def test_a_child_shares_no_storage_that_was_open_at_the_fork(tmp_path, is_busy):
             slow = pool.submit(show, parent, f"begun.set(), released.wait({5 * is_busy})")
             (begun.wait if is_busy else slow.result)()
             if not (child := os.fork()):
-                os._exit(is_local(parent))
+                try:
+                    os._exit(is_local(parent))
+                finally:
+                    os._exit(2)  # After an error, the child must not run the remaining tests.
             released.set()
 
             assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == (not is_busy)
