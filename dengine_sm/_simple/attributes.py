@@ -13,6 +13,7 @@ from itertools import islice
 from numbers import Number
 from pathlib import Path
 from typing import Any, NamedTuple
+from uuid import UUID
 
 _OTHER = object()
 """Stands for a value that is not compared, such as a lock or a connection."""
@@ -93,10 +94,10 @@ def _outline(value: object) -> object:
     return value if isinstance(value, Number | str | bytes | date | Enum | None) else _OTHER
 
 
-def _kind(value: object) -> str:
+def _kind(value: Any) -> str:
     """Name the kind of a container, or of a record such as a dataclass; empty for other values."""
     cls = type(value)
-    if isinstance(value, deque) and value.maxlen is not None:
+    if issubclass(cls, deque) and value.maxlen is not None:
         return f"{cls.__name__} with a maxlen"
     return cls.__name__ if issubclass(cls, _CONTAINERS) or hasattr(cls, "__match_args__") else ""
 
@@ -124,10 +125,19 @@ def _shape(value: object) -> _Shape | None:
     pending = [(value, top := _Shape(_kind(value), []))]
     for container, shape in islice(pending, _MOST_CONTAINERS):
         for key, item in _first_items(container):
+            if not _is_plain(key):
+                continue
             if inner := _Shape(kind, []) if (kind := _kind(item)) else None:
                 pending.append((item, inner))
             shape.items.append((key, inner))
     return top
+
+
+def _is_plain(key: Any) -> bool:
+    """Tell whether a sample may keep a key. A weak reference would notice that of an object."""
+    if issubclass(type(key), tuple):
+        return len(key) <= _MOST_ITEMS and all(map(_is_plain, key))
+    return key is None or issubclass(type(key), (Number, str, bytes, date, Enum, UUID))
 
 
 def _change_of_kind(saved: _Shape | None, value: Any) -> str:
@@ -138,16 +148,10 @@ def _change_of_kind(saved: _Shape | None, value: Any) -> str:
         return f"the type {saved.kind} has become {_kind(value) or type(value).__name__}"
     items = dict(_first_items(value)) if saved.items else {}
     for key, shape in saved.items:
-        # `load` may change the order, so keys are looked up. That fails for a key that equals only
-        # itself.
+        # `load` may change the order, so keys are looked up.
         if isinstance(value, dict | set | frozenset) and key not in value:
             kinds = {_kind_of_key(one) for one in items}
-            is_comparable = (
-                key is None
-                or inspect.getattr_static(key, "__eq__") is not object.__eq__
-                or isinstance(key, Enum)
-            )
-            if is_comparable and kinds and _kind_of_key(key) not in kinds:
+            if kinds and _kind_of_key(key) not in kinds:
                 return f"a key of the type {_kind_of_key(key)} has become {min(kinds)}"
         item = dict.get(value if isinstance(value, dict) else items, key, _OTHER)
         if change := _change_of_kind(shape, item):

@@ -229,14 +229,11 @@ class Runner(ABC):
             raise SnapshotError(f"{text}, expected one closed file at its path", path=path)
         self.saved = self.last, outline_of(self.machine(), self._root)
 
-    def differences_from(self, original: Runner) -> list[str]:
+    def differences_from(self, original: Runner) -> dict[str, str]:
         """Return the attributes that differ between this loaded object and the one that was saved.
 
         `original` is the runner whose `save` wrote the snapshot that this runner has loaded.
         """
-        return [*self._changes_from(original)]
-
-    def _changes_from(self, original: Runner) -> dict[str, str]:
         last, outline = original.saved
         found = differences(outline, self.machine()) if last == self.last else {}
         return {name: found[name] for name in found if name not in self._not_state}
@@ -246,7 +243,7 @@ class Runner(ABC):
 
         `original` is the runner whose `save` wrote the snapshot that this runner has loaded.
         """
-        for name, change in self._changes_from(original).items():
+        for name, change in self.differences_from(original).items():
             place = defined_at(self.machine(), "save")
             arguments = self.cls.__name__, name, change and f" ({change})", place
             warn_once("dengine_sm.snapshots", _NOT_KEPT, *arguments, source=self.cls)

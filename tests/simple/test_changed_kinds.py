@@ -1,6 +1,7 @@
 """A node warns if `save` and `load` change the kind of a container or a key."""
 
 import json
+import weakref
 from collections import Counter, defaultdict, deque
 from copy import deepcopy
 from dataclasses import dataclass
@@ -89,3 +90,13 @@ def test_a_node_names_the_attribute_and_both_kinds(tmp_path, caplog):
     assert (
         "'sold' differs after save and load (a key of the type int has become str)" in caplog.text
     )
+
+
+def test_the_sample_keeps_no_object_of_the_machine_alive():
+    machine = SimpleNamespace(open={Hall()}, gone=[weakref.proxy(Hall())])
+    index = weakref.WeakSet(machine.open)
+
+    outline = outline_of(machine, Path("unused"))
+    machine.open.clear()
+
+    assert ([*outline], [*index]) == (["open", "gone"], [])

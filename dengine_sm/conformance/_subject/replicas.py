@@ -154,4 +154,7 @@ def lost_attributes(saved: Driver, loaded: Driver) -> str:
     """
     runner = loaded.machine.runner
     names = runner.thread.call(lambda: runner.differences_from(saved.machine.runner))
-    return ", ".join(f"self.{name} differs after save and load" for name in names[:3])
+    return ", ".join(
+        f"self.{name} differs after save and load{change and f' ({change})'}"
+        for name, change in [*names.items()][:3]
+    )
