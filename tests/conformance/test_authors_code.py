@@ -163,3 +163,21 @@ def test_a_module_that_is_imported_on_demand_is_the_authors(tmp_path, imported, 
 
     assert {4711, 4712} & {*constants} == {4711}
     assert not {"a_library", "a_script"} & sys.modules.keys()
+
+
+def test_no_script_and_no_module_of_a_task_is_imported(imported):
+    machine = """
+from dengine_sm import task
+def send(): import the_service
+@task
+def notify(): send()
+def price(): import flat_rules
+class Machine:
+    def apply(self): price(), notify
+    def main(self): import a_script
+"""
+    cls = imported(kiosk=machine, the_service="", flat_rules="", a_script="print()").Machine
+
+    AuthorsCode([cls])
+
+    assert {"the_service", "flat_rules", "a_script"} & sys.modules.keys() == {"flat_rules"}

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
+from itertools import islice
 
 import pytest
 
@@ -85,6 +86,10 @@ class Poll(Machine):
     def begin(self) -> None:
         self.votes.add(Vote(None))
 
+    @command
+    def demote(self, vote: Vote) -> None:
+        vote.rank = 9
+
     @query
     def count_low(self) -> int:
         return count_low(self)
@@ -111,3 +116,16 @@ def test_an_invariant_loops_as_a_query_of_its_machine_does(history):
 def test_a_warning_is_an_error_only_in_a_query_that_an_invariant_calls(history):
     assert history(StrictPoll, lambda poll: count_low(poll) >= 0) == []
     assert history(StrictPoll, lambda poll: poll.count_low() >= 0) == ["begin()"]
+
+
+def test_invariants_of_earlier_releases_still_hold(history):
+    def continues_a_loop(poll):
+        votes = poll.votes.index("rank").find(None).values()
+        return len([*islice(votes, 1), *votes]) == len(poll.votes)
+
+    def calls_another_instance(poll):
+        StrictPoll().demote(vote := Vote(1))
+        return vote.rank == 1
+
+    assert history(StrictPoll, continues_a_loop) == []
+    assert history(StrictPoll, calls_another_instance) == []

@@ -8,6 +8,7 @@ import pytest
 
 from dengine_sm import Entry
 from dengine_sm.conformance._faults.nondeterminism import apply_watched, ask_watched
+from dengine_sm.conformance._faults.sqlite_functions import _NAMES
 
 TABLE = "CREATE TABLE t (day);"
 INSERT = "INSERT INTO t (day) VALUES (?)"
@@ -91,3 +92,12 @@ def test_the_clock_is_found_wherever_it_is_read(tmp_path, how):
 )
 def test_deterministic_sql_is_no_finding(tmp_path, how):
     assert found(tmp_path, **how) == []
+
+
+def test_an_authorizer_outlasts_the_plugins_own_functions(tmp_path):
+    def prepare(db):
+        db.set_authorizer(lambda _, __, name, *___: sqlite3.SQLITE_DENY * (name == "random"))
+        for name in _NAMES - {"random"}:
+            db.create_function(name, -1, int)
+
+    assert found(tmp_path, "", "SELECT random()", prepare, day=b"now") == []

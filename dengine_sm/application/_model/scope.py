@@ -325,7 +325,8 @@ class BareScope(Scope):
         The result is False within another command or query, and while a node runs the machine's
         `__init__` to create its state.
         """
-        return RUNNING.get(None) is None and not _IS_CREATING.get()
+        running = RUNNING.get(None)  # An invariant has a scope, but is no call.
+        return (running is None or not running.rows.has_savepoint) and not _IS_CREATING.get()
 
     def run(self, *args: Any, **kwargs: Any) -> Any:
         """Call a method, and commit its changes unless another method has called it."""

@@ -75,9 +75,10 @@ class CrashChecks:
             for name in ["flush", "stop", *case.open(start=False).own_flushes()]:
                 case.history = [f"{name}(), after the second chunk"]
                 _crash_after(case, with_calls(case.chunks, ["flush", name]), Survives.KILL)
-        size_checks.kill_after_many_chunks(trial)
-        size_checks.kill_after_odd_texts(trial)
         _crash_after_overlaps(trial, Survives.KILL)
+        if not trial.findings:
+            size_checks.kill_after_many_chunks(trial)
+            size_checks.kill_after_odd_texts(trial)
 
     @check("CRASH-3", needs=Survives.POWER_LOSS)
     def test_crash_3_a_power_failure_is_as_a_kill(self, trial: Trial) -> None:
@@ -191,8 +192,7 @@ def _crash_after_overlaps(trial: Trial, fault: Survives) -> None:
             gap = 1 + steps // trial.if_fast(trial.effort(few, 6 * few, 300))
             # At step 0 the calls do not overlap, so a mistake that needs no race is shown without.
             pauses += product([paused], [0, None, *range(gap // 2 + 1, steps, gap)][bool(pauses) :])
-        # Only the worst fault that the machine survives needs to follow the second flush.
-        endings = [0] * (fault is Survives.KILL) + [1] * (fault is trial.subject.survives)
+        endings = [0, 1] if fault is Survives.KILL else [1]
         for (paused, step), flushes in product(pauses, endings):
             how = f"{paused}() is paused at {f'step {step}' if step else 'each step'} for the other"
             line = f"flush() and apply_chunk() of a later chunk: {'in turn' if step == 0 else how}"

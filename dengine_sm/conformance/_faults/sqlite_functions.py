@@ -22,7 +22,7 @@ _NAMES = {
     "randomblob",
 }
 _REPLACED = WeakValueDictionary[int, Any]()
-"""A replacement for each connection's id. The connection owns it, so both are freed together."""
+"""A function for each connection's id. The connection owns it, so both are freed together."""
 _plain_connection = cache(partial(sqlite3.connect, ":memory:", check_same_thread=False))
 
 
@@ -35,8 +35,10 @@ def replace_functions(db: sqlite3.Connection, notice: Callable[[str], None]) -> 
             db.set_authorizer(
                 lambda _, name, *__: sqlite3.SQLITE_IGNORE * (name == "trusted_schema")
             )
+            _REPLACED[id(db)] = mark = partial(int)
+            db.create_function("dengine_sm_mark", 0, mark)
             for name in _NAMES - {name for name, is_built_in, *_ in rows if not is_built_in}:
-                _REPLACED[id(db)] = call = partial(_call, name, notice)
+                call = partial(_call, name, notice)
                 # An index or a generated column accepts only deterministic functions.
                 db.create_function(name, -1, call, deterministic=name in _TIME_VALUES)
 

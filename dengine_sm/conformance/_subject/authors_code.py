@@ -2,7 +2,8 @@
 
 A module may also hold tests, a client or another machine. So only the definitions count that the
 plugin's class leads to, by the names in its source code. If these definitions import one of the
-author's modules only when they run, the kit imports it beforehand. It imports no library.
+author's modules only when they run, the kit imports it beforehand. It imports no library, no
+script, and nothing for a task.
 """
 
 from __future__ import annotations
@@ -82,10 +83,13 @@ class AuthorsCode:
         """The modules that are imported on demand. Any variable may hold such a module, so each
         name in `_attributes` is looked up in all of them.
         """
-        self._attributes: set[str] = set()
+        self._attributes, self._may_import = set[str](), True
         for base in self._bases:
             self._follow_value(base)
         while self._pending:
+            # No check runs a task, whose imports may start the application. So tasks come last.
+            self._pending.sort(key=lambda one: not _is_task(one[1]))
+            self._may_import &= not _is_task(self._pending[-1][1])
             self._follow_names(*self._pending.pop())
             for file in [*self._lazy]:
                 for name in sorted(self._attributes & vars(file.module).keys()):
@@ -143,6 +147,8 @@ class AuthorsCode:
             full = resolve_name(name, file.module.__package__).rstrip(".")
             top: Any = find_spec(full.partition(".")[0])
             if self._is_own(top.name, (top.submodule_search_locations or [top.loader.path])[0]):
+                if full not in sys.modules and (not self._may_import or _is_script(full)):
+                    return
                 module = import_module(full)
                 if other := self._file(full):
                     self._lazy[other] = None
@@ -219,6 +225,21 @@ class AuthorsCode:
 
 def _path(module: str) -> str:
     return str(getattr(sys.modules.get(module), "__file__", ""))
+
+
+def _is_task(statement: ast.stmt) -> bool:
+    decorators = map(ast.unparse, getattr(statement, "decorator_list", ()))
+    return any(re.match(r"([\w.]+\.)?task\b", one) for one in decorators)
+
+
+def _is_script(module: str) -> bool:
+    """Tell whether the top level of a module calls something only for its effect, or may block."""
+    spec: Any = find_spec(module)
+    return any(
+        isinstance(one, ast.With | ast.While)
+        or (isinstance(one, ast.Expr) and isinstance(one.value, ast.Call))
+        for one in ast.parse(spec.loader.get_source(spec.name) if spec.origin else "").body
+    )
 
 
 def _imported_by(node: ast.Import | ast.ImportFrom | ast.Call, module: ModuleType) -> Iterator[str]:
