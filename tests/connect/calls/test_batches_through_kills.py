@@ -99,7 +99,7 @@ def test_a_batch_keeps_its_order_and_gets_every_result(tmp_path, kind, place):
         return programs.start(script, SOURCES[kind] + BATCH, "timeout_s=100", host="a")
 
     def new_worker():
-        worker = start("service")
+        worker = spares.pop() if spares else start("service")
         assert "Serving" in worker("db.serve()")
         return worker
 
@@ -110,6 +110,9 @@ def test_a_batch_keeps_its_order_and_gets_every_result(tmp_path, kind, place):
     with ExitStack() as stack:
         server = None if place == "directory" else stack.enter_context(LogServer(place, tmp_path))
         programs = stack.enter_context(Programs(tmp_path, server.url if server else tmp_path / "d"))
+        # The batch takes all of the CPU, so the first replacements load their modules before it.
+        spares = [start("service") for _ in range(5)]
+        assert all(one("True") for one in spares)
         workers, sender = [new_worker(), new_worker()], start("script")
         assert sender("begin(db)") is None
         for kill in range(KILLS):
