@@ -201,7 +201,7 @@ $(LMDB_INSTALLED): $(DEMO_INSTALLED)
 	@$(INSTALL_OURS) -e $(LMDB)
 	@$(END_STEP)
 
-$(INSTALLED): $(DEMO_INSTALLED)
+$(INSTALLED): $(DEMO_INSTALLED) tests/quick_exit.pth
 	@echo "Installing the packages for development, from requirements/dev.txt"
 	@$(BEGIN_STEP)
 	@$(call without,$(LEFT_OUT)) requirements/dev.txt >$(VENV)/selected.txt
@@ -214,6 +214,7 @@ $(INSTALLED): $(DEMO_INSTALLED)
 	@echo "Installing the other plugins$(if $(FREE_THREADED), except LMDB (it needs the GIL))"
 	@$(INSTALL_OURS) $(OTHER_PLUGINS:%=-e %)
 	@$(BIN)/python -m pip check
+	@cp tests/quick_exit.pth "$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')"
 	@$(END_STEP)
 
 clean:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import logging
 import os
+import re
 import signal
 import sys
 import sysconfig
@@ -34,12 +35,14 @@ hypothesis.settings.register_profile(
 hypothesis.settings.load_profile("untimed")
 
 _SITE_PACKAGES = sysconfig.get_path("purelib")
+_ENVIRONMENT_PATHS = {*filter(os.path.isabs, sys.path)}
 _MISSING_BACKENDS = [name for name in ("lmdb", "rocksdb") if not find_spec(f"dengine_sm_{name}")]
 collect_ignore = [f"plugins/dengine-sm-{name}" for name in _MISSING_BACKENDS]
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Ignore what dependencies say about themselves on some Pythons."""
+    """Add a marker, and ignore what dependencies say about themselves on some Pythons."""
+    config.addinivalue_line("markers", "full_exit: its processes finalize all objects at exit")
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
     # Without a wheel, as on free-threaded Python, a dependency of the NATS plugin says it is slow.
     config.addinivalue_line("filterwarnings", "ignore:As the c extension couldn't be imported")
@@ -53,15 +56,25 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 @pytest.hookimpl(tryfirst=True)
+def pytest_runtest_protocol(item: pytest.Item) -> None:
+    """Let the processes of a slow test exit quickly; see tests/quick_exit.pth."""
+    is_quick = item.get_closest_marker("slow") and not item.get_closest_marker("full_exit")
+    os.environ["QUICK_EXIT_IN_TESTS"] = "1" if is_quick else ""
+
+
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection() -> None:
     """Collect garbage rarely while the test modules load, because nearly all objects stay."""
     gc.set_threshold(200_000)
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Move the kit's long checks to the slow tier; a test class cannot mark what it inherits."""
+    """Mark the kit's long checks, and a class's `repeats`; a class cannot mark what it inherits."""
     if item.name in ("test_clause[nodes]", "test_a_restored_node_equals_its_twin"):
         item.add_marker(pytest.mark.slow)
+    repeats = getattr(getattr(item, "cls", None), "repeats", None)
+    if repeats and re.search(repeats, item.name):
+        item.add_marker(pytest.mark.exhaustive)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -161,10 +174,10 @@ def _libraries() -> set[str]:
     return {*sys.stdlib_module_names, *installed}
 
 
-class _SysWithoutSitePackages(_Sys):
+class _SysWithAddedPaths(_Sys):
     @property
     def path(self) -> list[str]:
-        return [one for one in sys.path if one != _SITE_PACKAGES]
+        return [one for one in sys.path if one not in _ENVIRONMENT_PATHS]
 
 
 @pytest.fixture(autouse=True, scope="session")
@@ -174,5 +187,5 @@ def _unchanging_environment() -> Iterator[None]:
     The tests install their plugins into other directories, which the loader still watches.
     """
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("dengine_sm._base.installation.sys", _SysWithoutSitePackages())
+        patch.setattr("dengine_sm._base.installation.sys", _SysWithAddedPaths())
         yield

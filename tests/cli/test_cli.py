@@ -199,6 +199,7 @@ def test_check_prints_all_findings() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.full_exit
 def test_ctrl_c_is_exit_code_130() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         target = "{}:{}".format(*silent.getsockname())

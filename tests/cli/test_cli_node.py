@@ -26,6 +26,8 @@ from dengine_sm.cli import _exit_codes
 from dengine_sm.client import Client
 from dengine_sm.kv import Put, encode_command
 
+pytestmark = pytest.mark.full_exit
+
 ROOT = Path(__file__).resolve().parents[2]
 HISTORY = ROOT / "examples" / "data" / "raft-history.ndjson.gz"
 DENGINE_SM = [sys.executable, "-W", "error", "-m", "dengine_sm.cli"]

@@ -29,6 +29,7 @@ def run(command: str, directory: Path) -> subprocess.CompletedProcess[str]:
         "PATH": f"{bin_directory}:/usr/bin:/bin",
         "PYTHONPATH": f"{ROOT}:{ROOT}/tests:{directory}",
         "HYPOTHESIS_STORAGE_DIRECTORY": os.environ["HYPOTHESIS_STORAGE_DIRECTORY"],
+        "QUICK_EXIT_IN_TESTS": os.environ["QUICK_EXIT_IN_TESTS"],
     }
     return subprocess.run(
         command, shell=True, cwd=directory, env=environment, capture_output=True, text=True

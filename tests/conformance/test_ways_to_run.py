@@ -97,6 +97,7 @@ def test_the_command_writes_a_document_and_a_page(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.full_exit
 def test_ctrl_c_ends_the_command_with_a_verdict(tmp_path: Path) -> None:
     (tmp_path / "ctrl_c.py").write_text("def pytest_pyfunc_call(): raise KeyboardInterrupt")
 

@@ -363,6 +363,7 @@ def test_code_that_cannot_start_raises_and_the_old_code_continues(start: Start) 
 
 
 @pytest.mark.slow
+@pytest.mark.full_exit
 def test_a_primary_worker_closes_the_node_at_exit(start: Start, data: Path) -> None:
     worker = start(stderr=subprocess.PIPE)
     worker.ask("sell", 1)
@@ -391,6 +392,7 @@ def test_a_child_of_a_killed_primary_worker_holds_nobody_up(start: Start, data: 
 
 @pytest.mark.slow
 @pytest.mark.every_python
+@pytest.mark.full_exit
 def test_the_exit_of_a_child_leaves_the_primary_worker_running(start: Start, data: Path) -> None:
     reading, writing = os.pipe()
     with open(reading), open(writing, "w"):

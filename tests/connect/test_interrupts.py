@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import pytest
 from support.variants import usually
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.full_exit]
 
 PROGRAM = """
 import asyncio, signal, sys, time

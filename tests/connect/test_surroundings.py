@@ -161,6 +161,7 @@ with connect(Counter, "data/"), connect(Counter, "data/") as standby:
         "a watch left open",
     ],
 )
+@pytest.mark.full_exit
 def test_a_program_runs_without_a_message(tmp_path, text, expected):
     (tmp_path / "app.py").write_text(text)
 
@@ -173,6 +174,7 @@ def test_a_program_runs_without_a_message(tmp_path, text, expected):
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.version_info >= (3, 12), reason="starts no thread at exit")
+@pytest.mark.full_exit
 def test_a_process_takes_over_while_it_exits(tmp_path):
     test_a_program_runs_without_a_message(tmp_path, COUNTER + AT_EXIT, "1 None\n")
 

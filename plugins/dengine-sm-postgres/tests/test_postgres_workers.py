@@ -39,6 +39,7 @@ GEVENT = "from gevent import monkey; monkey.patch_all()"
 
 @pytest.mark.slow
 @pytest.mark.parametrize("start", ["", GEVENT], ids=["threads", "gevent"])
+@pytest.mark.full_exit
 def test_a_forked_worker_leaves_its_parent_working(database, tmp_path, start):
     if start:
         pytest.importorskip("gevent")

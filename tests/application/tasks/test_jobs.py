@@ -364,6 +364,7 @@ threading.Event().wait(50)
 
 
 @pytest.mark.slow
+@pytest.mark.full_exit
 def test_a_script_that_exits_at_sigterm_counts_no_death(tmp_path):
     (tmp_path / "worker.py").write_text(STOPPED)
 

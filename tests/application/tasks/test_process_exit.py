@@ -3,7 +3,7 @@
 import pytest
 from support.applications import python
 
-pytestmark = [pytest.mark.slow, pytest.mark.every_python]
+pytestmark = [pytest.mark.slow, pytest.mark.every_python, pytest.mark.full_exit]
 
 SERVICE = """
 import asyncio, atexit, sys, threading, time
