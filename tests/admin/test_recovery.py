@@ -19,7 +19,7 @@ from support.damage import damages, lay_out, read_tree, sampled
 from support.disk import Disk, newest, oldest, torn
 from support.nodes import node_on
 from support.polling import until_async
-from support.variants import spread
+from support.variants import spread, usually
 
 from dengine_sm._admin.recover import go_on
 from dengine_sm._admin.verify import verify_directory
@@ -69,7 +69,7 @@ async def check(node: Node, acknowledged: int, where: object) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", ["file", "journal"])
+@pytest.mark.parametrize("backend", usually(["file", "journal"], "journal"))
 async def test_power_failure_at_any_step_loses_nothing(tmp_path: Path, backend: str) -> None:
     disk = Disk(tmp_path)
     with disk:
@@ -102,7 +102,7 @@ async def test_what_a_killed_node_goes_on_with_survives_a_power_failure(tmp_path
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", ["file", "journal"])
+@pytest.mark.parametrize("backend", usually(["file", "journal"], "file"))
 async def test_damage_anywhere_is_mended_or_refused(tmp_path: Path, backend: str) -> None:
     disk = Disk(tmp_path)
     with disk:

@@ -9,6 +9,7 @@ from threading import Event
 import pytest
 from backup.clock import virtual_clocks
 from backup.stepped import Backup, Killed, MemoryTarget, Watched, restore, state_of
+from support.variants import spread
 
 from dengine_sm import NodeBuilder, NodeConfig
 from dengine_sm._backup import layout, snapshots_and_checks
@@ -74,8 +75,7 @@ def lives(tmp_path):
 
 
 @slow
-@pytest.mark.parametrize("writes", [0, 1])
-@pytest.mark.parametrize("history", [None, MONTH])
+@pytest.mark.parametrize(("history", "writes"), spread([None, MONTH], [1, 0]))
 async def test_the_requests_of_a_life_do_not_follow_the_earlier_lives(
     lives, writes, history, monkeypatch
 ):

@@ -61,6 +61,7 @@ def replay(url, machine, code):
     return cli_json("verify", *words, code=code)[0]
 
 
+@pytest.mark.parametrize("log", usually(LOGS, "postgres"), indirect=True, scope="module")
 def test_the_alarm_and_the_repair(log, name, serve, on, caplog):
     def divergence_from_afar():
         on("laptop")

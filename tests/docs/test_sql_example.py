@@ -241,6 +241,7 @@ with connect(Second if version == "2" else "sql", url) as db, open(name, "ab", 0
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive  # cluster/test_upgrades.py has these faults on the same log
 def test_three_hosts_keep_each_insert_once_through_kills_and_an_upgrade(shell, tmp_path):
     (tmp_path / "host.py").write_text(HOST)
     processes, records = {}, []

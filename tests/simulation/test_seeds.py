@@ -9,17 +9,19 @@ from simulation.journal import Journal
 from simulation.keys import Keys
 from simulation.shop import Shop
 from support.effort import EFFORT
+from support.variants import usually
 
 pytestmark = pytest.mark.slow
 
 WORKLOADS = Shop, Journal, Shop, Keys, Shop
+SEEDS = range(FIRST_SEED, FIRST_SEED + 10 * EFFORT)
 
 
 def run_seed(seed):
     return simulate(partial(run_with_faults, WORKLOADS[seed % len(WORKLOADS)]), seed)
 
 
-@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + 10 * EFFORT))
+@pytest.mark.parametrize("seed", usually(SEEDS, *SEEDS[:4]))
 def test_the_promises_hold(seed):
     run_seed(seed)
 

@@ -9,6 +9,8 @@ from dengine_sm.conformance import LogStoreTests
 
 @pytest.mark.slow
 class TestEtcdStore(LogStoreTests):
+    repeats = "nodes"  # NATS has this check, and tests/cluster/test_faults.py has this log
+
     @pytest.fixture
     def create_store(self, etcd, clause, monkeypatch):
         if clause.startswith("STORE"):  # so that short logs fill pages, and are trimmed

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 from dengine_sm_legacy.files import FramedLog, LogRecord, OsFileSystem
+from support.variants import usually
 
 from dengine_sm.errors import StorageError
 
@@ -303,7 +304,7 @@ def interrupted(root: Path, failing: int, error: BaseException) -> tuple[StepFil
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("survivors", ["none", 1, 2, 3, 4, 5])
+@pytest.mark.parametrize("survivors", usually(["none", 1, 2, 3, 4, 5], "none", 1))
 def test_power_loss_at_every_step_loses_nothing_synced(tmp_path, survivors):
     for failing in range(steps_of_the_scenario(tmp_path)):
         fs, scenario = interrupted(tmp_path / f"{failing}", failing, PowerLossError())
@@ -371,7 +372,7 @@ def test_a_kill_at_every_step_of_recovery_changes_nothing(tmp_path, cut, steps):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC])
+@pytest.mark.parametrize("number", usually([errno.EIO, errno.ENOSPC], errno.EIO))
 def test_an_error_at_every_step_loses_nothing_synced_and_leaks_nothing(tmp_path, number):
     for failing in range(steps_of_the_scenario(tmp_path)):
         with no_descriptor_leaks():

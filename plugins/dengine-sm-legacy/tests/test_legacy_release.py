@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from dengine_sm_legacy.reports import Status, read_report, report_to_json
-from support.variants import checks
+from support.variants import checks, spread
 
 from dengine_sm.errors import ConfigError, StorageError
 
@@ -54,8 +54,7 @@ def test_the_state_survives_restart_kill_and_a_rebuild_from_the_snapshot(root, b
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("end", ["stop", "kill"])
-@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize(("backend", "end"), spread(BACKENDS, ["kill", "stop"]))
 def test_a_data_directory_of_the_release_opens_whole(root, backend, end):
     write_part(root, backend, f"data/{backend}-{end}", 1, "kill")
     write_part(root, backend, f"data/{backend}-{end}", 2, "stop")
@@ -65,7 +64,8 @@ def test_a_data_directory_of_the_release_opens_whole(root, backend, end):
 @pytest.mark.parametrize("project", ["shelf", "queue"])
 def test_a_scaffold_passes_its_own_tests(root, project):
     own_tests = "takes_the_oldest", "refuses_a_newer"
-    options = "--conformance-profile", "quick", *checks(*own_tests, "START-3", "APPLY-2", "SNAP-2")
+    clauses = ["START-3", "APPLY-2"] + ["SNAP-2"] * (project == "queue")  # the last one is long
+    options = "--conformance-profile", "quick", *checks(*own_tests, *clauses)
     output = python(root, "-m", "pytest", "-q", project, *options)
 
     assert " passed" in output

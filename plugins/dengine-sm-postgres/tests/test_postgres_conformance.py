@@ -13,6 +13,8 @@ from dengine_sm.conformance import LogStoreTests
 
 @pytest.mark.slow
 class TestPostgresStore(LogStoreTests):
+    repeats = "nodes"  # NATS has this check, and tests/cluster/test_faults.py has this log
+
     @pytest.fixture
     def create_store(self, database):
         return lambda name: PostgresStore(PostgresLogOptions(**database.options(schema=name)))

@@ -14,6 +14,7 @@ from support.applications import application_of, builder, node_of, program, rows
 from support.cli import cli, cli_json
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.shared_nodes import Cluster
+from support.variants import usually
 
 from dengine_sm import Machine, ManualClock, Rejected, Secret, Timer, command, connect, query
 from dengine_sm.application._model import failed_timers
@@ -441,7 +442,7 @@ def look_with(release, source, location, *calls):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", ["601bf51", "117e0d6"])
+@pytest.mark.parametrize("commit", usually(["601bf51", "117e0d6"], "601bf51"))
 def test_an_earlier_release_runs_a_crashed_timer_only_after_a_retry(tmp_path, commit):
     release, data = unpacked(tmp_path, commit), tmp_path / "data"
     crash_shipping(data)

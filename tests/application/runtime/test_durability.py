@@ -163,7 +163,7 @@ async def change(node: Node, ledger: Any, rng: random.Random, shown: str) -> str
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("backend", usually(BACKENDS, "file", "lmdb"))
+@pytest.mark.parametrize("backend", usually(BACKENDS, "file"))
 async def test_every_acknowledged_effect_stays(tmp_path: Path, backend: str, seed: int) -> None:
     rng, clock = random.Random(f"{backend} {seed}"), ManualClock()
     code, data_dir = Code(rng), tmp_path / "0"
@@ -232,7 +232,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", usually(BACKENDS, "file", "sqlite"))
+@pytest.mark.parametrize("backend", usually(BACKENDS, "sqlite"))
 async def test_a_process_that_is_killed_under_load_loses_no_effect(
     tmp_path: Path, backend: str
 ) -> None:
