@@ -202,7 +202,8 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     # Each worker of pytest-xdist reports the same counts, so duplicate lines are removed.
     exercised = [line for tests, _, one in reported("exercised") for line in _exercised(tests, one)]
     section("exercised by the short histories", [*dict.fromkeys(exercised)], yellow=False)
-    section("lines that never ran, so no check has tested them", [*_never_ran(terminalreporter)])
+    for title, lines in _untested_lines(terminalreporter):
+        section(title, lines)
     section(
         "commands and queries that never succeeded",
         [
@@ -237,9 +238,9 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     )
 
 
-def _never_ran(terminalreporter: pytest.TerminalReporter) -> Iterator[str]:
-    """Yield the author's lines that never ran, for each test class that has no failure."""
-    from dengine_sm.conformance._search.never_ran import PROPERTY, never_ran, summary_lines
+def _untested_lines(terminalreporter: pytest.TerminalReporter) -> Iterator[tuple[str, list[str]]]:
+    """Yield the sections of untested lines, for each test class that has no failure."""
+    from dengine_sm.conformance._search.never_ran import PROPERTY, sections
 
     stats, reports = terminalreporter.stats, dict[tuple[str, str], list[Any]]()
     failed = {one.nodeid.rpartition("::test")[0] for one in stats.get("failed", ())}
@@ -248,10 +249,10 @@ def _never_ran(terminalreporter: pytest.TerminalReporter) -> Iterator[str]:
         tests = report.nodeid.rpartition("::test")[0]
         if {"clause", "reproduce", PROPERTY} <= properties.keys() and tests not in failed:
             lines = properties[PROPERTY]
-            reports.setdefault((tests, lines["of"]), []).append(lines["statements"])
-    for (tests, _), statements in reports.items():
-        for line in summary_lines(never_ran(statements) or ()):
-            yield f"{tests.rpartition('::')[2]}: {line}"
+            reports.setdefault((tests, lines["of"]), []).append(lines)
+    for (tests, _), of_class in reports.items():
+        for title, shown in sections(of_class):
+            yield title, [f"{tests.rpartition('::')[2]}: {line}" for line in shown]
 
 
 def _exercised(tests: str, counts: dict[str, Any]) -> Iterator[str]:

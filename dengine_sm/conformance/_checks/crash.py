@@ -211,6 +211,7 @@ def _crash_after(case: Case, calls: list[Call], fault: Survives) -> None:
         process = case.trial.spawn(work, directory := case.trial.directory(), calls)
         event, steps = "the process is killed", [*process]
         process.wait()
+        case.trial.note_fault("kill")
     case.history.append(event)
     case.close(_expect_recovered(case, directory, _durable(steps)))
 
@@ -265,6 +266,7 @@ def _kills(trial: Trial, case: Case) -> Iterator[tuple[Path, LogId]]:
         if not has_started:  # a store that was being created may not open (NODE-5)
             directory = trial.directory()
             continue
+        trial.note_fault("kill")
         durable = max(durable, _durable(steps))
         case.history = [*map(str, steps), "the process is killed"]
         copy = shutil.copytree(directory, trial.directory() / "copy")

@@ -201,6 +201,7 @@ def _kill_after(trial: Trial, history: Chunks, what: str) -> None:
         next(process)
         process.kill()
         process.wait()
+        trial.note_fault("kill")
         case.history.append("the process is killed")
         driver = case.open(directory)
         case.expect(f"last_applied() of {what}", steady.last_applied(), driver.last_applied())

@@ -48,6 +48,7 @@ def _kill_and_expect(case: Case, process: Process, directory: Path, durable: int
     """
     process.kill()
     process.wait()
+    case.trial.note_fault("kill")
     with closing(case.open_engine(directory)) as engine:
         latest_generation(engine.engine, _ROWS, durable, "the engine after a restart")
 

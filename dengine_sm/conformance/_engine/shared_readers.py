@@ -129,6 +129,7 @@ def _beside_killed_writers(case: Case, directory: Path) -> None:
                 note("kill(the writer)")
                 seen = max([seen, *writer.kill()])
                 writer.wait()
+                trial.note_fault("kill")
                 case.expect("the write that a held shared view shows", first, _shown_by(held))
             try:
                 seen = _latest(reader, seen, "a shared view after the writer was killed")

@@ -58,6 +58,7 @@ def aimed_kills(
             with suppress(ProcessDiedError):
                 (has_returned,) = process
             process.wait()
+            trial.note_fault("kill")
             when = (
                 "as that call returns" if has_returned else f"after change {changes} of its files"
             )

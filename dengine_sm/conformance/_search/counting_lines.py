@@ -42,6 +42,8 @@ def counting_lines(trial: Trial, item: Any, server: Callable[..., ForkServer]) -
     trial.probes = probes = lines.probes
     if load := trial.subject.load:
         trial.subject = attrs.evolve(trial.subject, load=probes.elsewhere(load))
+    if trial.subject.is_durable and not trial.logs_effects:
+        trial.note_fault = probes.note_fault
     # `MachineTests` inserts the probes itself, so that it can repeat a failure without them.
     with nullcontext() if trial.logs_effects else probes.inserted():
         yield
@@ -51,9 +53,10 @@ def counting_lines(trial: Trial, item: Any, server: Callable[..., ForkServer]) -
         if not lines.has_imported:
             own = None if load else stack.enter_context(closing(ForkServer(probes.elsewhere(None))))
             lines.has_imported = all((own or server(trial.subject.load)).start(_has_loaded))
-        if lines.reported != (statements := probes.never_ran()):
-            item.user_properties.append((PROPERTY, {"of": lines.name, "statements": statements}))
-            lines.reported = statements
+        report = {"of": lines.name, "statements": probes.never_ran(), "faults": probes.never_met()}
+        if lines.reported != report:
+            item.user_properties.append((PROPERTY, report))
+            lines.reported = report
 
 
 def _lines_for(trial: Trial, item: Any) -> _Lines | None:

@@ -1,4 +1,4 @@
-"""The lines that no check has reached, for the summary and the reports.
+"""The lines that no check or no fault has reached, for the summary and the reports.
 
 Each check reports the statements that have not run in its pytest process so far, nor in the
 processes that this one has started. A statement has never run if every report has it, which also
@@ -32,13 +32,31 @@ def never_ran(reports: Iterable[Sequence[Sequence[Any]]]) -> list[dict[str, Any]
     return blocks
 
 
-def summary_lines(blocks: Sequence[dict[str, Any]]) -> Iterator[str]:
+def never_met(reports: Sequence[dict[str, Any]]) -> dict[str, list[dict[str, Any]]]:
+    """Return for each fault that was tried the blocks that ran and may write, but never met it."""
+    unreached = [{(*one,) for one in report["statements"]} for report in reports]
+    missed: dict[str, list[Any]] = {}
+    for fault, statements in (pair for one in reports for pair in one["faults"].items()):
+        ran = [one for one in statements if any((*one,) not in lines for lines in unreached)]
+        missed.setdefault(fault, []).append(ran)
+    return {fault: never_ran(each) or [] for fault, each in missed.items()}
+
+
+def sections(reports: Sequence[dict[str, Any]]) -> Iterator[tuple[str, Iterator[str]]]:
+    """Yield the title and the lines of each section for the terminal."""
+    unreached = never_ran(one["statements"] for one in reports) or ()
+    yield "lines that never ran, so no check has tested them", summary_lines(unreached)
+    for fault, blocks in never_met(reports).items():
+        yield f"lines that may write state, and never met a {fault}", summary_lines(blocks, most=4)
+
+
+def summary_lines(blocks: Sequence[dict[str, Any]], most: int = _MOST_SHOWN) -> Iterator[str]:
     """Yield the lines that show blocks in the terminal; later blocks get only their numbers."""
     rest: dict[str, list[str]] = {}
     for at, block in enumerate(blocks):
         file = block["file"].removeprefix(os.path.join(os.getcwd(), ""))
         lines = "-".join(map(str, dict.fromkeys([block["line"], block["last_line"]])))
-        if at < _MOST_SHOWN:
+        if at < most:
             yield f"{file}:{lines}: {block['source']}"
         else:
             rest.setdefault(file, []).append(lines)

@@ -37,6 +37,7 @@ import attrs
 
 from dengine_sm._base.frames import module_of
 from dengine_sm.conformance._subject.authors_code import AuthorsCode, SourceFile
+from dengine_sm.conformance._subject.writing_code import writing_statements
 
 _PLACEHOLDER = b"\0the counters of the probes"
 """A constant that stands for the counters in compiled code, so that no global name is needed."""
@@ -45,6 +46,8 @@ _MAY_SEE_PROBES = {"inspect", "dengine_sm", "hypothesis", "_pytest"}
 """The packages that read the code of any function that the kit runs, as for its signature."""
 _SAME_WITH_PROBES = {"co_name", "co_argcount", "co_varnames", "co_flags", "co_filename"}
 _COUNTER = ctypes.c_uint64
+_IMPORTED = 1 << 62
+"""Marks the count of a statement that runs at import, and so before every fault."""
 _Key = tuple[str, str, int]
 """The file, the qualified name and the first line of a function."""
 
@@ -65,17 +68,26 @@ class Probes:
         """The statement that each probe precedes, or None for a probe within an expression."""
         self.previous: dict[int, int] = {}
         """For each probe, that of the statement before it, or else of the one around it."""
-        self._compiled = {file: self._with_probes(file) for file in self.code.files}
+        trees = {file: file.parsed() for file in self.code.files}
+        writing = writing_statements(trees.values())
+        self._compiled = {file: self._with_probes(file, trees[file]) for file in trees}
         self._counters = _Counters([0] * len(self._places))
         self._ran: set[int] = set()
         """The probes that `take` has seen, and those of functions that could not be replaced."""
         self._functions = [*self._replacements()]
+        self._exempt = {at for at, (_, one) in enumerate(self._places) if one not in writing}
+        """The probes whose statements write no state, or cannot be counted."""
+        self._exempt |= self._ran
         self._imports: _Imports | None = None
+        self._noted: list[int] = []
+        """The counts of the other processes at the last call of `note_fault`."""
+        self._met: dict[str, set[int]] = {}
+        """For each fault so far, the probes that have run before it in its process."""
 
     def __len__(self) -> int:
         return len(self._places)
 
-    def _with_probes(self, file: SourceFile) -> CodeType:
+    def _with_probes(self, file: SourceFile, tree: ast.Module) -> CodeType:
         def probe(statement: ast.stmt | None, previous: int | None) -> int:
             if previous is not None:
                 self.previous[len(self)] = previous
@@ -83,7 +95,7 @@ class Probes:
             return len(self) - 1
 
         starts = {(one.lineno, one.col_offset) for one in file.reached}
-        probed = file.compiled(_Inserter(starts, probe).visit(file.parsed()))
+        probed = file.compiled(_Inserter(starts, probe).visit(tree))
         return self._with_originals(probed, file.compiled(file.tree))
 
     def _with_originals(self, probed: CodeType, plain: CodeType) -> CodeType:
@@ -168,10 +180,24 @@ class Probes:
     def never_ran(self) -> list[tuple[str, int, int, str]]:
         """Return (file, first line, last line, source) of each statement that has run nowhere."""
         self.take()
-        ran = {*self._ran}
-        if self._imports:
-            counts = memoryview(Path(self._imports.counters).read_bytes()).cast("Q")
-            ran.update(compress(range(len(self)), counts))
+        return self._without({*self._ran, *compress(range(len(self)), self._counts_elsewhere())})
+
+    def note_fault(self, *faults: str) -> None:
+        """Note that what other processes have run since the previous call has met these faults."""
+        before, self._noted = self._noted, self._counts_elsewhere()
+        ran = [at for at, count in enumerate(before) if count % _IMPORTED != self._noted[at]]
+        for fault in faults:
+            self._met.setdefault(fault, set()).update(ran)
+
+    def never_met(self) -> dict[str, list[tuple[str, int, int, str]]]:
+        """Return for each fault so far the statements that may write state, and have not met it."""
+        return {fault: self._without(met | self._exempt) for fault, met in self._met.items()}
+
+    def _counts_elsewhere(self) -> list[int]:
+        data = Path(self._imports.counters).read_bytes() if self._imports else b""
+        return [*memoryview(data).cast("Q")]
+
+    def _without(self, ran: set[int]) -> list[tuple[str, int, int, str]]:
         statements = [(at, file, one) for at, (file, one) in enumerate(self._places) if one]
         lines = {(file, one.lineno) for at, file, one in statements if at in ran}
         missed = {
@@ -312,7 +338,7 @@ def _remove_if_read(event: str, args: tuple[Any, ...]) -> None:
             if not (reader and _is_harmless(reader.f_code, reader.f_lasti)):
                 args[0].__code__ = plain
                 for at in probes:  # a line that cannot be counted is not reported as never run
-                    counters[at] = 1
+                    counters[at] += 1
 
 
 @cache
@@ -352,4 +378,6 @@ class _Imports:
                     # pytest imports test files under names that sys.path may not lead to.
                     sys.path.append(str(Path(path).parents[name.count(".")]))
                     importlib.import_module(name)
+        if not counters[-1]:  # this spare counter tells that an earlier process has set the marks
+            counters[:] = [count and _IMPORTED for count in (*counters[:-1], 1)]
         return loaded

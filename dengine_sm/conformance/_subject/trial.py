@@ -83,6 +83,8 @@ class Trial(BaseTrial):
         pytest fixture `trial` replaces it by `Causes.run`, so that one mistake in a plugin fails
         only one test.
         """
+        self.note_fault: Callable[..., None] = lambda *faults: None
+        """Gets the faults that the latest process has just met; see `Probes.note_fault`."""
         self.shrinking_steps = SHRINKING_STEPS
         """The steps that one search for a shorter history may replay."""
         self.cases: list[Case] = []
@@ -218,6 +220,7 @@ class Trial(BaseTrial):
         if hash_seed != 1 and hash_seed not in self._seeded:
             self._seeded[hash_seed] = ForkServer(self.subject.load, hash_seed=hash_seed)
             self._seeded[hash_seed].timeout_s = server.timeout_s
+        self.note_fault()  # the lines of earlier processes do not meet the faults of this one
         process = self._seeded.get(hash_seed, server).start(function, *args)
         self._processes.append(process)
         return process
