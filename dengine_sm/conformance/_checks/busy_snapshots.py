@@ -139,7 +139,7 @@ def snapshot_under_load(trial: Trial) -> None:
     reads = key_reads(keys_in(growth.commands(count + 200)[::7]) if growth else ())
 
     def run(case: Case) -> None:
-        (driver := case.open()).apply_all(case.chunks[: case.half])
+        driver = case.open(applied=case.chunks[: case.half])
         overtake(case, driver, case.chunks[case.half :], case.reads, is_heavy=True)
 
     trial.attempt(run, before, meanwhile, reads)

@@ -184,7 +184,7 @@ def _crash_after_overlaps(trial: Trial, fault: Survives) -> None:
         earlier, later = case.chunks[:-39], case.chunks[-39:]
         pauses: list[tuple[str, int | None]] = []
         for paused in "flush", "apply_chunk":
-            (driver := case.open()).apply_all(earlier)
+            driver = case.open(applied=earlier)
             # A flush that calls nothing has at most two steps, its beginning and its end.
             if (steps := flush_beside(driver, later, paused, 0)) <= 2:
                 break

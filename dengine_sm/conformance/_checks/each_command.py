@@ -110,8 +110,7 @@ class _Search:
         trial, steps = self._trial, list[_Step]()
         # An exception ends the history at that command, and `run` meets it again.
         with Case(trial, trial.with_settings([commands])) as case:
-            driver = case.open()
-            driver.apply_all(case.chunks[:-1])
+            driver = case.open(applied=case.chunks[:-1])
             after = driver.state()
             for command, entry in zip(commands, case.chunks[-1], strict=True):
                 steps.append(_Step([command], False))
@@ -133,8 +132,7 @@ class _Search:
         if not commands:
             return []
         with Case(trial, trial.with_settings([commands])) as case:
-            driver, entries = case.open(), iter(case.chunks[-1])
-            driver.apply_all(case.chunks[:-1])
+            driver, entries = case.open(applied=case.chunks[:-1]), iter(case.chunks[-1])
             for done, step in enumerate(steps, 1):
                 chunk = EntryBlock.of([next(entries) for _ in step.commands])
                 if not step.has_snapshot:

@@ -29,8 +29,7 @@ def reproducible_snapshots(trial: Trial) -> None:
             observed = case.snapshot(driver)[0].checksum.hex()
             case.expect_agreement(f"checksum of a snapshot {how}", expected, observed)
 
-        first, half = case.open(), len(case.chunks) // 2
-        first.apply_all(case.chunks)
+        first, half = case.open(applied=case.chunks), len(case.chunks) // 2
         expected: str = case.snapshot(first)[0].checksum.hex()
         expect_checksum("that is repeated", first)
         other = case.open(home := trial.directory(), name="another machine")
@@ -113,8 +112,7 @@ def expect_bytes(trial: Trial, method: str) -> None:
 def several_keys(trial: Trial) -> None:
     """Compare `get_many` with `get` after each chunk, and from threads while chunks are applied."""
     with trial.case(trial.sample(trial.effort(200, 1000, 10_000))) as case:
-        driver = case.open()
-        driver.apply_all(case.chunks)
+        driver = case.open(applied=case.chunks)
         found = keys_of(driver)
         keys = [*reversed(found), b"no such key", *found]
         case.expect("get_many([])", [], [*read(driver.machine, "get_many", [])])

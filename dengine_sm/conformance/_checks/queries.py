@@ -64,8 +64,7 @@ def attack(trial: Trial, kind: str) -> None:
     hostile = (query_reads if kind == "query" else key_reads)(_hostile(trial, originals))
 
     def run(case: Case) -> None:
-        driver, half = case.open(), case.half
-        driver.apply_all(case.chunks[:half])
+        driver, half = case.open(applied=case.chunks[: case.half]), case.half
         before = driver.state()
         for name, read in hostile.items():
             case.history = [f"entries 1 to {case.ends[half]} are applied", shown(name)]

@@ -85,8 +85,7 @@ class ReadChecks:
         ranges = trial.rng.sample(list(options), trial.if_fast(80))
 
         def run(case: Case) -> None:
-            driver = case.open()
-            driver.apply_all(case.chunks)
+            driver = case.open(applied=case.chunks)
             scan = partial(read, driver.machine, "scan_prefix")
             everything = scan(b"").entries
             for prefix, start_after, limit, max_bytes in ranges:
@@ -109,8 +108,7 @@ class ReadChecks:
         if not (trial.findings or trial.is_only_an_engine):
             # Try every combination too, on twenty items and with the machine's own keys.
             with trial.case(trial.large_sample(20)) as case:
-                driver = case.open(is_noted=False)
-                driver.apply_all(case.chunks)
+                driver = case.open(is_noted=False, applied=case.chunks)
                 keys = [key for key, _ in driver.state()[_SCAN]]
                 bounds = {part for key in keys[:: len(keys) // 2 + 1] for part in (key, key[:-1])}
                 ranges = [*product([b"", *sorted(bounds)], [None, *sorted(bounds)], *limits)]

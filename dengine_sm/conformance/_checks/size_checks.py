@@ -195,8 +195,7 @@ def _kill_after(trial: Trial, history: Chunks, what: str) -> None:
     def run(case: Case) -> None:
         directory = trial.directory()
         process = trial.spawn(_apply_and_flush, directory, _many_chunks(case))
-        steady = case.open()
-        steady.apply_all(_cut(case, 500))
+        steady = case.open(applied=_cut(case, 500))
         case.history = [f"apply_chunk beside flush(), for {len(case.log)} entries, then flush()"]
         next(process)
         process.kill()

@@ -71,8 +71,7 @@ class SnapshotChecks:
         trial.attempt(small_methods.expect_snapshot_metadata, trial.sample(50))
 
         def run(case: Case) -> None:
-            driver = case.open()
-            driver.apply_all(case.chunks[: case.half])
+            driver = case.open(applied=case.chunks[: case.half])
             directory = trial.directory() / "snapshot"
             metadata = driver.snapshot(directory, case.chunks[case.half :])
             if not has_its_checksum(case, metadata, directory):
@@ -163,10 +162,9 @@ class SnapshotChecks:
             return
 
         def run(case: Case) -> None:
-            driver, installed = case.open(), case.open(name="another machine")
+            driver, installed = case.open(applied=case.chunks), case.open(name="another machine")
             reference = Driver(KeyValueStateMachine(trial.directory(), MemoryEngine(Path())), {})
             reference.start()
-            driver.apply_all(case.chunks)
             reference.apply_all(case.chunks)
             metadata, directory = case.snapshot(reference)
             reference.close()
@@ -229,8 +227,7 @@ class SnapshotChecks:
         """Cancel snapshots, write one into no directory, and install a damaged one."""
 
         def run(case: Case) -> None:
-            driver = case.open()
-            driver.apply_all(case.chunks)
+            driver = case.open(applied=case.chunks)
             last = driver.last_applied()
             for number in range(trial.effort(6, 50, 500)):
                 directory = trial.directory()

@@ -48,8 +48,7 @@ class StartChecks(HoldingFixtures):
             )
         used = trial.directory()
         with trial.case(trial.sample(20)) as case:
-            driver = case.open(used)
-            driver.apply_all(case.chunks)
+            driver = case.open(used, applied=case.chunks)
             driver.stop()
             for name, directory in (("a new", trial.directory()), ("a used", used)):
                 before = _files(directory), open_files(directory)

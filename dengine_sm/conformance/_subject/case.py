@@ -150,6 +150,7 @@ class Case:
         start: bool = True,
         name: str = "",
         is_noted: bool = True,
+        applied: Iterable[Sequence[Entry]] = (),
     ) -> Driver:
         """Construct a machine, and start it.
 
@@ -159,6 +160,7 @@ class Case:
             name: distinguishes this machine's calls from those of others in the history.
             is_noted: whether the history shows the machine's calls. It always shows a read that
                 fails.
+            applied: chunks that the machine applies after its start.
         """
         driver = self.trial.subject.open(self.trial.state_directory(directory), start=False)
         driver.reads.update(self.reads)
@@ -166,6 +168,7 @@ class Case:
         driver.note = partial(self._note, name) if is_noted else self._note_read
         if start:
             driver.start()
+            driver.apply_all(applied)
         return driver
 
     def open_engine(self, directory: Path | None = None, name: str = "") -> ModelledEngine:

@@ -139,8 +139,7 @@ def keys_in(commands: Iterable[bytes]) -> list[bytes]:
 def _with_key(trial: Trial, growth: Growth) -> Growth:
     chunks = trial.with_settings(at_once(growth.earlier, growth.commands(1)))
     with Case(trial, chunks) as case:  # `get` may raise for a key that it does not know
-        driver = case.open()
-        driver.apply_all(case.chunks)
+        driver = case.open(applied=case.chunks)
         if driver.machine.get(_key(0)) is not None and driver.machine.get(_key(1)) is None:
             return attrs.evolve(growth, key=_key)
     return growth
