@@ -210,8 +210,7 @@ def _crash_after(case: Case, calls: list[Call], fault: Survives) -> None:
     else:
         process = case.trial.spawn(work, directory := case.trial.directory(), calls)
         event, steps = "the process is killed", [*process]
-        process.wait()
-        case.trial.note_fault("kill")
+        case.trial.kill(process)
     case.history.append(event)
     case.close(_expect_recovered(case, directory, _durable(steps)))
 

@@ -198,9 +198,7 @@ def _kill_after(trial: Trial, history: Chunks, what: str) -> None:
         steady = case.open(applied=_cut(case, 500))
         case.history = [f"apply_chunk beside flush(), for {len(case.log)} entries, then flush()"]
         next(process)
-        process.kill()
-        process.wait()
-        trial.note_fault("kill")
+        trial.kill(process)
         case.history.append("the process is killed")
         driver = case.open(directory)
         case.expect(f"last_applied() of {what}", steady.last_applied(), driver.last_applied())

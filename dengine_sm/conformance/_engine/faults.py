@@ -46,9 +46,7 @@ def _kill_and_expect(case: Case, process: Process, directory: Path, durable: int
     The process numbers its writes, and each write sets the rows to its number. The rows must all
     come from one write, whose number is at least `durable`.
     """
-    process.kill()
-    process.wait()
-    case.trial.note_fault("kill")
+    case.trial.kill(process)
     with closing(case.open_engine(directory)) as engine:
         latest_generation(engine.engine, _ROWS, durable, "the engine after a restart")
 

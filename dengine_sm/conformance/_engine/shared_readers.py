@@ -128,8 +128,7 @@ def _beside_killed_writers(case: Case, directory: Path) -> None:
                 _read_beside_stops(case, writer, lambda: _latest(reader, first), pool)  # noqa: B023 - called at once
                 note("kill(the writer)")
                 seen = max([seen, *writer.kill()])
-                writer.wait()
-                trial.note_fault("kill")
+                trial.kill(writer)
                 case.expect("the write that a held shared view shows", first, _shown_by(held))
             try:
                 seen = _latest(reader, seen, "a shared view after the writer was killed")
@@ -204,8 +203,7 @@ def _lost_views(case: Case, directory: Path) -> None:
         most = max(growth_bytes(), 0) + _OVERWRITES * _VALUE_BYTES // 3
         note("kill(a shared reader that holds a view)")
         next(holder := trial.spawn(_hold_a_view, directory))
-        holder.kill()
-        holder.wait()
+        trial.kill(holder)
         expect_reuse("a reader was killed")
         with _reader(trial.subject, directory) as reader, reference_counting_only():
             note("SharedReader.view(which is closed in a scan; the reader stays idle)")

@@ -57,8 +57,7 @@ def aimed_kills(
             process = trial.spawn(_die, directory, opener, calls[: at + 1], changes)
             with suppress(ProcessDiedError):
                 (has_returned,) = process
-            process.wait()
-            trial.note_fault("kill")
+            trial.kill(process)
             when = (
                 "as that call returns" if has_returned else f"after change {changes} of its files"
             )

@@ -225,6 +225,12 @@ class Trial(BaseTrial):
         self._processes.append(process)
         return process
 
+    def kill(self, process: Process) -> None:
+        """Kill a process as a fault, unless it has died, and wait until its locks are free."""
+        process.kill()
+        process.wait()
+        self.note_fault("kill")
+
     def close(self) -> None:
         """Kill the processes that still run, and then discard all states."""
         for process in self._processes:
