@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from dengine_sm import Entry
-from dengine_sm.conformance._faults.nondeterminism import apply_watched, ask_watched
+from dengine_sm.conformance._faults.nondeterminism import apply_watched
 from dengine_sm.conformance._faults.sqlite_functions import _NAMES
 
 TABLE = "CREATE TABLE t (day);"
@@ -33,7 +33,7 @@ def found(path, schema, sql=INSERT, prepare=lambda db: None, day=b"2030-01-31", 
 
     arguments = SimpleNamespace(open=open_machine), path / "state", [[Entry(1, 1, 0, 0, day)]]
     with ExitStack() as stack:
-        places = dict(ask_watched(*arguments)) if reads else next(apply_watched(*arguments))[0]
+        places = next(apply_watched(*arguments, reads))[0]
     assert all(place.endswith(".run") for place in places.values())
     return [what.removeprefix("SQLite's ") for what in places]
 

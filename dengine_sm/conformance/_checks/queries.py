@@ -12,7 +12,7 @@ from dengine_sm.conformance._commands.mutations import (
     truncations,
     with_odd_texts,
 )
-from dengine_sm.conformance._faults.nondeterminism import ask_watched
+from dengine_sm.conformance._faults.nondeterminism import apply_watched
 from dengine_sm.conformance._harness.findings import describe_error, shown
 from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.large_states import keys_in
@@ -38,7 +38,8 @@ def warn_of_clocks(trial: Trial) -> None:
     """
     if trial.subject.load:
         with trial.case(trial.sample(60)) as case:
-            for what, place in trial.spawn(ask_watched, trial.directory(), case.chunks):
+            [(found, _)] = trial.spawn(apply_watched, trial.directory(), case.chunks, True)
+            for what, place in found.items():
                 trial.warn(
                     f"{place} uses {what}, so replicas may give different answers",
                     "pass the value in the query, or store it in apply",

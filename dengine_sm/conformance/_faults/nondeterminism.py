@@ -321,31 +321,14 @@ def _line_of_local_format(code: CodeType) -> int | None:
 
 
 def apply_watched(
-    subject: Subject, directory: Path, chunks: Sequence[EntryBlock]
+    subject: Subject, directory: Path, chunks: Sequence[EntryBlock], reads: bool = False
 ) -> Iterator[tuple[dict[str, str], set[str]]]:
     """Apply chunks to a new machine, and detect its use of clocks, randomness, files and the like.
 
     Yield one pair. Its dict maps each source of nondeterminism to the line of code that used it.
-    Its set has the lines that sent or received on a socket.
+    Its set has the lines that sent or received on a socket. With `reads`, all reads are made after
+    each chunk, and only they are watched.
     """
-    detector = _watch(subject, directory, chunks, reads=False)
-    yield detector.found, detector.traffic
-
-
-def ask_watched(
-    subject: Subject, directory: Path, chunks: Sequence[EntryBlock]
-) -> Iterator[tuple[str, str]]:
-    """Make all reads after each chunk, under a `NondeterminismDetector`.
-
-    Yield each source of nondeterminism that a read has used, with the source line that used it.
-    """
-    yield from _watch(subject, directory, chunks, reads=True).found.items()
-
-
-def _watch(
-    subject: Subject, directory: Path, chunks: Sequence[EntryBlock], *, reads: bool
-) -> NondeterminismDetector:
-    """Apply chunks to a new machine, and watch either that, or the reads after each chunk."""
 
     def run(path: Path, *, sees_sql: bool) -> NondeterminismDetector:
         with (detector := NondeterminismDetector(path, sees_sql=sees_sql)):
@@ -369,4 +352,4 @@ def _watch(
                 # In an index or a CHECK, SQLite's own function refuses a command's text "now".
                 if "SQLite" in what and not (has_now and "'now'" in what and plain.sql.get(place)):
                     plain.found.setdefault(what, place)
-    return plain
+    yield plain.found, plain.traffic
