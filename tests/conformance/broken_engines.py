@@ -34,7 +34,7 @@ def _hold(trial):
 
 
 def _run(name, module=operations):
-    return partial(operations.run_on_engine, run=getattr(module, name))
+    return lambda trial: operations.run_on_engine(trial, getattr(module, name))
 
 
 def _above_an_old_state(trial):

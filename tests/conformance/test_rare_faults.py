@@ -97,7 +97,9 @@ def test_a_loss_that_needs_no_race_is_shown_without_one(history_of):
 def test_a_rollover_overtakes_a_flush(mistake, expected, history_of, monkeypatch):
     if mistake:  # On a busy host, the flush must still wait for each write.
         monkeypatch.setattr("dengine_sm.conformance._harness.overlap._WAITS", 5000)
-    part = partial(operations.run_on_engine, run=races.paused_flushes)
+
+    def part(trial):
+        operations.run_on_engine(trial, races.paused_flushes)
 
     assert re.search(expected, history_of(part, SegmentEngine, mistake))
 

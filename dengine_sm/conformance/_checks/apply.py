@@ -94,11 +94,8 @@ class ApplyChecks:
         Rows of an old state of 4 MB (`standard`: up to 32 MB) are deleted and overwritten in every
         order. They are read again after as many bytes of other writes, flushes and restarts.
         """
-        run_on_engine(trial, operations.many_writes)
-        run_on_engine(trial, operations.large_writes)
-        run_on_engine(trial, operations.large_values)
-        for scenario in past.runs(trial):
-            run_on_engine(trial, scenario)
+        run_on_engine(trial, operations.many_writes, operations.large_writes)
+        run_on_engine(trial, operations.large_values, *past.runs(trial))
         if trial.findings:
             return
 

@@ -40,9 +40,7 @@ class ReadChecks:
         cache.
         """
         run_on_engine(trial, operations.other_threads)
-        run_on_engine(trial, races.paused_reads)
-        run_on_engine(trial, races.paused_writes)
-        run_on_engine(trial, races.paused_flushes)
+        run_on_engine(trial, races.paused_reads, races.paused_writes, races.paused_flushes)
         run_on_engine(trial, operations.concurrent_writes)
         if trial.findings:
             return

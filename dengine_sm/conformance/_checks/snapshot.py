@@ -64,8 +64,7 @@ class SnapshotChecks:
         open. It holds views of different ages across megabytes of writes and a flush, one of them
         in the middle of a scan. It is also read after a view was closed in the middle of a scan.
         """
-        run_on_engine(trial, past.each_write_beside_a_view)
-        run_on_engine(trial, operations.old_views)
+        run_on_engine(trial, past.each_write_beside_a_view, operations.old_views)
         if trial.findings:
             return
         trial.attempt(small_methods.expect_snapshot_metadata, trial.sample(50))

@@ -81,25 +81,24 @@ def run_scenarios(trial: Trial) -> str | None:
     return None
 
 
-def run_on_engine(trial: Trial, run: Callable[[Trial, ModelledEngine], None]) -> None:
-    """Call `run` with an open, empty engine, and note any exception as a finding.
+def run_on_engine(trial: Trial, *runs: Callable[[Trial, ModelledEngine], None]) -> None:
+    """Call each run with an open, empty engine, until one raises, which is noted as a finding.
 
-    If other threads have read before a finding, `run` is repeated in one thread. The finding then
+    If other threads have read before a finding, its run is repeated in one thread. The finding then
     either comes from that simpler run, or says that it needs two threads. Nothing is done if the
     machine has no engine, or if the trial has a finding already.
     """
-    if not trial.has_engine or trial.findings:
-        return
-    random_state = trial.rng.getstate()
-    for finding in _attempt(trial, partial(run, trial)):
-        if not any(isinstance(line, Meanwhile) for line in finding.history):
-            trial.keep([finding])
+    for run in runs if trial.has_engine and not trial.findings else ():
+        random_state = trial.rng.getstate()
+        if found := _attempt(trial, partial(run, trial))[:1]:
+            if any(isinstance(line, Meanwhile) for line in found[0].history):
+                history = (*found[0].history, NEEDS_THREADS)
+                race = attrs.evolve(found[0], history=history, clause="READ-1")
+                trial.rng.setstate(random_state)
+                with without_threads():
+                    found = _attempt(trial, partial(run, trial)) or [race]
+            trial.keep(found)
             return
-        trial.rng.setstate(random_state)
-        with without_threads():
-            alone = _attempt(trial, partial(run, trial))
-        history = (*finding.history, NEEDS_THREADS)
-        trial.keep(alone or [attrs.evolve(finding, history=history, clause="READ-1")])
 
 
 def in_engine_terms(trial: Trial, finding: Finding) -> Finding:
@@ -108,8 +107,7 @@ def in_engine_terms(trial: Trial, finding: Finding) -> Finding:
     If direct calls of the engine fail too, their finding is returned, which has the wrong row.
     Otherwise the history of a crash gets the engine's calls in place of the machine's commands.
     """
-    for run in many_writes, edges, old_views, large_writes, large_values, ranges:
-        run_on_engine(trial, run)
+    run_on_engine(trial, many_writes, edges, old_views, large_writes, large_values, ranges)
     if trial.findings:
         return attrs.evolve(trial.findings.popitem()[1], clause=finding.clause)
     text = re.sub(r"the log: .*\n(  .*\n)*", "", "\n".join(finding.history))
