@@ -82,8 +82,7 @@ def _compare_cuts(case: Case) -> None:
     for name, chunks in (("one long chunk", case.chunks), ("many chunks", _many_chunks(case))):
         case.history = []
         driver = case.open()
-        observed = driver.apply_all(chunks)
-        case.expect(f"number of results of {name}", len(results), len(observed))
+        observed = driver.apply_all(chunks)  # this raises unless each entry has one result
         pairs = (pair for pair in zip(results, observed, strict=False) if pair[0] != pair[1])
         case.expect_agreement(f"result of an entry in {name}", *next(pairs, (None, None)))
         case.expect(f"last_applied() after {name}", usual.last_applied(), driver.last_applied())

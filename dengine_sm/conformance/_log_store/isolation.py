@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from dengine_sm.conformance._harness.findings import expect, require
+from dengine_sm.conformance._harness.findings import describe_error, expect, require
 from dengine_sm.conformance._log_store.records import Written, compare_records
 from dengine_sm.conformance._log_store.trial import StoreClient, StoreTrial, place_of, random_name
 from dengine_sm.errors import DEngineError
@@ -62,9 +62,7 @@ class _Log:
             expect(f"the manifest {when}", (self.manifest, self.version), manifest)
             await other.close()
         except DEngineError as exc:
-            raise MismatchError(
-                f"a log {when}", "no error", f"{type(exc).__name__}: {exc}"
-            ) from exc
+            raise MismatchError(f"a log {when}", "no error", describe_error(exc)) from exc
 
 
 async def neighbours(trial: StoreTrial) -> None:

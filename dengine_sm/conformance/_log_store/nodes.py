@@ -47,7 +47,7 @@ async def nodes(trial: StoreTrial) -> None:
     counts = {name: count * rounds for name, count in _STEPS.items()}
     counts |= {
         f"large {int(min(*room_bytes, trial.effort(2, 16, 16) << 20))}": 1,
-        "lag": trial.effort(0, 1, 3),
+        "restart purge": trial.effort(0, 1, 3),
     }
     if can_fork := trial.subject.can_fork and await _is_shared_by_forks(trial):
         counts |= {"kill": rounds, "disturb append stall": trial.effort(0, 1, 1)}
@@ -150,17 +150,12 @@ class StoreLife(Life):
     async def purge(self) -> None:
         await self._choose("purges the log")[1].ask("purge")
 
-    async def restart(self) -> None:
-        name, _ = self._choose("stops, and starts in a new process after the next writes")
+    async def restart(self, event: str = "writes") -> None:
+        name, _ = self._choose(f"stops, and starts in a new process after the next {event}")
         await self._stop(name)
         await self.write()
-        await self._start(name)
-
-    async def lag(self) -> None:
-        name, _ = self._choose("stops, and starts after the next purge")
-        await self._stop(name)
-        await self.write()
-        await self.purge()
+        if event == "purge":
+            await self.purge()
         await self._start(name)
 
     async def kill(self) -> None:
