@@ -95,7 +95,8 @@ def held_views(trial: Trial, engine: ModelledEngine) -> None:
         trial.partly_tested("views that are held for seconds", LOAD_REMEDY)
         return
     try:
-        list(process)
+        # After another failure, `in_engine_terms` may have awaited this process already.
+        list(() if process.connection.closed else process)
     except ProcessFailedError:  # the cause may only be that a fixture has restarted a server
         engine.write(dict.fromkeys(engine.rows))
         list(hold(engine, *_effort(trial)))
