@@ -8,7 +8,6 @@ import random
 import signal
 import threading
 import traceback
-import warnings
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
@@ -31,6 +30,7 @@ from dengine_sm.backup import (
 from dengine_sm.conformance._backup_target.life import check_life
 from dengine_sm.conformance._backup_target.subject import Open, Retrying
 from dengine_sm.conformance._harness.base_trial import BaseTrial, profile_and_seed, refuse_replacing
+from dengine_sm.conformance._harness.fork_server import fork
 from dengine_sm.plugins import without_secrets
 
 _CLAUSES = {
@@ -222,9 +222,7 @@ class BackupTargetTests(_LifeTests):
         """Use one target before a fork, in the child, and in the parent afterwards."""
         target = opened("shop")
         target.create("before", b"x")
-        # Python warns of a fork in a process that has threads, as many targets' libraries do.
-        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
-            child = os.fork()
+        child = fork()
         if not child:
             try:
                 signal.signal(signal.SIGALRM, signal.SIG_DFL)

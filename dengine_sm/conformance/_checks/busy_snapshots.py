@@ -133,7 +133,7 @@ def snapshot_under_load(trial: Trial) -> None:
     count, growth = trial.if_fast(trial.effort(1100, 2600, 20_000)), trial.growth
     before = [*trial.large_sample(count), *trial.sample(50)]
     meanwhile = [*in_chunks_of(1, changes(trial, trial.rng, count, count))]
-    for size in (40, 4000) if growth else ():
+    for size in 40, 4000:
         commands = [growth.command(n, noise(size)) for n in range(count + 200)] if growth else []
         meanwhile += in_chunks_of(100, commands)
     reads = key_reads(keys_in(growth.commands(count + 200)[::7]) if growth else ())

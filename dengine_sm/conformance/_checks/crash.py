@@ -51,8 +51,9 @@ class CrashChecks:
         A machine may refuse to open after a kill before its first `start` has returned, because the
         node then rebuilds it. It must never open with a wrong state.
         """
-        engine_faults.kill_during_writes(trial)
-        engine_faults.kill_in_a_long_history(trial)
+        if trial.has_engine:
+            engine_faults.kill_during_writes(trial)
+            engine_faults.kill_in_a_long_history(trial)
         if trial.findings:
             return
         _kill_in(trial, in_chunks_of(25, trial.rng.choices(trial.commands, k=50)), {})

@@ -67,8 +67,7 @@ def _take_turns(trial: Trial, queue: deque[tuple[Sequence[bytes], bytes, deque[b
             queue.append(turn)
     # The remaining variants of a field share one run, so that each field gets each value.
     for earlier, _, mutants in queue:
-        if not trial.findings:
-            _renew_after_rejections(trial, [earlier, [one for one in mutants for _ in "12"]], 0)
+        _renew_after_rejections(trial, [earlier, [one for one in mutants for _ in "12"]], 0)
 
 
 def _attack(original: bytes, mutants: deque[bytes], case: Case, replicas: Replicas) -> None:
@@ -153,9 +152,8 @@ def look_for_traces(trial: Trial) -> None:
     still agree with a machine that keeps running.
     """
     for _ in range(trial.if_fast(trial.effort(16, 120, 3000))):
-        if not trial.findings:
-            commands = trial.rng.choices(trial.commands, k=30)
-            _renew_after_rejections(trial, [[command] for command in commands], 4)
+        commands = trial.rng.choices(trial.commands, k=30)
+        _renew_after_rejections(trial, [[command] for command in commands], 4)
 
 
 def _renew_after_rejections(trial: Trial, chunks: Sequence[Sequence[bytes]], most: int) -> None:

@@ -113,8 +113,6 @@ def engines(trial: Trial) -> None:
     The engines are called directly, so that no machine's cache hides a change. The destroyed engine
     must have no rows left.
     """
-    if not trial.has_engine:
-        return
     with trial.case() as case:
 
         def opened(directory: Path, name: str, count: int) -> ModelledEngine:

@@ -42,19 +42,17 @@ def reload_and_probe(trial: Trial) -> None:
     changing: set[int] = set()
     pool = None if trial.is_key_value else NamePool(trial)
     for _ in range(trial.if_fast(trial.effort(10, 80, 1500))):
-        if not trial.findings:
-            chunks = trial.mixed(*trial.rng.choices((2, 8, 16, 32), k=12))
-            run_on_replicas(trial, chunks, partial(_reload_each, chunks, states))
+        chunks = trial.mixed(*trial.rng.choices((2, 8, 16, 32), k=12))
+        run_on_replicas(trial, chunks, partial(_reload_each, chunks, states))
         for size in 8, 16, 24:
-            if pool and not trial.findings:
+            if pool:
                 chunks = in_chunks_of(size, pool.commands(4 * size))
                 run = partial(_reload_each, chunks, defaultdict(list))
                 run_on_replicas(trial, chunks, run, query_reads(pool.queries))
     # States without a difference get some probes too, since native objects cannot be compared.
     count = trial.effort(12, 100, 2000) * (8 if any(states) else 1)
     for alike in islice(cycle(states.values()), trial.if_fast(count)):
-        if not trial.findings:
-            run_on_replicas(trial, trial.rng.choice(alike), partial(_probe, changing))
+        run_on_replicas(trial, trial.rng.choice(alike), partial(_probe, changing))
 
 
 def _reload_each(chunks: Chunks, states: _States, case: Case, replicas: Replicas) -> None:

@@ -83,8 +83,7 @@ def _compare_cuts(case: Case) -> None:
         case.history = []
         driver = case.open()
         observed = driver.apply_all(chunks)  # this raises unless each entry has one result
-        pairs = (pair for pair in zip(results, observed, strict=False) if pair[0] != pair[1])
-        case.expect_agreement(f"result of an entry in {name}", *next(pairs, (None, None)))
+        case.expect_same_results(f"result of an entry in {name}", case.log, results, observed)
         case.expect(f"last_applied() after {name}", usual.last_applied(), driver.last_applied())
         case.expect_same(f"the state after {name}", state, driver.state())
 
@@ -151,11 +150,10 @@ def renew_a_large_state(trial: Trial) -> None:
     _renew(trial, _history(trial), item_reads(trial, _count(trial)))
     others = other_growths(trial, trial.growth) if trial.growth else ()
     for growth in islice(others, trial.effort(4, 8, 32)):
-        if not trial.findings:
-            # These collections get fewer items, because each may be one value that every command
-            # rewrites.
-            commands = growth.commands(trial.effort(1100, 2600, 12_000))
-            _renew(trial, at_once(growth.earlier, commands), {})
+        # These collections get fewer items, because each may be one value that every command
+        # rewrites.
+        commands = growth.commands(trial.effort(1100, 2600, 12_000))
+        _renew(trial, at_once(growth.earlier, commands), {})
 
 
 def _renew(trial: Trial, history: Chunks, reads: Reads) -> None:

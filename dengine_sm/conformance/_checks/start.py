@@ -98,8 +98,9 @@ class StartChecks(HoldingFixtures):
                     )
         if not trial.is_only_an_engine:
             isolation.machines(trial)
-        isolation.engines(trial)
-        engine_faults.leak_views(trial)
+        if trial.has_engine:
+            isolation.engines(trial)
+            engine_faults.leak_views(trial)
 
     @check("START-3")
     def test_start_3_a_stopped_machine_refuses(self, trial: Trial) -> None:

@@ -53,8 +53,6 @@ def _kill_and_expect(case: Case, process: Process, directory: Path, durable: int
 
 def kill_during_writes(trial: Trial) -> None:
     """Kill processes within large writes; each write must be atomic."""
-    if not trial.has_engine:
-        return
     directory, kills = trial.state_directory(), trial.effort(4, 20, 400)
     with trial.case() as case:
         for number in range(kills):
@@ -67,7 +65,7 @@ def kill_during_writes(trial: Trial) -> None:
 
 def kill_in_a_long_history(trial: Trial) -> None:
     """Aim kills at the calls of a long history. After each, check the rows, and go on."""
-    if not trial.has_engine or trial.findings:
+    if trial.findings:
         return
     calls: list[Call] = []
     for number, rows in enumerate([*small_writes(trial), *writes_of_every_size(trial)], 1):
@@ -253,8 +251,6 @@ def leak_views(trial: Trial) -> None:
 
     That is more views than fit into an engine's table of readers.
     """
-    if not trial.has_engine:
-        return
     with trial.case() as case:
         views = trial.if_fast(trial.effort(400, 2000, 20_000))
         case.history = [f"Engine.view() and View.close() in an unfinished scan, {3 * views} times"]

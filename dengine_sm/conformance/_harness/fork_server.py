@@ -188,6 +188,12 @@ class ForkServer:
         self._server.wait()
 
 
+def fork() -> int:
+    """Fork without Python's warning about threads, which many plugins' libraries have."""
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        return os.fork()
+
+
 def serve(fd: int, modules: Sequence[str]) -> NoReturn:
     """Load the subject, and fork for each connection until the kit closes the socket."""
     control = socket.socket(fileno=fd)
@@ -202,10 +208,7 @@ def serve(fd: int, modules: Sequence[str]) -> NoReturn:
         if not message:
             os._exit(0)  # The kit has closed the socket, and the server has nothing to clean up.
         control.send(b"a")
-        # Python warns of a fork in a process that has threads, as many plugins' libraries do.
-        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
-            child = os.fork()
-        if not child:
+        if not fork():
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
             control.close()
             _work(subject, Connection(fds[0]))

@@ -13,14 +13,13 @@ import os
 import signal
 import socket
 import threading
-import warnings
 from contextlib import suppress
 from typing import Any
 
 from dengine_sm._base.codec import decode_any, encode
 from dengine_sm._base.forks import uninherited
 from dengine_sm.conformance._harness.findings import HangError, describe_error
-from dengine_sm.conformance._harness.fork_server import ProcessFailedError
+from dengine_sm.conformance._harness.fork_server import ProcessFailedError, fork
 from dengine_sm.conformance._harness.watchdog import Watchdog
 from dengine_sm.conformance._hosts.agent import Agent
 from dengine_sm.storage._model import MismatchError
@@ -53,9 +52,7 @@ class Host:
         ours, theirs = socket.socketpair()
         uninherited(lambda: ours)
         with theirs:
-            # Python warns of a fork in a process that has threads.
-            with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
-                self._pid = os.fork()
+            self._pid = fork()
             if not self._pid:
                 try:
                     _serve(self._agent, uninherited(lambda: theirs))

@@ -23,6 +23,8 @@ def run_on_replicas(
     trial: Trial, chunks: Chunks, run: Callable[[Case, Replicas], None], reads: Reads | None = None
 ) -> None:
     """Call `run` with new `Replicas`, and keep its first finding, with a shrunk history."""
+    if trial.findings:  # only the first finding of a check is reported
+        return
     steps: list[Sequence[Entry] | None] = []
     with Case(trial, trial.with_settings(chunks)) as case:
         replicas = Replicas(case, reads)
