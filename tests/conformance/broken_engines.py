@@ -865,3 +865,14 @@ class FillsItsCacheAfterTheLock(DictEngine):
         with self.cache_lock:
             super().write(rows)
             self.cache.clear()
+
+
+class SkipsWrites(JournalEngine):
+    """Leaves every 25th write out of its journal."""
+
+    survives, writes = Survives.KILL, 0
+
+    def append(self, data):
+        self.writes += 1
+        if self.writes % 25:
+            super().append(data)

@@ -15,7 +15,6 @@ import attrs
 import pytest
 from conformance import custom, engines
 from conformance.command_lines import run
-from conformance.machines import JournalEngine
 from conformance.ordinary import Shelf
 
 from dengine_sm import Survives
@@ -34,7 +33,7 @@ SHARED = [1]
 MISTAKES = """
 import time
 from conformance.ordinary import Shelf
-from conformance.test_causes_in_reports import SkipsWrites
+from conformance.broken_engines import SkipsWrites
 
 class AsksTheClock(Shelf):
     def query(self, query):
@@ -125,17 +124,6 @@ def test_methods_that_block_each_other_keep_the_clause_of_the_check(other, claus
     observed = f"it hangs\nin Mine.get() (a.py:2)\nmeanwhile, Mine.{other}() (a.py:3)"
 
     assert clause == clause_of_hang(Finding("Mine.save() (a.py:1)", "", observed))
-
-
-class SkipsWrites(JournalEngine):
-    """Leaves every 25th write out of its journal."""
-
-    survives, writes = Survives.KILL, 0
-
-    def append(self, data):
-        self.writes += 1
-        if self.writes % 25:
-            super().append(data)
 
 
 @pytest.mark.slow
