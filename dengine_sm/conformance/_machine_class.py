@@ -94,11 +94,8 @@ def class_subject(place: str) -> Subject:
             f"an engine, observed {found!r:.80}; pytest runs a StateMachineTests class"
         )
     workload = with_given_examples(place, None)
-    if (
-        workload
-        and hasattr(found, "apply_chunk")
-        and not (is_plain(found) or hasattr(found, "handle_query"))
-    ):
+    takes_queries = is_plain(found) or hasattr(found, "handle_query")
+    if workload and hasattr(found, "apply_chunk") and not takes_queries:
         workload = attrs.evolve(workload, reads=key_reads(workload.queries), queries=())
     return Subject(factory, declared_survives(found), workload, load)
 

@@ -74,11 +74,8 @@ class Fixtures:
         places = os.environ.get(EARLIER_VARIABLE, "").splitlines()
         earlier = [*getattr(self, "earlier_versions", ()), *map(earlier_version, places)]
         subject = attrs.evolve(self._adapted(request, subject), earlier_versions=earlier)
-        option = request.config.getoption
-        name, options = (
-            option("--dengine-sm-state-machine"),
-            option("--dengine-sm-state-machine-option"),
-        )
+        name = request.config.getoption("--dengine-sm-state-machine")
+        options = request.config.getoption("--dengine-sm-state-machine-option")
         plugin = [name, *(f"--option={one}" for one in options)] if name else []
         plugin += [f"--earlier={one}" for one in places]
         for flag, examples in zip(("--command", "--query"), given_examples(), strict=True):

@@ -184,10 +184,8 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """
 
     def reported(name: str) -> Iterator[tuple[str, Any, Any]]:
-        stats = terminalreporter.stats
-        for report in (
-            one for kind in ("passed", "failed", "skipped") for one in stats.get(kind, ())
-        ):
+        kinds = "passed", "failed", "skipped"
+        for report in (one for kind in kinds for one in terminalreporter.stats.get(kind, ())):
             properties = getattr(report, "user_properties", ())
             is_ours = {"clause", "reproduce"} <= {key for key, _ in properties}
             for value in (value for key, value in properties if is_ours and key == name):
@@ -204,38 +202,29 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     section("exercised by the short histories", [*dict.fromkeys(exercised)], yellow=False)
     for title, lines in _untested_lines(terminalreporter):
         section(title, lines)
-    section(
-        "commands and queries that never succeeded",
-        [
-            f"{tests}: {one['name']}() in {one['calls']} calls: {one['error']}"
-            for tests, _, methods in reported("never_succeeded")
-            for one in methods
-        ],
-        "To test them, give valid arguments in MachineTests.strategies.",
-    )
-    section(
-        "warnings of checks",
-        [
-            f"{tests}: {clause}: warning: {one['what']}; {one['remedy']}"
-            for tests, clause, one in reported("warning")
-        ],
-    )
-    section(
-        "parts of checks that were not tested",
-        [
-            f"{tests}: {clause}: {part['what']}; to test it, {part['remedy']}"
-            for tests, clause, part in reported("not_tested")
-        ],
-    )
+    never_succeeded = [
+        f"{tests}: {one['name']}() in {one['calls']} calls: {one['error']}"
+        for tests, _, methods in reported("never_succeeded")
+        for one in methods
+    ]
+    advice = "To test them, give valid arguments in MachineTests.strategies."
+    section("commands and queries that never succeeded", never_succeeded, advice)
+    warnings = [
+        f"{tests}: {clause}: warning: {one['what']}; {one['remedy']}"
+        for tests, clause, one in reported("warning")
+    ]
+    section("warnings of checks", warnings)
+    parts = [
+        f"{tests}: {clause}: {part['what']}; to test it, {part['remedy']}"
+        for tests, clause, part in reported("not_tested")
+    ]
+    section("parts of checks that were not tested", parts)
     rate = "{entries_per_s:,} entries/s at {items:,} items"
-    section(
-        "apply rate in chunks of 100, for information",
-        [
-            f"{tests}: {', '.join(map(rate.format_map, rates))}".replace(" at 0 items", "")
-            for tests, _, rates in reported("apply_rates")
-        ],
-        yellow=False,
-    )
+    speeds = [
+        f"{tests}: {', '.join(map(rate.format_map, rates))}".replace(" at 0 items", "")
+        for tests, _, rates in reported("apply_rates")
+    ]
+    section("apply rate in chunks of 100, for information", speeds, yellow=False)
 
 
 def _untested_lines(terminalreporter: pytest.TerminalReporter) -> Iterator[tuple[str, list[str]]]:

@@ -48,9 +48,8 @@ class ApplyChecks:
                 for last in {seen.before, seen.after} - case.end_ids:
                     case.expect("last_applied() in another thread", "the end of a chunk", str(last))
                 matching = matching_ends(case, seen)
-                if matching and not any(
-                    seen.before.index <= end <= seen.after.index for end in matching
-                ):
+                is_between = any(seen.before.index <= end <= seen.after.index for end in matching)
+                if matching and not is_between:
                     between = f"a value between {seen.before} and {seen.after}"
                     observed = f"{seen.value!r}, the value at index {matching[-1]}"
                     case.expect(f"{seen.name} between two last_applied()", between, observed)

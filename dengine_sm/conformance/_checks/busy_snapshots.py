@@ -108,10 +108,8 @@ class Delay:
         context.run(_IS_SNAPSHOT.set, True)
         method = "generate_snapshot_data"
         with self._delaying():
-            call = awaited(
-                _with_a_delayed_job(awaited(coroutine_of(machine, method, directory, last)))
-            )
-            writing = asyncio.create_task(call, context=context)
+            call = _with_a_delayed_job(awaited(coroutine_of(machine, method, directory, last)))
+            writing = asyncio.create_task(awaited(call), context=context)
             # As in a node, the machine gets one turn of the event loop to pin its state.
             await asyncio.sleep(0)
             for chunk in meanwhile:

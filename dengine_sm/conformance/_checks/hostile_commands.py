@@ -117,9 +117,8 @@ def attack_within_chunks(trial: Trial) -> None:
         whole, single = case.open(), case.open(name="a machine that gets single entries")
         for chunk in case.chunks:
             due = [result for entry in chunk for result in single.apply([entry])]
-            case.expect_agreement(
-                "results of a chunk with hostile commands", due, whole.apply(chunk)
-            )
+            observed = whole.apply(chunk)
+            case.expect_agreement("results of a chunk with hostile commands", due, observed)
             case.expect_same("the state after that chunk", single.state(), whole.state())
             if case.findings:
                 break

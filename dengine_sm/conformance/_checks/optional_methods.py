@@ -14,7 +14,7 @@ from dengine_sm.conformance._subject.observers import observe
 from dengine_sm.conformance._subject.shapes import read
 from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.conformance._subject.trial import Trial
-from dengine_sm.contract import Entry
+from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import QueryError
 
 _MOST_KEYS = 50
@@ -54,14 +54,11 @@ def reproducible_snapshots(trial: Trial) -> None:
         # Wait for the next second, because gzip and tar store the time in whole seconds.
         time.sleep(1 - time.time() % 1)
         (observed,) = trial.spawn(_checksum, trial.directory(), case.chunks)
-        case.expect_agreement(
-            "checksum of a snapshot in another process, a second later", checksums[-1], observed
-        )
+        what = "checksum of a snapshot in another process, a second later"
+        case.expect_agreement(what, checksums[-1], observed)
 
 
-def _checksum(
-    subject: Subject, directory: Path, chunks: Sequence[Sequence[Entry]]
-) -> Iterator[str]:
+def _checksum(subject: Subject, directory: Path, chunks: Sequence[EntryBlock]) -> Iterator[str]:
     driver = subject.open(directory)
     driver.apply_all(chunks)
     yield driver.snapshot(directory.with_name(f"{directory.name}-snapshot")).checksum.hex()
@@ -91,9 +88,8 @@ def keys_of(driver: Driver) -> list[bytes]:
         with suppress(Exception):  # the read may need the real machine, and fail on the proxy
             ask(asked)
     if driver.has_scan:
-        asked.keys.update(
-            (key, None) for key, _ in read(driver.machine, "scan_prefix", b"").entries
-        )
+        rows = read(driver.machine, "scan_prefix", b"").entries
+        asked.keys.update((key, None) for key, _ in rows)
     return [*asked.keys][:_MOST_KEYS]
 
 

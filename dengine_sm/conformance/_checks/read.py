@@ -96,10 +96,8 @@ class ReadChecks:
                 found = scan(prefix, **named)
                 case.history.append(f"scan_prefix({prefix!r}, **{named})")
                 expected = tuple(rows[:fitting]), fitting < len(rows)
-                observed = found.entries, found.is_cut
-                case.expect(
-                    "entries and is_cut, compared with scan_prefix(b'')", expected, observed
-                )
+                what = "entries and is_cut, compared with scan_prefix(b'')"
+                case.expect(what, expected, (found.entries, found.is_cut))
                 case.history.pop()
 
         trial.explore(run)

@@ -86,9 +86,8 @@ class SnapshotChecks:
         if not (trial.findings or is_ours or isinstance(trial.unstarted, Adapter)):
             each_command.snapshot_before_each_command(trial)
         # The views of an engine have been tested on larger states already.
-        large = trial.large_sample(
-            trial.effort(200 if trial.is_only_an_engine else 1000, 3000, 50_000)
-        )
+        count = trial.effort(200 if trial.is_only_an_engine else 1000, 3000, 50_000)
+        large = trial.large_sample(count)
         if not trial.findings:
             trial.attempt(run, [*large, *trial.sample(50)], [*trial.sample(100), *large])
         if not (trial.findings or is_ours):
@@ -296,9 +295,8 @@ def _contents(directory: Path) -> dict[str, bytes]:
 
 async def _cancel(machine: Any, directory: Path, after_s: float) -> str:
     """Cancel a snapshot after a delay; return what it raised instead of `CancelledError`."""
-    writing = asyncio.ensure_future(
-        machine.generate_snapshot_data(directory, machine.last_applied())
-    )
+    call = machine.generate_snapshot_data(directory, machine.last_applied())
+    writing = asyncio.ensure_future(call)
     await asyncio.sleep(after_s)
     writing.cancel()
     await asyncio.wait([writing])

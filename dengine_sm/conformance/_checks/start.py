@@ -48,8 +48,7 @@ class StartChecks(HoldingFixtures):
             )
         used = trial.directory()
         with trial.case(trial.sample(20)) as case:
-            driver = case.open(used, applied=case.chunks)
-            driver.stop()
+            case.open(used, applied=case.chunks).stop()
             for name, directory in (("a new", trial.directory()), ("a used", used)):
                 before = _files(directory), open_files(directory)
                 machine = case.open(directory, start=False).machine
@@ -121,9 +120,7 @@ def _files(directory: Path) -> dict[str, tuple[int, int]]:
 
 def _rising(held: Sequence[Counter[str]]) -> list[str]:
     """Return the kinds of resources whose count has risen from each measurement to the next."""
-    return [
-        kind for kind in held[0] if all(one[kind] < later[kind] for one, later in pairwise(held))
-    ]
+    return [kind for kind in held[0] if all(old[kind] < new[kind] for old, new in pairwise(held))]
 
 
 def _live(
@@ -160,7 +157,7 @@ def _live(
         yield "files that are open after stop()", [], open_files(directory)
         yield "is_running() after stop()", False, machine.is_running()
         if (number - _ROUNDS) % _INTERVAL == 0:
-            held.append(_held(directory.parent))
+            held.append(Counter({**held_resources(), "files": len([*directory.parent.iterdir()])}))
             yield "held", None, held[-1]
             leaked = max((held[-1][kind] - held[0][kind] for kind in _rising(held)), default=0)
             if number >= _ROUNDS and not 0 < leaked < _MOST_LEAKED:
@@ -183,10 +180,6 @@ def _fail_to_start(driver: Any, directory: Path) -> str:
     directory.unlink()
     aside.rename(directory)
     return error
-
-
-def _held(temporary: Path) -> Counter[str]:
-    return Counter({**held_resources(), "files": sum(1 for _ in temporary.iterdir())})
 
 
 def _use_while_stopped(

@@ -308,9 +308,8 @@ def _sample(case: Case, earlier: Create, format: str, later: Sequence[bytes]) ->
         with suppress(StorageError):  # the node rebuilds a state that does not open
             if (opened := case.open(home, name=_OPENED)).last_applied() == log.last_id:
                 new[_OPENED] = _answers(trial, opened, last, later)
-    if any(
-        one.succeeded and not other.succeeded for one, other in zip(results, again, strict=True)
-    ):
+    pairs = zip(results, again, strict=True)
+    if any(one.succeeded and not other.succeeded for one, other in pairs):
         kept = {name: due[name] for name in old.reads if due[name] == new[_INSTALLED].get(name)}
         case.history = [*history, "the new code replays these, and rejects one; test Entry.format"]
         case.expect_same(f"the state after a replay of {format!r}", kept, new[_REPLAYED])

@@ -181,10 +181,9 @@ def each_write_beside_a_view(trial: Trial, engine: ModelledEngine) -> None:
         for number, case in enumerate(product((False, True), pasts, changes, (False, True)))
     }
     engine.write({b"first": b"1"})
+    old = {key: past for key, (is_old, past, *_) in cases.items() if is_old}
     for at in range(2):
-        engine.write(
-            {key: past[at] for key, (is_old, past, *_) in cases.items() if is_old and past[at:]}
-        )
+        engine.write({key: past[at] for key, past in old.items() if past[at:]})
     _settle(trial, engine)
     for key, (is_old, past, change, is_scanning) in cases.items():
         for value in () if is_old else past:

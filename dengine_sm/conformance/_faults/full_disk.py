@@ -82,10 +82,8 @@ def _fail(driver: Driver, chunks: Sequence[EntryBlock]) -> FullDiskOutcome:
             try:
                 driver.apply(chunk) if call == "apply_chunk" else driver.machine.flush()
             except Exception as exc:
-                is_right = isinstance(exc, StorageError)
-                return FullDiskOutcome(
-                    durable, call, describe_error(exc), is_right, before, driver.look()
-                )
+                error, is_right = describe_error(exc), isinstance(exc, StorageError)
+                return FullDiskOutcome(durable, call, error, is_right, before, driver.look())
             before = driver.look()
         durable = driver.last_applied()
     return FullDiskOutcome(durable, "", "", True, before, before)

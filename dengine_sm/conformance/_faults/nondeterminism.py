@@ -162,9 +162,8 @@ class NondeterminismDetector:
             names[function.__name__] = function
 
     def _convert(self, function: Any, *args: object) -> object:
-        if sys.getprofile() == self._profile and len(args) < _CONVERSIONS[function] + (
-            None in args
-        ):
+        is_watched = sys.getprofile() == self._profile
+        if is_watched and len(args) < _CONVERSIONS[function] + (None in args):
             self._notice(_FUNCTIONS[function], _blamed(sys._getframe(1), _MAY_TIME))
         return function(*args)
 
@@ -198,7 +197,9 @@ class NondeterminismDetector:
     def _called_builtin(self, function: Any, owner: Any, caller: FrameType) -> None:
         name, what = function.__name__, _FUNCTIONS.get(function)
         if what:
-            if _is_harmless(function, caller):
+            # The last digit of a `math` function depends on the platform, but `random.sample` and
+            # other callers in the standard library need no exact digits.
+            if function.__module__ == "math" and is_stdlib(caller.f_code.co_filename):
                 return
         elif name in ("random", "getrandbits"):
             if owner is random._inst:
@@ -297,15 +298,6 @@ def _is_traffic(owner: type, method: str, caller: FrameType) -> bool:
     return method in ("read", "write") and owner.__name__ == "_SSLSocket"
 
 
-def _is_harmless(function: Any, caller: FrameType) -> bool:
-    """Tell whether this is a call of a `math` function by the standard library, which is allowed.
-
-    Such functions are otherwise reported, because their last digit depends on the platform.
-    """
-    # `random.sample` and others need no exact digits.
-    return function.__module__ == "math" and is_stdlib(caller.f_code.co_filename)
-
-
 @functools.cache
 def _line_of_local_format(code: CodeType) -> int | None:
     """Return the line at which `code` formats by the locale, as in `f"{price:n}"`, or None.
@@ -346,9 +338,8 @@ def apply_watched(
     if (plain := run(directory, sees_sql=False)).sql:
         has_now = any(b"now" in entry.data.lower() for chunk in chunks for entry in chunk)
         with suppress(Exception):
-            for what, place in run(
-                Path(mkdtemp(dir=directory.parent)), sees_sql=True
-            ).found.items():
+            second = run(Path(mkdtemp(dir=directory.parent)), sees_sql=True)
+            for what, place in second.found.items():
                 # In an index or a CHECK, SQLite's own function refuses a command's text "now".
                 if "SQLite" in what and not (has_now and "'now'" in what and plain.sql.get(place)):
                     plain.found.setdefault(what, place)

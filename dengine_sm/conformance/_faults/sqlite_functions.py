@@ -13,14 +13,8 @@ from weakref import WeakValueDictionary
 _TIME_VALUES = dict.fromkeys(["date", "time", "datetime", "julianday", "unixepoch"], slice(1))
 """The arguments of each date function that are times. Without them, it reads the clock."""
 _TIME_VALUES |= {"strftime": slice(1, 2), "timediff": slice(2)}
-_NAMES = {
-    *_TIME_VALUES,
-    "current_date",
-    "current_time",
-    "current_timestamp",
-    "random",
-    "randomblob",
-}
+_KEYWORDS = "current_date", "current_time", "current_timestamp"
+_NAMES = {*_TIME_VALUES, *_KEYWORDS, "random", "randomblob"}
 _REPLACED = WeakValueDictionary[int, Any]()
 """A function for each connection's id. The connection owns it, so both are freed together."""
 _plain_connection = cache(partial(sqlite3.connect, ":memory:", check_same_thread=False))
@@ -46,6 +40,6 @@ def replace_functions(db: sqlite3.Connection, notice: Callable[[str], None]) -> 
 def _call(name: str, notice: Callable[[str], None], *args: object) -> Any:
     times = {repr(one).lower().lstrip("b") for one in args[_TIME_VALUES.get(name, slice(0))]}
     if (now := times & {"'now'", "'subsec'", "'subsecond'"}) or not times:
-        notice(name.upper() if name.startswith("current") else f"{name}({', '.join(now)})")
+        notice(name.upper() if name in _KEYWORDS else f"{name}({', '.join(now)})")
     sql = f"SELECT [{name}]({','.join('?' * len(args))})"
     return _plain_connection().execute(sql, args).fetchone()[0]

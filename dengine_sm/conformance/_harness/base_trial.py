@@ -64,8 +64,7 @@ class BaseTrial:
             what: the part that was not tested.
             remedy: what the author must do, in the imperative: "raise max_bytes".
         """
-        part = ("not_tested", {"what": what, "remedy": remedy})
-        if part not in self.properties:
+        if (part := ("not_tested", {"what": what, "remedy": remedy})) not in self.properties:
             self.properties.append(part)
 
     def warn(self, what: str, remedy: str) -> None:
@@ -110,14 +109,8 @@ class BaseTrial:
         if not self._tests:
             return ""
         if self._plugin:
-            command = [
-                "dengine-sm",
-                "conformance",
-                *self._plugin,
-                f"--profile={self.profile}",
-                "--",
-            ]
-            command += ["-k", " or ".join(test.name for test in self._tests)]
+            command = ["dengine-sm", "conformance", *self._plugin, f"--profile={self.profile}"]
+            command += ["--", "-k", " or ".join(test.name for test in self._tests)]
         else:
             tests = (
                 f"{os.path.relpath(one.path)}::{one.nodeid.partition('::')[2]}"
@@ -153,15 +146,13 @@ class BaseTrial:
         failure = pytest.CallInfo.from_call(lambda: self._judge(clause), "call")
         if capture := plugins.getplugin("capturemanager"):
             capture.suspend_global_capture()
-        config.hook.pytest_runtest_logreport(
-            report=pytest.TestReport.from_item_and_call(item, failure)
-        )
+        report = pytest.TestReport.from_item_and_call(item, failure)
+        config.hook.pytest_runtest_logreport(report=report)
         if not hasattr(config, "workerinput"):  # pytest-xdist replaces a worker that ends
             # Leave out pytest's runner, which would tear down the fixtures. They may wait for the
             # call that hangs.
-            finish = plugins.subset_hook_caller(
-                "pytest_sessionfinish", [plugins.getplugin("runner")]
-            )
+            runner = plugins.getplugin("runner")
+            finish = plugins.subset_hook_caller("pytest_sessionfinish", [runner])
             finish(session=item.session, exitstatus=1)
         shutil.rmtree(self.root, ignore_errors=True)
         sys.stdout.flush()

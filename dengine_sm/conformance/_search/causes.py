@@ -213,11 +213,8 @@ class Causes:
     def _report(self, trial: Trial, clause: str, finding: Finding) -> None:
         # This also caches the machine, which `Trial` needs to find the finding's source lines.
         machine = trial.unstarted
-        if (
-            machine is not None
-            and trial.is_key_value
-            and traits_of(machine).kind is MachineKind.CUSTOM
-        ):
+        has_default_workload = machine is not None and trial.is_key_value
+        if has_default_workload and traits_of(machine).kind is MachineKind.CUSTOM:
             what = f"{finding.what}, with the commands of dengine_sm.kv; {HOW_TO_GIVE_EXAMPLES}"
             finding = attrs.evolve(finding, what=what)
         for source, warning in self._first_pass.warnings.items() if self._first_pass else ():

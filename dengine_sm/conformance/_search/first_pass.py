@@ -178,9 +178,8 @@ class FirstPass:
                 if at not in rejected and differ(*pair):
                     command = self._trial.describe(log[at].data)
                     what = f"{command} has another result if earlier commands were rejected"
-                    self.warnings.setdefault(
-                        "APPLY-5", (what, "reject a command before any change")
-                    )
+                    remedy = "reject a command before any change"
+                    self.warnings.setdefault("APPLY-5", (what, remedy))
                     break
             if isinstance(driver.machine, Adapter) and "SNAP-2" not in self.warnings:
                 (copy := case.open()).install(*case.snapshot(driver))
@@ -222,13 +221,11 @@ class FirstPass:
         never accepted and the queries that were never answered, each with the reason.
         """
         tally, trial = self.tally, self._trial
-        examples = trial.given_examples or (
-            [] if tally.accepted else [*tally.commands][:_MOST_LISTED]
-        )
+        generated = [] if tally.accepted else [*tally.commands][:_MOST_LISTED]
         return tally.summary() | {
             "never_accepted": [
                 {"example": trial.describe(one), "reason": reason}
-                for one in examples
+                for one in trial.given_examples or generated
                 if (reason := tally.commands.get(one))
             ],
             "never_answered": [

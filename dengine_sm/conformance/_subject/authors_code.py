@@ -98,11 +98,8 @@ class AuthorsCode:
 
     def constants(self) -> list[int | float | str]:
         """Return the numbers and texts of the code, except its docstrings and error messages."""
-        values: list[object] = []
-        for file in self.files:
-            values += (
-                one for top in file.reached for node in _in_order(top) for one in _literals_of(node)
-            )
+        nodes = (node for file in self.files for top in file.reached for node in _in_order(top))
+        values = [one for node in nodes for one in _literals_of(node)]
         return [*dict.fromkeys(one for value in values + self._values for one in _scalars(value))]
 
     def constants_near(self, file: SourceFile, line: int) -> list[int | float | str]:

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
-from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 import attrs
@@ -92,9 +91,8 @@ class Case:
                 start = len(reference.entries)
                 self.history.append("evaluate(commands)")
                 for command in chunk:
-                    self.history.append(
-                        f"  at {command.elapsed_ms} ms: {self.trial.describe(command.data)}"
-                    )
+                    words = self.trial.describe(command.data)
+                    self.history.append(f"  at {command.elapsed_ms} ms: {words}")
                     count, result = len(reference.entries), reference.evaluate(command)
                     *others, last = (entry.data for entry in reference.entries[count:])
                     self._commands |= {**dict.fromkeys(others), last: command.data}
@@ -123,9 +121,7 @@ class Case:
         self.trial.cases.append(self)
         return self
 
-    def __exit__(
-        self, _: type[BaseException] | None, error: BaseException | None, __: TracebackType | None
-    ) -> bool:
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> bool:
         if isinstance(error, MismatchError):
             self.clause = error.clause if isinstance(error, ShapeError) else self.clause
             self.add(*error.args)
@@ -279,9 +275,8 @@ class Case:
 
     def _shown_read(self, name: str, *states: Mapping[str, Any]) -> tuple[str, str]:
         values = (state.get(name) for state in states)
-        one, other = shown_apart(
-            *("QueryError" if one is QueryError else repr(one) for one in values)
-        )
+        texts = ("QueryError" if one is QueryError else repr(one) for one in values)
+        one, other = shown_apart(*texts)
         if isinstance(self.trial.unstarted, Adapter):
             name = name.removeprefix("handle_")
         return f"{name} = {one}", f"{name} = {other}"
@@ -413,9 +408,8 @@ class _OneByOne:
 
 
 def _words(result: ApplyResult) -> str:
-    return (
-        f"entry {result.index} is {'applied' if result.succeeded else 'rejected'}, {result.value!r}"
-    )
+    outcome = "applied" if result.succeeded else "rejected"
+    return f"entry {result.index} is {outcome}, {result.value!r}"
 
 
 def _blocks(chunks: Chunks) -> Iterator[EntryBlock]:

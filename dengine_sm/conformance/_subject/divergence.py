@@ -83,9 +83,8 @@ def blame(trial: Trial, steps: Steps, reads: Reads | None) -> Finding | None:
         if finding and at < renewed and replay(trial, without, reads)[0] is None:
             what = f"a rejected command left something in memory: {finding.what}"
             cause = f"without the rejected {trial.describe(entry.data)}, the replicas agree"
-            return attrs.evolve(
-                finding, what=what, history=(*finding.history, cause), clause="APPLY-5"
-            )
+            history = (*finding.history, cause)
+            return attrs.evolve(finding, what=what, history=history, clause="APPLY-5")
     return finding
 
 

@@ -53,8 +53,7 @@ def find_examples(trial: Trial) -> list[Example]:
         commands = rng.choices(trial.commands, k=_LENGTH)
         # An exception is ignored here, because other checks report it.
         with Case(trial, trial.with_settings(at_once(commands))) as case:
-            driver = case.open()
-            results = driver.apply_all(case.chunks)
+            results = case.open().apply_all(case.chunks)
             for at, result in enumerate(results[-_LENGTH:]):
                 runs.append((commands[:at], commands[at], result.succeeded))
     rng.shuffle(runs)
@@ -88,12 +87,11 @@ def by_kind(commands: Sequence[bytes]) -> list[list[bytes]]:
     """
     labels = {command: _labels(command) for command in dict.fromkeys(commands)}
     counts = Counter(label for command in commands for label in labels[command])
+    nearly_all = 0.9 * len(commands)
     kinds: dict[Any, list[bytes]] = {}
     for command in labels:
         # A label of nearly all commands, such as a version, is no verb if there is another.
-        kind = max(
-            labels[command], key=lambda one: counts[one] < 0.9 * len(commands) and counts[one]
-        )
+        kind = max(labels[command], key=lambda one: counts[one] if counts[one] < nearly_all else 0)
         # Commands with rare labels share one group. Otherwise most groups would be commands of
         # random bytes.
         kinds.setdefault(kind if counts[kind] > len(commands) / 50 else None, []).append(command)

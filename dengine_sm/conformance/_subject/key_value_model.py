@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterable, Mapping
+from operator import eq, gt, lt, ne
 from typing import Any
 
 import attrs
@@ -174,9 +175,8 @@ class KeyValueModel:
                 self._users = command
                 return None
             case OpenSession():
-                if sum(one.newest is not None for one in self.leases.values()) >= (
-                    self._limits.max_sessions
-                ):
+                sessions = sum(one.newest is not None for one in self.leases.values())
+                if sessions >= self._limits.max_sessions:
                     raise _RefusedError(None)
                 session = self._new_private_lease(_SESSION_MS, (0, True, None))
                 return (-session).to_bytes(8, "big")
@@ -255,13 +255,8 @@ class KeyValueModel:
                 return False
             found = [KeyValue(compare.key, b"", 0, 0, 0, 0)]
         values = [getattr(one, _ATTRIBUTES.get(compare.target, compare.target)) for one in found]
-        operand: Any = compare.operand
-        return {
-            "=": all(value == operand for value in values),
-            "!=": all(value != operand for value in values),
-            "<": all(value < operand for value in values),
-            ">": all(value > operand for value in values),
-        }[compare.relation]
+        relation = {"=": eq, "!=": ne, "<": lt, ">": gt}[compare.relation]
+        return all(relation(value, compare.operand) for value in values)
 
     def _check(self, operation: Put | Delete | Range) -> None:
         found = self._in_range(operation.key, getattr(operation, "end", b""))

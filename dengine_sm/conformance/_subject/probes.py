@@ -264,9 +264,8 @@ class _Inserter(ast.NodeTransformer):
         return block
 
     def _marked(self, value: ast.expr) -> ast.expr:
-        mark = _placed(
-            f"{_PLACEHOLDER!r}.__setitem__({self._probe(None, self._previous)}, 1)", value
-        )
+        probe = self._probe(None, self._previous)
+        mark = _placed(f"{_PLACEHOLDER!r}.__setitem__({probe}, 1)", value)
         return ast.copy_location(ast.BoolOp(ast.Or(), [mark.value, value]), value)
 
 

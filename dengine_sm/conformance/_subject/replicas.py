@@ -66,9 +66,8 @@ class Replicas:
             except Exception:
                 other.note_chunk(chunk)
                 raise
-            self._case.expect_same_results(
-                f"result of an entry on {name}", chunk, results, observed
-            )
+            what = f"result of an entry on {name}"
+            self._case.expect_same_results(what, chunk, results, observed)
         self._last = chunk[-1]
         return results
 

@@ -9,6 +9,7 @@ import os
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -100,9 +101,7 @@ def query_reads(queries: Iterable[bytes]) -> Reads:
 
     If the machine refuses the query, the read returns the class `QueryError`.
     """
-    return {
-        f"handle_query({query!r})": partial(_answer, "handle_query", query) for query in queries
-    }
+    return {f"handle_query({one!r})": partial(_answer, "handle_query", one) for one in queries}
 
 
 def key_reads(keys: Iterable[bytes]) -> Reads:
@@ -191,7 +190,5 @@ def subject_of_class(cls: Any, create: Factory) -> Subject:
 def _subject_of_class_named(module: str, file: str, name: str) -> Subject:
     # pytest imports test files under names that sys.path may not lead to.
     sys.path.insert(0, str(Path(file).parents[module.count(".")]))
-    cls: Any = importlib.import_module(module)
-    for part in name.split("."):
-        cls = getattr(cls, part)
+    cls = attrgetter(name)(importlib.import_module(module))
     return subject_of_class(cls, inspect.unwrap(cls.open_state_machine)(cls()))

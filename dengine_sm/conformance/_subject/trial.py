@@ -446,16 +446,15 @@ def _for_each(
     strategy: SearchStrategy[T], count: int, seed: int | str, function: Callable[[T], None]
 ) -> None:
     """Call a function with values that Hypothesis draws, and shrink a value for which it raises."""
-    settings = hypothesis.settings(
+
+    @hypothesis.seed(seed)
+    @hypothesis.settings(
         max_examples=count,
         database=None,
         deadline=None,
         phases=[Phase.generate, Phase.shrink],
         suppress_health_check=list(HealthCheck),
     )
-
-    @hypothesis.seed(seed)
-    @settings
     @hypothesis.given(strategy)
     def run(value: T) -> None:
         function(value)

@@ -252,9 +252,8 @@ class _Maker:
         if not isinstance(type_, Scalar):
             return st.from_type(hint)
         if type_.cls is hint and pydantic_support.text_codec(hint):
-            return (_URLS if pydantic_support.is_url(hint) else self._values[str]).map(
-                functools.partial(_made, hint)
-            )
+            texts = _URLS if pydantic_support.is_url(hint) else self._values[str]
+            return texts.map(functools.partial(_made, hint))
         # The annotation only validates values of a plain class, as `EmailStr` does.
         if hint is not None and type_.cls is not hint:
             return _ADDRESSES if type_.cls is str else self._values[type_.cls]

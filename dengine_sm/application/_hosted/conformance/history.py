@@ -208,11 +208,7 @@ def _begun(machine: type[Machine], start: Any) -> Driver:
 
 def _checksums(machine: type[Machine], driver: Driver) -> dict[str, bytes]:
     contents = {name: driver.machine.get(name.encode()) for name in machine.fields}
-    return {
-        name: hashlib.sha256(content).digest()
-        for name, content in contents.items()
-        if content is not None
-    }
+    return {name: hashlib.sha256(one).digest() for name, one in contents.items() if one is not None}
 
 
 def _words(result: ApplyResult) -> str:

@@ -203,7 +203,7 @@ def words_of(answer: Answer) -> str:
     An error's line number is left out, because it changes when the code is edited.
     """
     succeeded, value = answer
-    try:
+    with suppress(ValueError):
         match decode_any(value or b""):
             case [None, [error, *_]]:
                 return f"fails with {error}"
@@ -211,8 +211,6 @@ def words_of(answer: Answer) -> str:
                 return f"raises {kind}: {fields}"
             case [int(), result]:
                 return f"returns {result!r}"
-    except ValueError:
-        pass
     return f"{'applied' if succeeded else 'rejected'}, {value!r}"
 
 
@@ -252,9 +250,8 @@ def _content(scope: Scope, name: str) -> dict[tuple[Any, ...], Any]:
         return {(): held}
     if container is set:
         return {(item,): item for item in held}
-    return {
-        (key,): one for key, one in (held.items() if isinstance(held, Mapping) else enumerate(held))
-    }
+    items = held.items() if isinstance(held, Mapping) else enumerate(held)
+    return {(key,): one for key, one in items}
 
 
 def _changed_rows(scope: Scope, name: str, keys: Sequence[bytes]) -> list[Any]:

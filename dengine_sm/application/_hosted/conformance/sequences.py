@@ -377,10 +377,8 @@ class CallSequence:
     def note(self, what: str, expected: str, observed: str) -> None:
         """Record a failure of `what` with the steps so far, unless `what` has failed before."""
         if what not in self.findings:
-            finding = Finding(
-                what, expected, shown(observed), (*self.history, *[*self._warnings][-3:])
-            )
-            self.findings[what] = finding, len(self.steps)
+            history = (*self.history, *[*self._warnings][-3:])
+            self.findings[what] = Finding(what, expected, shown(observed), history), len(self.steps)
 
     def note_logged(self, record: logging.LogRecord) -> bool:
         """Take a warning or a timer's failure from the machine's logger, as its filter."""
@@ -399,9 +397,8 @@ class CallSequence:
         while (due_ms := self.application.next_deadline()) is not None and due_ms < end_ms:
             is_endless = stops and due_ms <= self._elapsed_ms  # timers keep scheduling each other
             if step.is_outage or stops == self._most_stops or is_endless:
-                self.history.append(
-                    f"  the node is down for the last {end_ms - self._elapsed_ms} ms"
-                )
+                down_ms = end_ms - self._elapsed_ms
+                self.history.append(f"  the node is down for the last {down_ms} ms")
                 break
             self._elapsed_ms, stops = max(due_ms, self._elapsed_ms), stops + 1
             reference.evaluate(self._entry(b""))
