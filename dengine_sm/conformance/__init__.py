@@ -31,10 +31,10 @@ templates/          the template of that page
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import importlib
+from typing import TYPE_CHECKING, Any
 
 from dengine_sm._base.deprecation import loaded
-from dengine_sm._base.lazy import import_on_use
 
 if TYPE_CHECKING:
     from dengine_sm.application._hosted.conformance.suite import MachineTests
@@ -44,9 +44,21 @@ if TYPE_CHECKING:
     from dengine_sm.conformance.workload import Workload
 
 __all__ = ["BackupTargetTests", "LogStoreTests", "MachineTests", "StateMachineTests", "Workload"]
-_SUITES = "conformance._suite", "conformance._log_store.suite", "conformance._backup_target.suite"
 
-import_on_use(__name__, "conformance.workload", *_SUITES, "application._hosted.conformance.suite")
+
+def __getattr__(name: str) -> Any:
+    """Import the kit only on first use, because every pytest run imports this package."""
+    # `import_on_use` would import the suites in turn, but only some of them need Hypothesis.
+    modules = {
+        "BackupTargetTests": "._backup_target.suite",
+        "LogStoreTests": "._log_store.suite",
+        "MachineTests": "..application._hosted.conformance.suite",
+        "StateMachineTests": "._suite",
+        "Workload": ".workload",
+    }
+    if name not in modules:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(importlib.import_module(modules[name], __name__), name)
 
 
 loaded(__name__)

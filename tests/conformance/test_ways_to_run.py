@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import subprocess
 import sys
 from pathlib import Path
 
@@ -168,3 +169,16 @@ def test_a_backend_may_have_the_name_of_a_log(tmp_path):
     run("dengine-sm conformance postgres --json result.json -- -k none_of_them", tmp_path)
 
     assert json.loads((tmp_path / "result.json").read_text())["distribution"] == "postgres 1.0"
+
+
+@pytest.mark.slow
+def test_a_public_name_imports_only_the_libraries_that_it_needs() -> None:
+    code = """
+import sys
+from dengine_sm.conformance import Workload
+assert "pytest" not in sys.modules
+from dengine_sm.conformance import BackupTargetTests, LogStoreTests
+assert "hypothesis" not in sys.modules
+"""
+
+    subprocess.run([sys.executable, "-c", code], check=True)
