@@ -175,6 +175,7 @@ def price(): import flat_rules
 class Machine:
     def apply(self): price(), notify
     def main(self): import a_script
+    def serve(self): from a_script import run
 """
     cls = imported(kiosk=machine, the_service="", flat_rules="", a_script="print()").Machine
 

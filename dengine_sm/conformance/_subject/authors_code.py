@@ -144,7 +144,7 @@ class AuthorsCode:
             full = resolve_name(name, file.module.__package__).rstrip(".")
             top: Any = find_spec(full.partition(".")[0])
             if self._is_own(top.name, (top.submodule_search_locations or [top.loader.path])[0]):
-                if full not in sys.modules and (not self._may_import or _is_script(full)):
+                if full not in sys.modules and (not self._may_import or _runs_a_script(full)):
                     return
                 module = import_module(full)
                 if other := self._file(full):
@@ -229,8 +229,11 @@ def _is_task(statement: ast.stmt) -> bool:
     return any(re.match(r"([\w.]+\.)?task\b", one) for one in decorators)
 
 
-def _is_script(module: str) -> bool:
-    """Tell whether the top level of a module calls something only for its effect, or may block."""
+def _runs_a_script(module: str) -> bool:
+    """Tell whether a module or its package has a bare call at its top level, or may block there."""
+    parent = module.rpartition(".")[0]  # `find_spec` imports it
+    if parent and parent not in sys.modules and _runs_a_script(parent):
+        return True
     spec: Any = find_spec(module)
     return any(
         isinstance(one, ast.With | ast.While)
