@@ -65,6 +65,7 @@ OF_AN_APPLICATION = {
     "history": KINDS,
     "dump": KINDS,
     "export {new}": KINDS,
+    "mirror {new} --once": WRITABLE - {"server"},
     "backup {new}": KINDS,
     f"plan {SHOP}": KINDS,
     "verify": AT_REST | BACKUPS,

@@ -444,6 +444,7 @@ def test_every_command_that_asks_a_node_has_a_row():
         "move",
         "cluster seed",
         "keep-backup",
+        "mirror",
     ]
     rows = [f"{line} " for line in [*COMMANDS, "history", "dashboard", *ask_no_server]]
     names = commands_with_a_target(main)
