@@ -189,6 +189,11 @@ def _load(point: EntryPoint, kind: type[Plug]) -> list[Plug]:
     except (Exception, SystemExit) as exc:
         text = f"{where} does not load: {type(exc).__name__}: {exc}{raised_at(exc)}"
         raise error(text) from exc
+    if point.attr and not manager.get_hookcallers(plugin):
+        raise error(
+            f"{where}: its entry point names {point.value!r}, expected the module that has the "
+            f'@hookimpl function: write {point.name} = "{point.module}", and install it again'
+        )
     for plug in plugs:
         if not isinstance(plug, kind):
             text = f"{where}: {hook} returned {plug!r:.80}, expected {kind.__name__}"

@@ -100,6 +100,19 @@ def test_entry_points_are_read_again_only_after_a_change(site: Path, monkeypatch
         find(Backend, "late")
 
 
+@pytest.mark.parametrize("member", ["dengine_sm_backends", "MemoryEngine", "BACKEND"])
+def test_an_entry_point_that_names_no_plugin_is_listed_with_the_remedy(site, member) -> None:
+    install(site, "notes", imports="BACKEND = Backend('notes', print)")
+    points = site / "toy_notes-1.0.dist-info" / "entry_points.txt"
+    points.write_text(f"[dengine_sm]\nnotes = toy_notes:{member}\n")
+
+    (listed,) = [one for one in installed(Backend) if one.name == "notes"]
+
+    assert 'write notes = "toy_notes"' in str(listed.error)
+    with pytest.raises(PluginError, match=f"its entry point names 'toy_notes:{member}', expected"):
+        find(Backend, "notes")
+
+
 def test_an_entry_point_may_name_a_machine(site: Path) -> None:
     install(site, "stock")
     source = "from dengine_sm import Machine\nclass Stock(Machine):\n    count: int = 0\n"
