@@ -169,8 +169,10 @@ class SnapshotSection:
     min_log_bytes: int = attrs.field(default=64 << 20, validator=ge(1))
     """A snapshot is due when the log has grown by more than this since the last snapshot.
 
-    The log must also have grown by more than the size of that snapshot. For a custom state machine,
-    a snapshot can also become due by time.
+    The log must also have grown by more than the size of that snapshot. For a custom state machine
+    in memory, a snapshot is also due when a replay would take both 5 s and four times as long as a
+    snapshot. A new host may have to replay five more minutes of work. Under a retention, it replays
+    all commands since the last published snapshot.
     """
 
 

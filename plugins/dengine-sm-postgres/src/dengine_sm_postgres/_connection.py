@@ -1,7 +1,8 @@
 """One connection on libpq's non-blocking interface, which the event loop drives.
 
 psycopg's cursors and adapters would double the CPU time of a statement, and they wait for the
-server when a call is cancelled. The statements of this plugin need neither.
+server when a call is cancelled. The statements of this plugin need neither. asyncpg has no channel
+binding, and reads connection strings differently from `psql`.
 """
 
 from __future__ import annotations
