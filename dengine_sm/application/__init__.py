@@ -46,8 +46,8 @@ from dengine_sm.application._model.tasks import (
     run_tasks,
     task,
 )
+from dengine_sm.application._node_side.state_machine import Application
 from dengine_sm.application._runtime.idempotency import IdempotencyKeyReused
-from dengine_sm.application._runtime.state_machine import Application
 from dengine_sm.application._types.hints import StoredAs
 from dengine_sm.application._types.secret import Secret
 from dengine_sm.application.failures import (

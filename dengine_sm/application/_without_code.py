@@ -18,10 +18,10 @@ from dengine_sm.application._containers.layout import CONVERTING, SCHEMA
 from dengine_sm.application._machine import Machine
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.scope import first_rows
+from dengine_sm.application._node_side.state_machine import Application
 from dengine_sm.application._runtime.effects import Applying, switch_entry
 from dengine_sm.application._runtime.executor import Evaluation
 from dengine_sm.application._runtime.state import ApplicationState
-from dengine_sm.application._runtime.state_machine import Application
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError

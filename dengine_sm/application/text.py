@@ -15,7 +15,6 @@ from dengine_sm._base.json_text import HTTP, dumps, loads
 from dengine_sm._rejected import fields_of
 from dengine_sm.application._code_warnings import CALLED
 from dengine_sm.application._json.exclusions import without_excluded
-from dengine_sm.application._json.pydantic_rules import is_pydantic
 from dengine_sm.application._json.reading import from_json, from_sent_json, from_text, is_word
 from dengine_sm.application._json.schema import json_schema
 from dengine_sm.application._json.writing import duration_text, json_of, stored_json_of
@@ -23,6 +22,7 @@ from dengine_sm.application._machine import Machine
 from dengine_sm.application._model.operations import Operation
 from dengine_sm.application._types import records
 from dengine_sm.application._types.base import Type
+from dengine_sm.application._types.pydantic_rules import is_pydantic
 from dengine_sm.application.failures import Rejected, field_types
 
 __all__ = ["describe", "from_json", "json_of", "json_schema", "parse_arguments", "to_json"]

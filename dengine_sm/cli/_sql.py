@@ -17,7 +17,8 @@ from dengine_sm._base.points_in_time import shown
 from dengine_sm._base.sql_names import distinct, quoted
 from dengine_sm._history.source import LogRange
 from dengine_sm.application._hosted.admin.past_rows import rows_at
-from dengine_sm.application._inspect import schema_reader, tabular
+from dengine_sm.application._inspect import tabular
+from dengine_sm.application._model import schema_reader
 from dengine_sm.cli._dump import is_key_value
 from dengine_sm.cli._load import keys_of
 from dengine_sm.cli._output import progress_bar

@@ -6,8 +6,8 @@ import threading
 
 import pytest
 
-from dengine_sm.application._deploy import dry_run
 from dengine_sm.application._deploy.progress import CheckProgress
+from dengine_sm.application._runtime import dry_run
 
 UNIQUE = "table()", "table(unique=['name'])"
 

@@ -1,4 +1,5 @@
-"""Deploys schema changes: the dry run, the decision when a change takes effect, and `plan`.
+"""Deploys schema changes: the decision when a change takes effect, and `plan`.
 
+`_runtime/dry_run.py` checks the rows, and runs the migrations.
 `UnreadableResult` documents the rules for calls between two releases of an application.
 """

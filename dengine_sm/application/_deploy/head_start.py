@@ -8,11 +8,11 @@ from contextlib import aclosing, closing, suppress
 from operator import attrgetter
 from typing import Any
 
-from dengine_sm.application._deploy.dry_run import Rehearsal, Report
 from dengine_sm.application._model import schema_agreement
 from dengine_sm.application._model.binding import Limits
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import Declarations, Outline, Target
+from dengine_sm.application._runtime.dry_run import Rehearsal, Report
 from dengine_sm.application._runtime.effects import Progress
 from dengine_sm.application._runtime.queries import ReadableState
 from dengine_sm.application._runtime.state import ApplicationState

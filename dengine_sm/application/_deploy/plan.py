@@ -8,15 +8,15 @@ import attrs
 
 from dengine_sm._base.codec import decode_any, encode
 from dengine_sm.application._containers.layout import SCHEMA
-from dengine_sm.application._deploy.dry_run import Rehearsal, Report
-from dengine_sm.application._deploy.migration_run import MigrationRun
-from dengine_sm.application._inspect.schema_reader import fields_in
 from dengine_sm.application._model import periodic, schema_agreement
 from dengine_sm.application._model.binding import Binding, Limits
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration import Outline, Target
+from dengine_sm.application._model.schema_reader import fields_in
 from dengine_sm.application._model.tasks import MissingTaskError, Tasks, stored_call
 from dengine_sm.application._model.timers import Timers
+from dengine_sm.application._runtime.dry_run import Rehearsal, Report
+from dengine_sm.application._runtime.migration_run import MigrationRun
 from dengine_sm.application._types.field_paths import has_value
 from dengine_sm.application._types.shapes import RecordShape, Shape, UnionShape
 from dengine_sm.application._types.values import Change

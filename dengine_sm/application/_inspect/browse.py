@@ -12,12 +12,12 @@ from typing import Any, TypeAlias
 from dengine_sm._base.json_text import dumps
 from dengine_sm.application._containers.containers import StateDict, StateList, StateSet
 from dengine_sm.application._containers.table import Table
-from dengine_sm.application._inspect.schema_reader import MASK, json_in, marked
-from dengine_sm.application._json.pydantic_rules import rules_of
 from dengine_sm.application._json.writing import Write, json_of
 from dengine_sm.application._model.definition import Field
+from dengine_sm.application._model.schema_reader import MASK, json_in, marked
 from dengine_sm.application._model.scope import Scope
 from dengine_sm.application._runtime.commit_metadata import marks_in
+from dengine_sm.application._types.pydantic_rules import rules_of
 from dengine_sm.application._types.secret import secret_parameters
 from dengine_sm.application._types.shapes import Shape
 from dengine_sm.application._types.values import Structure, Type, call_codec, type_of

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from dengine_sm._base.codec import encode
 from dengine_sm.application._containers.containers import _place
 from dengine_sm.application._containers.layout import field_key
-from dengine_sm.application._inspect.schema_reader import StoredField
+from dengine_sm.application._model.schema_reader import StoredField
 from dengine_sm.storage._rows import Rows
 
 

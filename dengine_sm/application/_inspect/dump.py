@@ -9,13 +9,13 @@ from typing import Any
 
 from dengine_sm._base.json_text import dumps
 from dengine_sm.application._inspect.browse import Json, _container, form_of, item_of
-from dengine_sm.application._inspect.schema_reader import (
+from dengine_sm.application._json.writing import stored_json_of
+from dengine_sm.application._model.schema_reader import (
     StoredField,
     fields_in,
     json_in,
     version_in,
 )
-from dengine_sm.application._json.writing import stored_json_of
 from dengine_sm.application._model.scope import Scope
 from dengine_sm.application._runtime.effects import Progress
 from dengine_sm.storage._rows import STATE, Rows

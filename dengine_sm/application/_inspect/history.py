@@ -18,10 +18,10 @@ from dengine_sm._base.password_masking import is_secret_name
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import Changes
 from dengine_sm.application._containers.layout import CONVERTING, GARBAGE, SCHEMA, field_key
-from dengine_sm.application._inspect import schema_reader
 from dengine_sm.application._inspect.diff import Difference, Side, differences, prefix_of
 from dengine_sm.application._inspect.masking import hidden, masked
-from dengine_sm.application._inspect.schema_reader import MASK, StoredField, json_in, marked
+from dengine_sm.application._model import schema_reader
+from dengine_sm.application._model.schema_reader import MASK, StoredField, json_in, marked
 from dengine_sm.application._model.scope import OwnRows
 from dengine_sm.application._model.tasks import TASK_REPORT
 from dengine_sm.application._model.timers import Timers

@@ -11,8 +11,8 @@ from typing import Any, TypeAlias
 import attrs
 
 from dengine_sm._base.json_text import dumps
-from dengine_sm.application._inspect import schema_reader
 from dengine_sm.application._json.writing import stored_json_of
+from dengine_sm.application._model import schema_reader
 from dengine_sm.application._types.pydantic_support import EXTRA
 from dengine_sm.application._types.shapes import (
     NONE,

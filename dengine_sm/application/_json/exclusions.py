@@ -10,9 +10,9 @@ from functools import lru_cache
 from typing import Any
 
 from dengine_sm._base.json_text import dumps
-from dengine_sm.application._json.pydantic_rules import is_pydantic
 from dengine_sm.application._json.writing import json_of, object_or_pairs
 from dengine_sm.application._types import records
+from dengine_sm.application._types.pydantic_rules import is_pydantic
 from dengine_sm.application._types.structures import NamedItems, Record, Structure
 from dengine_sm.application._types.values import Collection, OneOf, Type, call_codec
 from dengine_sm.application._types.wire_compat import _mapped

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from dengine_sm.application._json.pydantic_rules import rules_of
 from dengine_sm.application._types import pydantic_support
+from dengine_sm.application._types.pydantic_rules import rules_of
 from dengine_sm.application._types.structures import Model, Structure
 
 

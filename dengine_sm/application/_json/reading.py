@@ -27,14 +27,14 @@ from dengine_sm._base import inputs
 from dengine_sm._base.json_text import SHELL, LimitError, Limits, dumps, loads
 from dengine_sm._base.points_in_time import date_of, datetime_of, time_of
 from dengine_sm.application._code_warnings import CALLED, WarningKind, first_line, warn
-from dengine_sm.application._json import pydantic_rules, unions
+from dengine_sm.application._json import unions
 from dengine_sm.application._json.keys import keys_of, names_of
-from dengine_sm.application._json.pydantic_rules import Rules, rules_of
 from dengine_sm.application._json.writing import json_of
-from dengine_sm.application._types import pydantic_support, records
+from dengine_sm.application._types import pydantic_rules, pydantic_support, records
 from dengine_sm.application._types.base import TOO_DEEP, Type, check_nesting
 from dengine_sm.application._types.frozen_dates import plain_class
 from dengine_sm.application._types.kinds import Choice, Collection, Document, OneOf, Scalar
+from dengine_sm.application._types.pydantic_rules import Rules, rules_of
 from dengine_sm.application._types.structures import Model, NamedItems, Record, Structure, TypedKeys
 from dengine_sm.application._types.values import call_codec
 

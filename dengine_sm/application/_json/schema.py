@@ -9,7 +9,6 @@ from itertools import chain, count
 from typing import Any, TypeAlias, get_args
 
 from dengine_sm.application._json.keys import keys_of
-from dengine_sm.application._json.pydantic_rules import Rules, rules_of
 from dengine_sm.application._json.reading import (
     NOT_FINITE,
     choices_of,
@@ -19,6 +18,7 @@ from dengine_sm.application._json.reading import (
 from dengine_sm.application._types import pydantic_support, records
 from dengine_sm.application._types.base import Type
 from dengine_sm.application._types.kinds import Choice, Collection, OneOf, Scalar
+from dengine_sm.application._types.pydantic_rules import Rules, rules_of
 from dengine_sm.application._types.structures import Model, Record, Structure
 
 Schema: TypeAlias = dict[str, Any]

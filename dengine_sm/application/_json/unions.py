@@ -12,10 +12,10 @@ from types import NoneType
 from typing import Any, TypeAlias
 
 from dengine_sm.application._json.keys import keys_of, names_of
-from dengine_sm.application._json.pydantic_rules import rules_of
 from dengine_sm.application._json.writing import _order, json_of, stored_json_of
 from dengine_sm.application._types.base import Type
 from dengine_sm.application._types.kinds import Choice, Collection, Document, OneOf, Scalar
+from dengine_sm.application._types.pydantic_rules import rules_of
 from dengine_sm.application._types.pydantic_support import EXTRA
 from dengine_sm.application._types.structures import Model, NamedItems, Record, Structure
 

@@ -11,9 +11,9 @@ from math import isfinite
 from typing import Any, TypeAlias
 
 from dengine_sm._base.json_text import dumps
-from dengine_sm.application._json.pydantic_rules import Rules, rules_of
 from dengine_sm.application._types import pydantic_support, records
 from dengine_sm.application._types.kinds import flag_names
+from dengine_sm.application._types.pydantic_rules import Rules, rules_of
 
 Write: TypeAlias = Callable[[Any], Any]
 

@@ -1,7 +1,7 @@
 """Replaces the stored schema by that of a class, and converts values in the background.
 
 `adopt` checks no row of a dict or table, runs no `@migration`, and leaves new indexes to be built:
-see `dry_run.py`.
+see `_runtime/dry_run.py`.
 
 A `NamedTuple` key may gain fields at its end: the table is stored again under the longer keys, and
 cursors stay valid. A `NamedTuple` that a table sorts by cannot change while it is in a union with

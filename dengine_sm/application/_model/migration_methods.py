@@ -1,4 +1,4 @@
-"""`@migration`, and the checks of its declaration. `_deploy/migration_run.py` runs the methods."""
+"""`@migration`, and the checks of its declaration. `_runtime/migration_run.py` runs the methods."""
 
 from __future__ import annotations
 

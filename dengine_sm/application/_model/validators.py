@@ -16,8 +16,8 @@ from typing import Any
 import attrs
 
 from dengine_sm.application._code_warnings import Code, StrictError, WarningKind, warn
-from dengine_sm.application._json.pydantic_rules import is_pydantic
 from dengine_sm.application._types import pydantic_support, records
+from dengine_sm.application._types.pydantic_rules import is_pydantic
 from dengine_sm.application.failures import Rejected
 
 _REFUSALS = ValueError, AssertionError, Rejected, StrictError

@@ -1,1 +1,1 @@
-"""Turns calls into committed effects, and has the state machine that applies effects."""
+"""Evaluates calls and deploys on the stored rows, and applies their effects."""

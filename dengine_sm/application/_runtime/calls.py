@@ -34,7 +34,7 @@ from dengine_sm.application._types.values import EarlierCodecs, Type, call_codec
 
 ORDER = b"\xffJ1"
 """The prefix of an operator's request about tasks or timers, `[kind, action, ids]`, which only the
-server may make; see `_tasks/admin.py`.
+server may make; see `orders.py`.
 """
 ERASE = b"\xffX1"
 """The prefix of the request for one step of a purge, which no client may send; see `purge.py`."""

@@ -28,14 +28,13 @@ from dengine_sm.application._model.operations import Answer as Answer
 from dengine_sm.application._model.operations import CodecOf, Operation
 from dengine_sm.application._model.scope import OwnRows, Scope, first_rows
 from dengine_sm.application._model.tasks import TASK_REPORT, Tasks
-from dengine_sm.application._runtime import calls, maintenance, purge, users
+from dengine_sm.application._runtime import calls, maintenance, orders, purge, users
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.commit_metadata import Run
 from dengine_sm.application._runtime.due_timers import DueTimers
 from dengine_sm.application._runtime.idempotency import IdempotencyKeys
 from dengine_sm.application._runtime.sessions import Sessions
 from dengine_sm.application._runtime.watchdog import Watchdog
-from dengine_sm.application._tasks import admin
 from dengine_sm.application._types.record_origins import OlderArguments, Origins, arguments_in
 from dengine_sm.application._types.values import NotInForceError
 from dengine_sm.application.failures import DeployPending, answer_of, refusal
@@ -194,7 +193,7 @@ class Evaluation:
             elif request.startswith(calls.ERASE):
                 answers.append(purge.execute(self, request))
             elif request.startswith(calls.ORDER):
-                answers.append(admin.execute(self.scope, request))
+                answers.append(orders.execute(self.scope, request))
             else:
                 answers.append(self.run_other(request))
             if is_full():

@@ -15,7 +15,6 @@ from dengine_sm._base.nested_queries import NESTED
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm.application._containers.containers import Changes
 from dengine_sm.application._containers.layout import SCHEMA
-from dengine_sm.application._deploy.dry_run import Rehearsal, Report
 from dengine_sm.application._model import decimals, schema, schema_agreement, spans, wall_clock
 from dengine_sm.application._model.binding import Binding, Limits
 from dengine_sm.application._model.definition import MachineClass
@@ -24,6 +23,7 @@ from dengine_sm.application._model.operations import Operation, Query, require_o
 from dengine_sm.application._model.scope import Scope, first_rows
 from dengine_sm.application._runtime import calls
 from dengine_sm.application._runtime.call_metrics import CallMetrics
+from dengine_sm.application._runtime.dry_run import Rehearsal, Report
 from dengine_sm.application._runtime.effects import Progress
 from dengine_sm.application._runtime.read_set import ReadSet, Recording, has_changed
 from dengine_sm.application.failures import InvalidCallError, SchemaError, outdated

@@ -24,7 +24,6 @@ from dengine_sm.application._containers.layout import (
     SERVICE,
     USERS,
 )
-from dengine_sm.application._deploy.dry_run import Report
 from dengine_sm.application._model import wall_clock
 from dengine_sm.application._model.binding import Limits
 from dengine_sm.application._model.definition import MachineClass
@@ -32,13 +31,14 @@ from dengine_sm.application._model.migration import Target
 from dengine_sm.application._model.scope import OwnRows
 from dengine_sm.application._model.tasks import Tasks
 from dengine_sm.application._model.waiting_jobs import WaitingJobs
+from dengine_sm.application._runtime.backlog import Backlog
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._runtime.commit_metadata import Notes, outcomes_of
+from dengine_sm.application._runtime.dry_run import Report
 from dengine_sm.application._runtime.effects import NO_ENTRY, Effect, Progress
 from dengine_sm.application._runtime.executor import Answer, Evaluation
 from dengine_sm.application._runtime.queries import ReadableState
 from dengine_sm.application._runtime.watchdog import Watchdog
-from dengine_sm.application._tasks.backlog import Backlog
 from dengine_sm.application.failures import SchemaError, outdated
 from dengine_sm.errors import CorruptionError
 from dengine_sm.storage._closable import ClosableView

@@ -2,8 +2,7 @@
 
 scheduler   the loop of a node's task runner, which drives the others
 lease       decides whether this node of a cluster runs the tasks
-backlog     knows the next tasks of each function
-slots       gives them the free slots, in the order of `turns` and as `quarantine` allows
+slots       gives slots to the tasks of `_runtime/backlog.py`, as `turns` and `quarantine` allow
 workers     runs each `attempt` in a thread or on the `task_loop`; `verdicts` judges its end
 reports     commits the outcomes
 """

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from functools import cache
 from typing import Any
 
 from dengine_sm._base.codec import decode_prefix, encode
@@ -22,10 +21,10 @@ from dengine_sm.application._model.timers import (
     Scheduled,
     Timers,
     name_in,
-    why_not_runnable,
 )
 from dengine_sm.application._runtime.calls import ORDER
 from dengine_sm.application._runtime.effects import Effect, Progress
+from dengine_sm.application._runtime.orders import DELETED, change_timers, retry_check
 from dengine_sm.application._types.scalars import EPOCH
 from dengine_sm.entries import EntryBlock
 from dengine_sm.storage._overlay import Overlay
@@ -36,8 +35,6 @@ _PAGE_ITEMS = 100
 _MOST_POSITIONS = 10_000
 _AMONG_CRASHED = "crashed "
 """The prefix of a page cursor whose position is among the crashed timers."""
-_DELETED = "was deleted when it failed, since 0.4.0 kept no arguments; 'cancel' dismisses it"
-_NEEDS_CODE = "cannot run on the service's code ({}); start code that can run it, or cancel it"
 
 
 def page(scope: Scope, kind: str, after: str) -> tuple[list[Json], str | None]:
@@ -68,14 +65,14 @@ def _timers_page(scope: Scope, after: str) -> tuple[list[Json], str | None]:
     """
     timers, failures = scope.timers, failed_timers.failures_in(scope.rows)
     shown = [
-        {"id": str(number), "name": one.name, "arguments": {}} | _ended(scope, one, _DELETED)
+        {"id": str(number), "name": one.name, "arguments": {}} | _ended(scope, one, DELETED)
         for number, one in failures.items()
         if not (after or number in timers)
     ]
     if not after or after.startswith(_AMONG_CRASHED):
         start = browse._position(after.removeprefix(_AMONG_CRASHED))
         crashed, resume = timers.crashed.by_number._page(start, _MOST_POSITIONS, _PAGE_ITEMS)
-        problem_of = _retry_check(scope)
+        problem_of = retry_check(scope)
         for number, one in crashed:
             id = decode_prefix(one.call)[3]
             call = _call(scope, number, one.call, timers.crashed.signature(id))[0]
@@ -87,25 +84,6 @@ def _timers_page(scope: Scope, after: str) -> tuple[list[Json], str | None]:
     schedules = periodic.in_force(scope.rows)
     shown += [_timer(scope, n, one, schedules.get(n), failures.get(n)) for n, one in items]
     return shown, None if resume is None else str(resume)
-
-
-def _retry_check(scope: Scope) -> Callable[[bytes], str]:
-    """Return a function that tells why the crashed timers of a signature cannot be retried.
-
-    The function takes the signature's id, and returns "" if they can be retried.
-    """
-    cls, crashed = scope.binding.cls, scope.timers.crashed
-
-    @cache
-    def problem_of(id: bytes) -> str:
-        if cls.operations:
-            problem = why_not_runnable(cls, crashed.signature(id))
-        # A tool's stand-in for the class has no commands, so the reason that a node stored is used.
-        else:
-            problem = crashed.noted_problem(id)
-        return problem and _NEEDS_CODE.format(problem)
-
-    return problem_of
 
 
 def _ended(scope: Scope, failure: Failure | Crashed, problem: str) -> Json:
@@ -179,7 +157,7 @@ def cancelling(rows: Rows, ids: Sequence[str]) -> EntryBlock:
     ValueError if a timer cannot be cancelled.
     """
     overlay, progress = Overlay(rows), Progress.unpack(rows.get(STATE))
-    if problems := _change_timers(overlay, "cancel", [*ids], {}):
+    if problems := change_timers(overlay, "cancel", [*ids], {}):
         raise ValueError("; ".join(problems))
     times = progress.time_ms, progress.elapsed_ms
     notes = encode((*times, [order("timers", "cancel", ids)]))
@@ -188,75 +166,5 @@ def cancelling(rows: Rows, ids: Sequence[str]) -> EntryBlock:
 
 
 def order(kind: str, action: str, ids: Sequence[str]) -> bytes:
-    """Encode an operator's request to retry or cancel tasks or timers, for `execute`."""
+    """Encode an operator's request to retry or cancel tasks or timers, for `orders.execute`."""
     return ORDER + encode([kind, action, [*dict.fromkeys(ids)]])
-
-
-def execute(scope: Scope, request: bytes) -> tuple[bool, bytes | None]:
-    """Retry or cancel all tasks or timers that an operator's request names.
-
-    If any of them cannot be changed, none is, and the answer gives the reasons.
-    """
-    kind, action, ids = decode_prefix(request[len(ORDER) :])
-    if kind == "tasks":
-        problems = _change_tasks(scope, action, ids)
-    else:
-        failed = failed_timers.failures_in(scope.rows)
-        problems = _change_timers(scope.rows, action, ids, failed, _retry_check(scope))
-    if problems:
-        return False, "; ".join([*problems, "nothing was changed"]).encode()
-    return True, None
-
-
-def _change_tasks(scope: Scope, action: str, ids: list[str]) -> list[str]:
-    tasks = Tasks(scope.rows)
-    keys, problems = tasks.keys_of(ids), []
-    for id in ids:
-        if id not in keys:
-            problems.append(f"no task {id!r:.80}")
-        elif action == "retry" and state_of(keys[id]) == "pending":
-            problems.append(f"task {id} has not failed")
-    for key in () if problems else keys.values():
-        if action == "retry":
-            tasks.retry(key, scope.elapsed_ms)
-        else:
-            tasks.delete(key)
-    return problems
-
-
-def _change_timers(
-    rows: Overlay,
-    action: str,
-    ids: list[str],
-    failed: dict[int, Failure],
-    problem_of: Callable[[bytes], str] = lambda id: "",
-) -> list[str]:
-    timers, schedules, numbers, problems = Timers(rows), periodic.in_force(rows), set(), []
-    crashed = timers.crashed.by_number
-    for id in ids:
-        numbers.add(number := int(id) if id.isdecimal() and len(id) < 19 else 0)
-        if one := crashed.get(number):
-            if action == "retry" and (problem := problem_of(decode_prefix(one.call)[3])):
-                problems.append(f"timer {id} {problem}")
-        elif number in failed and number not in timers.parked:
-            if action == "retry" and number not in timers:
-                problems.append(f"timer {id} {_DELETED}")
-        elif number not in timers:
-            problems.append(f"no timer {id!r:.80}")
-        elif action == "retry" and number not in timers.parked:
-            problems.append(f"timer {id} is not parked, and has not failed")
-        elif action == "cancel" and number in schedules:
-            problems.append(f"timer {id} is periodic: remove its schedule from the code")
-    for number in () if problems else sorted(numbers):
-        if action == "cancel" and number in failed:
-            failed_timers.dismiss(rows, number)
-        elif action == "cancel":
-            timers.pop(number, None)
-        elif number in crashed:
-            timers.retry(number)
-        elif number in timers.parked:
-            timers.resume(number)
-        else:
-            # The periodic timer is due at once, and its run sets the next time.
-            timers[number] = 0, 0, timers[number][2]
-    return problems

@@ -11,7 +11,7 @@ import attrs
 
 from dengine_sm._base.unawaited import TaskCalls
 from dengine_sm.application._model.tasks import PendingTask, Task
-from dengine_sm.application._tasks.backlog import Lane
+from dengine_sm.application._runtime.backlog import Lane
 
 
 class Stage(Enum):

@@ -9,8 +9,8 @@ from collections.abc import Collection
 from typing import Any
 
 from dengine_sm.application._model.tasks import PARKED, Tasks, is_edited, state_of
+from dengine_sm.application._runtime.backlog import Lane, due_ms, lane_of
 from dengine_sm.application._tasks.attempt import Outcome
-from dengine_sm.application._tasks.backlog import Lane, due_ms, lane_of
 from dengine_sm.application._tasks.crash_loop import ALONE_AFTER, PARKED_AFTER, TaskNote
 from dengine_sm.application._tasks.turns import SHARED_SLOTS
 

@@ -12,9 +12,9 @@ from typing import Any
 
 from dengine_sm.application._model.task_options import RateLimit
 from dengine_sm.application._model.tasks import Task, Tasks, state_of
+from dengine_sm.application._runtime.backlog import Backlog, Lane, due_ms
+from dengine_sm.application._runtime.brief_lock import BriefLock
 from dengine_sm.application._tasks.attempt import Attempt, Outcome, Stage, code_of_lane
-from dengine_sm.application._tasks.backlog import Backlog, Lane, due_ms
-from dengine_sm.application._tasks.brief_lock import BriefLock
 from dengine_sm.application._tasks.crash_loop import TaskNote
 from dengine_sm.application._tasks.quarantine import Quarantine
 from dengine_sm.application._tasks.turns import Demand, choose, next_start_ms

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import date, datetime
 from typing import Annotated, Any, get_type_hints
 
-from dengine_sm.application._json.pydantic_rules import rules_of
+from dengine_sm.application._types.pydantic_rules import rules_of
 from dengine_sm.application._types.scalars import SCALARS, Codec, checker, converted
 
 EXTRA = "*"

@@ -13,9 +13,9 @@ from typing import Any, get_args, get_origin
 
 import attrs
 
-from dengine_sm.application._json.pydantic_rules import is_pydantic
 from dengine_sm.application._types import pydantic_support
 from dengine_sm.application._types.hints import hints_of, unqualified
+from dengine_sm.application._types.pydantic_rules import is_pydantic
 from dengine_sm.application._types.scalars import SCALARS
 
 _LEAVES = frozenset(SCALARS)

@@ -20,8 +20,8 @@ from dengine_sm.application import SchemaError
 from dengine_sm.application._containers.btree import Tree
 from dengine_sm.application._containers.layout import CHECKS
 from dengine_sm.application._deploy import coordinator
-from dengine_sm.application._deploy.dry_run import Rehearsal
 from dengine_sm.application._model.migration import Target
+from dengine_sm.application._runtime.dry_run import Rehearsal
 
 DROP = ("(Machine)", "(Machine, dropped=['queue'])"), ("queue: list[User]", "")
 

@@ -103,7 +103,7 @@ async def test_a_new_version_is_in_force_at_once_and_converts_across_restarts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     monkeypatch.setattr("dengine_sm.application._runtime.maintenance._MAINTENANCE_ITEMS", 3)
-    monkeypatch.setattr("dengine_sm.application._runtime.commit_loop._MAINTENANCE_S", 3600)
+    monkeypatch.setattr("dengine_sm.application._node_side.commit_loop._MAINTENANCE_S", 3600)
     rng, stock = random.Random(seed), dict[str, Any]((str(n), n) for n in range(150))
     async with node_of(Stock, tmp_path) as node:
         await asyncio.gather(*(node.execute(Stock.put, *item) for item in stock.items()))

@@ -20,7 +20,7 @@ from dengine_sm import Machine, ManualClock, Rejected, Secret, Timer, command, c
 from dengine_sm.application._model import failed_timers
 from dengine_sm.application._model.scope import OwnRows
 from dengine_sm.application._model.timers import Timers
-from dengine_sm.application._runtime.commit_loop import Evaluator
+from dengine_sm.application._node_side.commit_loop import Evaluator
 from dengine_sm.application._tasks import admin
 from dengine_sm.application.failures import CommandFailed
 from dengine_sm.cli import _tasks_timers

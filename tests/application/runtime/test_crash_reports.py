@@ -34,8 +34,8 @@ from dengine_sm import (
 from dengine_sm.application._model.scope import OwnRows
 from dengine_sm.application._model.task_retry_delay import backoff_ms
 from dengine_sm.application._model.tasks import FAILED, PARKED, Tasks
+from dengine_sm.application._node_side.commit_loop import Evaluator
 from dengine_sm.application._runtime import failure_log
-from dengine_sm.application._runtime.commit_loop import Evaluator
 from dengine_sm.application._tasks import admin, scheduler
 from dengine_sm.application.failures import answer_of, error_of
 from dengine_sm.contract import ApplyResult, Outcome

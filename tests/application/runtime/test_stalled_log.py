@@ -12,8 +12,8 @@ from support.applications import application_of
 from support.shared_nodes import Cluster
 
 from dengine_sm import Machine, command, query
+from dengine_sm.application._node_side.commit_loop import Evaluator
 from dengine_sm.application._runtime import effects, write_lease
-from dengine_sm.application._runtime.commit_loop import Evaluator
 from dengine_sm.errors import CommitLogError
 
 pytestmark = pytest.mark.slow

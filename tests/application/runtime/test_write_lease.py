@@ -19,8 +19,8 @@ from support.shared_nodes import Cluster
 from support.virtual_time import VirtualStore
 
 from dengine_sm import CommandFailed, connect
+from dengine_sm.application._node_side.commit_loop import Evaluator
 from dengine_sm.application._runtime import effects, write_lease
-from dengine_sm.application._runtime.commit_loop import Evaluator
 from dengine_sm.contract import ApplyResult, Outcome
 from dengine_sm.errors import CommitLogError
 from dengine_sm.log.shared import SharedLog

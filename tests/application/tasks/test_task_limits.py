@@ -17,7 +17,8 @@ from dengine_sm._base.codec import encode
 from dengine_sm._connect.calls.command_queue import CommandQueue
 from dengine_sm.application import Task, run_tasks
 from dengine_sm.application._containers.table import Table
-from dengine_sm.application._tasks import backlog, scheduler, status
+from dengine_sm.application._runtime import backlog
+from dengine_sm.application._tasks import scheduler, status
 from dengine_sm.application._tasks.slots import Slots
 from dengine_sm.application._tasks.verdicts import Verdicts
 from dengine_sm.node import _core

@@ -13,8 +13,8 @@ from dengine_sm._base.codec import encode
 from dengine_sm.application._containers.layout import TASK_COUNT
 from dengine_sm.application._model.scope import OwnRows
 from dengine_sm.application._model.tasks import FAILED, Tasks
-from dengine_sm.application._tasks import backlog
-from dengine_sm.application._tasks.backlog import Backlog, due_ms, lane_of
+from dengine_sm.application._runtime import backlog
+from dengine_sm.application._runtime.backlog import Backlog, due_ms, lane_of
 from dengine_sm.application._tasks.crash_loop import TaskNote
 from dengine_sm.application._tasks.turns import Demand, choose, next_start_ms
 from dengine_sm.storage._overlay import Overlay

@@ -12,7 +12,7 @@ import pytest
 from typing_extensions import TypedDict
 
 from dengine_sm._base.codec import decode_prefix, encode
-from dengine_sm.application._inspect.schema_reader import MASK, json_in
+from dengine_sm.application._model.schema_reader import MASK, json_in
 from dengine_sm.application._types.shapes import parse_shape, serialize_shape
 from dengine_sm.application._types.values import JSON, Merge, call_codec, type_of
 

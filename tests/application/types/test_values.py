@@ -37,8 +37,8 @@ from dengine_sm import Machine, Rejected, command
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm._compat.machine_values import released_codec
 from dengine_sm.application._hosted.conformance.arguments import parts_of
-from dengine_sm.application._inspect.schema_reader import json_in
 from dengine_sm.application._json.writing import stored_json_of
+from dengine_sm.application._model.schema_reader import json_in
 from dengine_sm.application._types import records
 from dengine_sm.application._types.shapes import parse_shape
 from dengine_sm.application._types.values import (

@@ -23,8 +23,8 @@ from support.variants import usually
 
 from dengine_sm import ClientError, UniqueViolation, connect
 from dengine_sm.application import SchemaError
-from dengine_sm.application._deploy import dry_run
 from dengine_sm.application._hosted.connect.preparation import Preparation
+from dengine_sm.application._runtime import dry_run
 from dengine_sm.node._state import machine_manager as _machine_manager
 
 pytestmark = pytest.mark.slow

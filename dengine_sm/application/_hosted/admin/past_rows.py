@@ -15,8 +15,9 @@ import attrs
 from dengine_sm._history.replay import Report, replay
 from dengine_sm._history.source import LogRange
 from dengine_sm.application import Application, Machine
-from dengine_sm.application._inspect import dump, schema_reader
+from dengine_sm.application._inspect import dump
 from dengine_sm.application._inspect.history import History
+from dengine_sm.application._model import schema_reader
 from dengine_sm.application._runtime import effects
 from dengine_sm.application._tasks import admin
 from dengine_sm.contract import Entry, SnapshotMetadata

@@ -20,12 +20,12 @@ from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.btree import GROWS_AS_RELEASED
 from dengine_sm.application._containers.containers import Changes
 from dengine_sm.application._containers.table import items_among
-from dengine_sm.application._deploy.dry_run import Rehearsal
 from dengine_sm.application._model import migration
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.scope import OwnRows, Scope
 from dengine_sm.application._model.timers import ArgumentReader, Scheduled
 from dengine_sm.application._runtime import calls
+from dengine_sm.application._runtime.dry_run import Rehearsal
 from dengine_sm.application._runtime.effects import Effect, notes_of
 from dengine_sm.application._runtime.executor import Answer, Evaluation
 from dengine_sm.application._runtime.watchdog import Watchdog

@@ -37,8 +37,8 @@ from dengine_sm.application._hosted.conformance.arguments import (
     parts_of,
 )
 from dengine_sm.application._hosted.conformance.reuse import Values
+from dengine_sm.application._node_side.state_machine import logger
 from dengine_sm.application._runtime.queries import UNSAFE_TO_RAISE
-from dengine_sm.application._runtime.state_machine import logger
 from dengine_sm.conformance._commands.times import AWKWARD_TIMES_MS, FIRST_TIME_MS, shown_time
 from dengine_sm.conformance._harness.findings import Finding, describe_error, shown
 from dengine_sm.conformance._subject.case import Case

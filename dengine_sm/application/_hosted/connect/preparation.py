@@ -29,12 +29,12 @@ from dengine_sm._base.threads import in_daemon
 from dengine_sm._connect.election.worker import WorkerState
 from dengine_sm._loader.load import ON
 from dengine_sm.application import Application, Machine
-from dengine_sm.application._deploy.dry_run import rounds
 from dengine_sm.application._deploy.head_start import HeadStart
 from dengine_sm.application._deploy.progress import SHOW_S, CheckProgress
 from dengine_sm.application._hosted.connect.errors import NotLocalError
 from dengine_sm.application._hosted.connect.local_reads import LocalReader
 from dengine_sm.application._model.decimals import run_in
+from dengine_sm.application._runtime.dry_run import rounds
 from dengine_sm.application._runtime.queries import ReadableState
 from dengine_sm.application.failures import ConversionFailed, SchemaError
 from dengine_sm.errors import ClientError, DEngineError

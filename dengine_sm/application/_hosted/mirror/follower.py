@@ -12,7 +12,7 @@ from dengine_sm.application._hosted.mirror.copy import ABOUT, Copy, time_text
 from dengine_sm.application._hosted.mirror.database import BusyError, logger
 from dengine_sm.application._hosted.mirror.replica import Source, batches, replica_at
 from dengine_sm.application._hosted.mirror.tables import MirroredField
-from dengine_sm.application._inspect import schema_reader
+from dengine_sm.application._model import schema_reader
 from dengine_sm.application._runtime import effects
 from dengine_sm.application._runtime.purge import FIRST_REQUEST
 from dengine_sm.application._types.secret import SECRETS

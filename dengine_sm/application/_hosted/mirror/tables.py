@@ -13,7 +13,7 @@ from dengine_sm.application._containers.layout import field_key
 from dengine_sm.application._hosted.mirror.database import Database, logger
 from dengine_sm.application._inspect import tabular
 from dengine_sm.application._inspect.diff import prefix_of
-from dengine_sm.application._inspect.schema_reader import StoredField, may_be_masked
+from dengine_sm.application._model.schema_reader import StoredField, may_be_masked
 from dengine_sm.storage._rows import Rows
 
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from dengine_sm.application._hosted.server import calls, jobs, metrics, pages
+from dengine_sm.application._node_side.state_machine import Application
 from dengine_sm.application._runtime import purge
-from dengine_sm.application._runtime.state_machine import Application
 from dengine_sm.errors import ConfigError
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of, machine_of

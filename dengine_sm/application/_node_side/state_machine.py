@@ -36,9 +36,9 @@ from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.operations import Command, Operation, Query, require
 from dengine_sm.application._model.scope import Scope
 from dengine_sm.application._model.tasks import Tasks
+from dengine_sm.application._node_side.commit_loop import Evaluator
 from dengine_sm.application._runtime import calls, effects
 from dengine_sm.application._runtime.calls import Call
-from dengine_sm.application._runtime.commit_loop import Evaluator
 from dengine_sm.application._runtime.effects import Applying, Progress
 from dengine_sm.application._runtime.format1 import EarlierLog, EarlierSnapshot
 from dengine_sm.application._runtime.queries import UNSAFE_TO_RAISE, raise_if_foreign

@@ -19,7 +19,7 @@ from typing import Any, TypeAlias
 import attrs
 
 from dengine_sm.application._model.tasks import FAILED, Tasks
-from dengine_sm.application._tasks.brief_lock import BriefLock
+from dengine_sm.application._runtime.brief_lock import BriefLock
 
 Lane: TypeAlias = tuple[str, str, bool]
 """The tasks that wait in one line: a function's module and name, and whether they are retries."""

@@ -14,6 +14,7 @@ It also holds all rows that its migrations write.
 
 from __future__ import annotations
 
+import logging
 import math
 import threading
 import time
@@ -36,9 +37,6 @@ from dengine_sm.application._containers.layout import (
     shortened,
 )
 from dengine_sm.application._containers.table import Table
-from dengine_sm.application._deploy.index_build import IndexBuild
-from dengine_sm.application._deploy.migration_run import MigrationRun
-from dengine_sm.application._deploy.progress import logger
 from dengine_sm.application._model import migration
 from dengine_sm.application._model.binding import Binding, Limits
 from dengine_sm.application._model.definition import MachineClass
@@ -46,6 +44,8 @@ from dengine_sm.application._model.migration import Target
 from dengine_sm.application._model.schema import fields_by_stored_name
 from dengine_sm.application._model.scope import Scope, label_of
 from dengine_sm.application._runtime.effects import Progress, keys_in
+from dengine_sm.application._runtime.index_build import IndexBuild
+from dengine_sm.application._runtime.migration_run import MigrationRun
 from dengine_sm.application._types.stored_sort_keys import key_of, sortable_at
 from dengine_sm.application._types.values import NewerDataError
 from dengine_sm.application.failures import ConversionFailed, SchemaError, summary_of
@@ -69,6 +69,8 @@ _LONGEST_BACKLOG = 1_000_000
 _REPORTED_ROWS = 1000
 _MOST_PROBLEMS = 1000
 _SHORT_ROUND_S = 0.2
+
+logger = logging.getLogger("dengine_sm.application")
 
 
 def rounds() -> Iterator[None]:

@@ -11,10 +11,10 @@ from typing import Any, TypeAlias
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.layout import field_key, last_key_row
 from dengine_sm.application._containers.table import Table
-from dengine_sm.application._inspect.schema_reader import MASK, fields_in, is_marked, json_in
 from dengine_sm.application._model import schema
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.migration_methods import Migration
+from dengine_sm.application._model.schema_reader import MASK, fields_in, is_marked, json_in
 from dengine_sm.application._model.scope import Scope
 from dengine_sm.application._runtime.commit_metadata import marks_in, marks_of
 from dengine_sm.application._types.field_paths import has_field, paths_of, records_at
