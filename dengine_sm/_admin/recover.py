@@ -44,11 +44,11 @@ from dengine_sm.files import is_elsewhere, make_directory, storage_errors, sync_
 from dengine_sm.log._embedded import check_log, create_log, read_sound, segment_paths
 from dengine_sm.log._version_entries import first_change, split_by_version
 from dengine_sm.node._builder import NodeBuilder
-from dengine_sm.node._commands.session_table import SessionTable
-from dengine_sm.node._start.checks import check_formats
+from dengine_sm.node._state.checks import check_formats
 from dengine_sm.node._state.data_directory import DataDirectory, hand_to_owner
 from dengine_sm.node._state.formats import EarlierDirectory, is_first_release, refuse_foreign
 from dengine_sm.node._state.rebuild import begin_state, versions_of
+from dengine_sm.node._state.session_table import SessionTable
 from dengine_sm.snapshots import SnapshotStore
 
 logger = logging.getLogger("dengine_sm.node")

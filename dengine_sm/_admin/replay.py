@@ -42,8 +42,8 @@ from dengine_sm.log._answer_comparison import (
     checksums_of,
 )
 from dengine_sm.log._version_entries import split_by_version
-from dengine_sm.node._commands.failed_command import FailedCommand
-from dengine_sm.node._commands.session_table import SessionTable
+from dengine_sm.node._state.failed_command import FailedCommand
+from dengine_sm.node._state.session_table import SessionTable
 from dengine_sm.node._versions.replayed_answers import ANSWERS, StoredNotes, is_same_answer
 from dengine_sm.node._versions.versions import Versions
 from dengine_sm.snapshots import PublishedSnapshot, sessions_in

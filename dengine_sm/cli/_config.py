@@ -76,7 +76,7 @@ def _problems_of_start(file: Path | None) -> Iterator[str]:
     """Yield why a node would not start, although each part of its configuration is right."""
     from dengine_sm.config import load_config
     from dengine_sm.node import NodeBuilder
-    from dengine_sm.node._start.dry_run import problems_of_start
+    from dengine_sm.node._dry_run import problems_of_start
 
     try:
         node = NodeBuilder(load_config(file)).build()

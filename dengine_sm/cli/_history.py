@@ -28,7 +28,7 @@ from dengine_sm.errors import ConfigError
 from dengine_sm.kv import _commands as kv
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log._version_entries import change_in, unescape
-from dengine_sm.node._commands.session_table import SessionTable
+from dengine_sm.node._state.session_table import SessionTable
 from dengine_sm.snapshots import sessions_in
 
 Json: TypeAlias = dict[str, Any]

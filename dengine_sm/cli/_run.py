@@ -46,9 +46,9 @@ from dengine_sm.cli._types import InputFile, OutputFile, as_typed, file_name, no
 from dengine_sm.config import NodeConfig
 from dengine_sm.errors import ConfigError, DEngineError, PluginError
 from dengine_sm.node import Node, NodeBuilder
-from dengine_sm.node._commands.failed_command import failed_command
 from dengine_sm.node._internal import build_as
 from dengine_sm.node._role import Role
+from dengine_sm.node._state.failed_command import failed_command
 
 _FAREWELL_S = 0.1
 _SWITCH_S = 0.0001

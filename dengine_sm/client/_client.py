@@ -460,7 +460,7 @@ class Client:
 
     async def _propose_envelope(self, envelope: bytes) -> ApplyResult:
         from dengine_sm.log._envelopes import Envelope
-        from dengine_sm.node._commands.session_table import Refusal
+        from dengine_sm.node._state.session_table import Refusal
 
         session_id, sequence, command = Envelope(envelope).unwrap()
         request = node_pb.ApplyInSessionRequest(

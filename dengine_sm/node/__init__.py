@@ -1,13 +1,18 @@
 """A node: one state machine on one commit log.
 
-_builder.py, _node.py   `NodeBuilder` and `Node`
+These are its main parts. Each imports only from those below it.
+
+_dry_run.py             finds what a start would refuse, without starting
+_builder.py, _node.py   `NodeBuilder` and `Node`, most of whose methods are in `_*_methods.py`
+_start/                 the steps of a start
 _core.py                the parts of a node, its failure and its stop
-_start/                 the steps of a start, and what a start restores or refuses
-_commands/              the way of a command: evaluating, proposing and applying it
+_upgrade.py             brings the log of a custom machine to the version of the code
+_auto_restore.py        fills an empty data directory from the backup
 _reads/                 reads, queries and watched queries
-_state/                 the machine in use, its rebuilding, and the data directory
 _snapshots/             when a snapshot is due, how it is taken, and what is purged after it
-_versions/              the versions, upgrades and replayed answers of a custom machine
+_commands/              the way of a command: evaluating, proposing and applying it
+_state/                 the machine in use, its rebuilding, and the data directory
+_versions/              the versions and replayed answers of a custom machine
 """
 
 from __future__ import annotations

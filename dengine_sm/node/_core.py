@@ -44,9 +44,9 @@ from dengine_sm.files import storage_errors
 from dengine_sm.log._abilities import LogAbilities
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log.contract import CommitLog
+from dengine_sm.node._auto_restore import Fence, check_setting, settings_of
 from dengine_sm.node._commands.applier import Applier
 from dengine_sm.node._commands.committer import Committer, SupportsWithdrawal
-from dengine_sm.node._commands.failed_command import failed_command
 from dengine_sm.node._commands.proposer import Proposer
 from dengine_sm.node._commands.remedy import Remedy
 from dengine_sm.node._commands.session_request import formats_in, refusal_by
@@ -58,11 +58,11 @@ from dengine_sm.node._role import Role
 from dengine_sm.node._snapshots.at_stop import LastSnapshot
 from dengine_sm.node._snapshots.schedule import SnapshotSchedule
 from dengine_sm.node._snapshots.snapshotter import Snapshotter
-from dengine_sm.node._start.auto_restore import Fence, check_setting, settings_of
 from dengine_sm.node._state.data_directory import DataDirectory
 from dengine_sm.node._state.defragment import Defragmenter
+from dengine_sm.node._state.failed_command import failed_command
 from dengine_sm.node._state.machine_manager import MachineManager
-from dengine_sm.node._versions.upgrade import Upgrade
+from dengine_sm.node._upgrade import Upgrade
 from dengine_sm.snapshots import SnapshotStore
 
 _FINISH_S = 15.0

@@ -21,9 +21,9 @@ from dengine_sm.config import NodeConfig
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import DEngineError
 from dengine_sm.log.contract import CommitLog
-from dengine_sm.node._commands.node_methods import ProposalMethods
+from dengine_sm.node._command_methods import ProposalMethods
 from dengine_sm.node._core import NodeCore
-from dengine_sm.node._reads.key_value import KeyValueMethods
+from dengine_sm.node._key_value_methods import KeyValueMethods
 from dengine_sm.node._role import DEFAULT_ROLE, Role
 from dengine_sm.node._start.steps import start
 from dengine_sm.node._status import StatusMethods

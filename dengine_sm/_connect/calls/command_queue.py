@@ -45,7 +45,6 @@ from dengine_sm.log._envelopes import SEQUENCE_PASSED, SESSION_UNKNOWN
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS
 from dengine_sm.node import Node
 from dengine_sm.node._commands.proposer import MAX_BATCH_BYTES
-from dengine_sm.node._commands.session_table import RESULT_LOST, Refusal
 from dengine_sm.node._session import (
     PURGED_IN_FLIGHT,
     awaits_deploy,
@@ -53,6 +52,7 @@ from dengine_sm.node._session import (
     is_purged_key,
     result_lost,
 )
+from dengine_sm.node._state.session_table import RESULT_LOST, Refusal
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.01, 0.2
 _MOST_OVERLAPPING = 64

@@ -33,7 +33,7 @@ from dengine_sm._base.signals import raise_interruption
 from dengine_sm.contract import ApplyResult, Outcome
 from dengine_sm.errors import ClientError, ProposalOutcomeUnknown
 from dengine_sm.node import Node
-from dengine_sm.node._commands.session_table import Refusal
+from dengine_sm.node._state.session_table import Refusal
 from dengine_sm.rpc import _unix
 
 MOST_BYTES = 256 << 20

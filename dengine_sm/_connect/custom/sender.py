@@ -18,9 +18,9 @@ from dengine_sm.contract import ApplyResult
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.node import Node
 from dengine_sm.node._commands.session_request import refusing_format, request_for
-from dengine_sm.node._commands.session_table import Refusal
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._session import IS_CUSTOM
+from dengine_sm.node._state.session_table import Refusal
 
 
 class CustomSender(Sender):

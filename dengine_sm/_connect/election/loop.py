@@ -65,9 +65,9 @@ from dengine_sm.errors import (
 from dengine_sm.files import DirectoryLock
 from dengine_sm.log._header import own_log_hint
 from dengine_sm.node import Node
-from dengine_sm.node._commands.failed_command import failed_command
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._state.data_directory import DataDirectory
+from dengine_sm.node._state.failed_command import failed_command
 
 _RETRY_MS, _TURN_MS = 50, 250
 _PAUSES_MS = {Action.COMPETE: 0, Action.DEFER: 500, Action.DEFER_LONGER: 1000}

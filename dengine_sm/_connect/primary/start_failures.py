@@ -28,7 +28,7 @@ from dengine_sm.errors import (
     UpgradeRequiredError,
 )
 from dengine_sm.files import is_full_disk
-from dengine_sm.node._commands.failed_command import failed_command
+from dengine_sm.node._state.failed_command import failed_command
 
 _AFTER_LASTING_MS = 10_000
 """After a start has failed in a way that a retry would repeat, the next start waits this long.

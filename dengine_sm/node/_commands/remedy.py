@@ -19,8 +19,8 @@ from dengine_sm._base.short_traceback import short_traceback
 from dengine_sm.config import NodeConfig
 from dengine_sm.errors import StorageError
 from dengine_sm.log.store import StoreFullError
-from dengine_sm.node._commands.failed_command import FailedCommand
 from dengine_sm.node._state.data_directory import is_only_restored
+from dengine_sm.node._state.failed_command import FailedCommand
 from dengine_sm.node._state.machine_manager import MachineManager
 
 _SEARCH_S = 5.0

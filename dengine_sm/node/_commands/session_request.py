@@ -15,7 +15,7 @@ from contextlib import suppress
 from dengine_sm._base.codec import decode, encode
 from dengine_sm.contract import ApplyResult, Outcome
 from dengine_sm.log._envelopes import Envelope
-from dengine_sm.node._commands.session_table import Refusal
+from dengine_sm.node._state.session_table import Refusal
 
 _SPEAKS, _RUNS = b"\xffspeaks ", b"runs "
 

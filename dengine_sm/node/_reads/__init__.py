@@ -2,5 +2,4 @@
 
 reads.py            waits for the read barrier, reads in a thread, and has damage repaired
 watched_queries.py  asks a custom machine its watched queries again after each commit
-key_value.py        the methods of `Node` that read keys, revisions, events and leases
 """

@@ -30,18 +30,18 @@ from dengine_sm.errors import (
 )
 from dengine_sm.files import storage_errors
 from dengine_sm.log._version_entries import escape
+from dengine_sm.node._auto_restore import restore_if_empty, trial_config
 from dengine_sm.node._commands.committer import Committer
-from dengine_sm.node._commands.evaluation_context import NodeContext
 from dengine_sm.node._commands.timers import run_timer
 from dengine_sm.node._core import ANSWER_S, NodeCore
 from dengine_sm.node._role import Role
 from dengine_sm.node._snapshots.at_stop import LastSnapshot
-from dengine_sm.node._start.auto_restore import restore_if_empty, trial_config
-from dengine_sm.node._start.checks import check_directory
 from dengine_sm.node._start.decimal_check import check_decimal_context
+from dengine_sm.node._start.evaluation_context import NodeContext
 from dengine_sm.node._start.log_identity import check_log_identity
+from dengine_sm.node._state.checks import check_directory
 from dengine_sm.node._state.formats import EarlierDirectory, is_first_release
-from dengine_sm.node._versions.upgrade import Upgrade
+from dengine_sm.node._upgrade import Upgrade
 
 _SETTINGS_S = 60.0
 _DISPLACED_POLL_S = 0.5

@@ -41,12 +41,11 @@ from dengine_sm.log._answer_exchange import AnswerExchange
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log._version_entries import Change, reserved_in
 from dengine_sm.log.contract import Committed
-from dengine_sm.node._commands.failed_command import FailedCommand, locate
-from dengine_sm.node._commands.session_table import SessionTable, Verdict
 from dengine_sm.node._role import HeadStart
-from dengine_sm.node._start.checks import refuse_ahead
 from dengine_sm.node._state import formats
+from dengine_sm.node._state.checks import refuse_ahead
 from dengine_sm.node._state.data_directory import DataDirectory
+from dengine_sm.node._state.failed_command import FailedCommand, locate
 from dengine_sm.node._state.formats import EarlierDirectory
 from dengine_sm.node._state.rebuild import (
     begin_state,
@@ -55,6 +54,7 @@ from dengine_sm.node._state.rebuild import (
     version_after,
     versions_of,
 )
+from dengine_sm.node._state.session_table import SessionTable, Verdict
 from dengine_sm.node._versions.replayed_answers import AnswerNotes
 from dengine_sm.node._versions.versions import Versions
 from dengine_sm.snapshots import SnapshotStore

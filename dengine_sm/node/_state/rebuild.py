@@ -21,9 +21,9 @@ from dengine_sm.files import is_full_disk, remove_directory
 from dengine_sm.log._abilities import ClusterLog, LogAbilities
 from dengine_sm.log._version_entries import first_change
 from dengine_sm.log.contract import CommitLog, Committed, SharedCommitLog
-from dengine_sm.node._commands.session_table import SessionTable
-from dengine_sm.node._start.checks import check_kind, refuse_namesake
+from dengine_sm.node._state.checks import check_kind, refuse_namesake
 from dengine_sm.node._state.data_directory import DataDirectory, stored_by
+from dengine_sm.node._state.session_table import SessionTable
 from dengine_sm.node._versions.versions import Versions
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore, sessions_in
 from dengine_sm.storage._rows import SNAPSHOT_FILE

@@ -1,6 +1,5 @@
 """What a node does because the code of a custom machine may change.
 
 versions.py          knows under which version of the machine each entry was written
-upgrade.py           brings the log to the version of the code, also in a running cluster
 replayed_answers.py  notices that a replayed command gets another answer than before
 """

@@ -18,7 +18,7 @@ from dengine_sm.application._tasks import lease, scheduler
 from dengine_sm.config import LogSection, NodeSection
 from dengine_sm.log import _outage
 from dengine_sm.log.store import StoreUnavailableError
-from dengine_sm.node._commands.evaluation_context import NodeContext
+from dengine_sm.node._start.evaluation_context import NodeContext
 
 pytestmark = pytest.mark.slow
 

@@ -47,9 +47,9 @@ from dengine_sm.files import storage_errors
 from dengine_sm.log._embedded.writer import FileLog
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log.shared import SharedLog
-from dengine_sm.node._commands import session_table as _session_table
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._session import session_for
+from dengine_sm.node._state import session_table as _session_table
 from dengine_sm.server import NodeServer
 from dengine_sm.snapshots import SnapshotStore, sessions_in
 

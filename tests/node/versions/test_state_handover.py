@@ -10,9 +10,9 @@ from support.polling import until_async
 from support.wallets import Wallet, crash, total, wallet
 
 from dengine_sm import DEngineError, SnapshotError, Survives
+from dengine_sm.node import _upgrade as upgrade
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._snapshots import when_due
-from dengine_sm.node._versions import upgrade
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 

@@ -14,8 +14,8 @@ from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log._version_entries import Change
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._commands.session_request import request_for
-from dengine_sm.node._commands.session_table import SessionTable
 from dengine_sm.node._internal import core_of
+from dengine_sm.node._state.session_table import SessionTable
 
 
 class Plain:

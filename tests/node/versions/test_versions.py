@@ -18,7 +18,7 @@ from dengine_sm.log._embedded.writer import FileLog
 from dengine_sm.log._version_entries import Change, escape
 from dengine_sm.node._snapshots.snapshotter import Snapshotter
 from dengine_sm.node._state.data_directory import DataDirectory
-from dengine_sm.node._versions.upgrade import Upgrade
+from dengine_sm.node._upgrade import Upgrade
 
 both = pytest.mark.parametrize("survives", [Survives.NOTHING, Survives.KILL])
 ROWS = [[5000, "wallet/1"], [7, "wallet/2"]]

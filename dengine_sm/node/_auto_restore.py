@@ -49,7 +49,7 @@ from dengine_sm.errors import CommitLogError, ConfigError, DEngineError, NotRunn
 from dengine_sm.files import remove_directory
 from dengine_sm.log.contract import Batch, CommitLog
 from dengine_sm.node._role import Role
-from dengine_sm.node._start.checks import check_formats
+from dengine_sm.node._state.checks import check_formats
 from dengine_sm.node._state.data_directory import DataDirectory
 
 

@@ -14,8 +14,8 @@ from dengine_sm.errors import ConfigError, DEngineError
 from dengine_sm.node._core import NodeCore
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._node import Node
-from dengine_sm.node._start.checks import check_directory
 from dengine_sm.node._start.log_identity import check_create
+from dengine_sm.node._state.checks import check_directory
 
 
 def problems_of_start(node: Node) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""Describes the command at which a custom machine has raised; `remedy.py` reports it."""
+"""Describes the command at which a custom machine has raised, for `_commands/remedy.py`."""
 
 from __future__ import annotations
 
