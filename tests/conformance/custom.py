@@ -819,7 +819,7 @@ class TakesAFailedReadForAbsent(JournalBank):
 
 
 class CompactsBesideApplying(JournalBank):
-    clause, finding = "CRASH-2", "beside flush"
+    clause, finding = "CRASH-2", r"flush\(\) is paused|beside flush"
 
     def flush(self):
         if self.len() < 2000:

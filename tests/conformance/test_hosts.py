@@ -212,7 +212,11 @@ class AppendsWithoutATransaction(Unsynced):
         return await self.run(self.insert, *arguments)
 
 
-class AppendsInANativeDriver(AppendsWithoutATransaction):
+class AppendsInANativeDriver(Unsynced):
+    async def append(self, *arguments):
+        # The steps of an `await` would race with those of the thread.
+        return self.thread.submit(self.insert, *arguments).result()
+
     def rows(self, sql, *arguments):
         return partial(self.db.execute, sql)(arguments).fetchall()  # no profiler sees this call
 
@@ -279,7 +283,7 @@ class LetsAResetThrough(Unsynced):
 
 def findings_of(plugin, directory, *steps):
     if issubclass(plugin, Unsynced):
-        # The other profiles sample a native driver's steps, whose number depends on the threads.
+        # The other profiles sample a native driver's steps.
         profile = "deep" if plugin is AppendsInANativeDriver else "quick"
         trial = StoreTrial(StoreSubject(lambda name: plugin(directory / name)), profile, directory)
         new = partial(StoreLife, trial, True)
