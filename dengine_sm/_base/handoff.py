@@ -57,6 +57,11 @@ class Handoff(Generic[T]):
 
     def result(self) -> T:
         """Return or raise the outcome."""
-        if isinstance(outcome := self._outcome, BaseException):
-            raise outcome
-        return outcome
+        return result_of(self._outcome)
+
+
+def result_of(outcome: T | BaseException) -> T:
+    """Return what a call in another thread has returned, or raise what it has raised."""
+    if isinstance(outcome, BaseException):
+        raise outcome
+    return outcome

@@ -104,23 +104,16 @@ class Worker:
             self._add_thread()
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._unsettled += 1
-        self._calls.put(partial(self._call, future, function))
+        returned = partial(self._deliver, future, future.set_result)
+        raised = partial(self._deliver, future, future.set_exception)
+        self._calls.put(partial(_call, function, returned, raised))
         return future
 
     def begin(self, function: Callable[[], T], reply: Callable[[T | BaseException], None]) -> None:
         """Run a function in a thread, which passes what it returns or raises to `reply`."""
-
-        def call() -> None:
-            try:
-                result = function()
-            except BaseException as exc:
-                reply(exc)
-            else:
-                reply(result)
-
         if not self._threads:
             self._add_thread()
-        self._calls.put(call)
+        self._calls.put(partial(_call, function, reply, reply))
 
     @property
     def is_idle(self) -> bool:
@@ -161,19 +154,30 @@ class Worker:
             del call  # an idle thread must not keep large arguments alive
         self._calls.put(None)  # pass the signal to end on to the next thread
 
-    def _call(self, future: asyncio.Future[T], function: Callable[[], T]) -> None:
-        outcome: tuple[Callable[[Any], None], object]
-        try:
-            outcome = future.set_result, function()
-        except BaseException as exc:
-            outcome = future.set_exception, exc
+    def _deliver(
+        self, future: asyncio.Future[T], settle: Callable[[Any], None], value: Any
+    ) -> None:
         with suppress(RuntimeError):  # the event loop is closed
-            future.get_loop().call_soon_threadsafe(self._settle, future, *outcome)
+            future.get_loop().call_soon_threadsafe(self._settle, future, settle, value)
 
     def _settle(self, future: asyncio.Future[T], settle: Callable[[Any], None], value: Any) -> None:
         self._unsettled -= 1
         if not future.done():
             settle(value)
+
+
+def _call(
+    function: Callable[[], T],
+    returned: Callable[[T], None],
+    raised: Callable[[BaseException], None],
+) -> None:
+    """Call a function, and pass its result to `returned`, or its exception to `raised`."""
+    try:
+        result = function()
+    except BaseException as exc:
+        raised(exc)
+    else:
+        returned(result)
 
 
 def _was_idle(since_s: float, cpu_s: float) -> bool:

@@ -15,7 +15,7 @@ from contextvars import ContextVar, copy_context
 from typing import Any, TypeAlias, TypeVar
 
 from dengine_sm._base.greenlets import is_patched, stay_in
-from dengine_sm._base.handoff import Handoff
+from dengine_sm._base.handoff import Handoff, result_of
 from dengine_sm._base.short_traceback import one_line
 from dengine_sm._base.threads import start_in_empty_context
 from dengine_sm.errors import CorruptionError, NotRunningError, StorageError
@@ -112,7 +112,7 @@ class MachineThread:
             self._calls.put(None)
             thread.join()
             self.failure = None
-            _result(outcomes[0])
+            result_of(outcomes[0])
 
     def require_running(self) -> None:
         """Raise if the machine is stopped, or has failed."""
@@ -139,7 +139,7 @@ class MachineThread:
             return function()
         outcomes: queue.SimpleQueue[T] = queue.SimpleQueue()
         self.begin(function, outcomes.put)
-        return _result(outcomes.get())
+        return result_of(outcomes.get())
 
     def call_as_guest(self, answer: Answer, query: bytes, end_s: float) -> bytes | None:
         """Answer a query in the caller's thread, while no other call of the machine runs.
@@ -221,9 +221,3 @@ class MachineThread:
 
 def _left_s(end_s: float) -> float:
     return max(0.0, end_s - time.monotonic())
-
-
-def _result(outcome: T) -> T:
-    if isinstance(outcome, BaseException):
-        raise outcome
-    return outcome
