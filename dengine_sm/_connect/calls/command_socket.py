@@ -143,9 +143,10 @@ def _read(connection: socket.socket, begun: bytes, size: int) -> bytes:
 
 
 class SocketPool:
-    """The connections that callers borrow to use the command socket from their own threads."""
+    """The connections that callers borrow to use a private socket from their own threads."""
 
     def __init__(self, path: str, timeout_s: float, count: int) -> None:
+        self._path, self._timeout_s = path, timeout_s
         self._sockets = [CommandClient(path, timeout_s) for _ in range(count) if path]
         self._idle, self._is_closed = [*self._sockets], False
 
@@ -160,6 +161,12 @@ class SocketPool:
             return self._idle.pop()  # a check beforehand is no use, as other threads pop too
         except IndexError:
             return None
+
+    def take_or_add(self) -> CommandClient:
+        """Borrow a connection; the pool grows if all of them are in use."""
+        if (client := self.take()) is None:
+            self._sockets.append(client := CommandClient(self._path, self._timeout_s))
+        return client
 
     def put_back(self, client: CommandClient) -> None:
         """Return a borrowed connection."""

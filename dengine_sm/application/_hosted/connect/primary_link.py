@@ -11,7 +11,7 @@ from typing import Any
 
 from dengine_sm._base.codec import decode, encode
 from dengine_sm._base.nested_queries import NESTED, BlockedError, holding
-from dengine_sm._connect.calls.command_socket import CommandClient
+from dengine_sm._connect.calls.command_socket import CommandClient, SocketPool
 from dengine_sm._connect.election.worker import WorkerState
 from dengine_sm.application._hosted.connect.errors import NotLocalError, TooLargeError
 from dengine_sm.application._hosted.connect.feed import WAIT_S, Request
@@ -58,8 +58,7 @@ class PrimaryLink:
         self._barriers: dict[_Barrier, None] = {}
         """The read barriers under way, the oldest first."""
         self._choosing = threading.RLock()
-        self._idle: list[CommandClient] = []
-        """The connections that earlier read barriers have left."""
+        self._barrier_sockets = SocketPool(str(worker.directory.feed_socket), timeout_s, 0)
         self._lock = threading.RLock()
         self._asker: int | None = None
         """The thread that is within a request on `_client`."""
@@ -83,7 +82,7 @@ class PrimaryLink:
     def close(self) -> None:
         """Disconnect; requests that wait for a primary worker fail."""
         self.give_up()
-        for client in self._client, self._watching, *self._idle:
+        for client in self._client, self._watching, self._barrier_sockets:
             client.close()
 
     def give_up(self) -> None:
@@ -138,17 +137,12 @@ class PrimaryLink:
             return own
 
     def _make_barrier(self, barrier: _Barrier, began_s: float) -> None:
-        try:
-            client = self._idle.pop()
-        except IndexError:  # a check beforehand is no use, as other threads pop too
-            client = self._new_client()
+        client = self._barrier_sockets.take_or_add()
         try:
             self._ask_for_barrier(client, began_s)
         finally:
-            self._idle.append(client)
+            self._barrier_sockets.put_back(client)
             self._barriers.pop(barrier, None)
-            if self._is_closed:
-                client.close()
 
     def _ask_for_barrier(self, client: CommandClient, began_s: float) -> None:
         """Wait for a read barrier without the link's lock, which other queries need meanwhile."""
