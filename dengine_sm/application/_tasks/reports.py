@@ -108,7 +108,7 @@ class Reports:
 
     def adopt_counts(self, tasks: Tasks) -> None:
         """Follow the counts of deaths that former holders of the lease have taken back."""
-        if self._slots.note.deaths and self._lease.is_own():
+        if self._slots.deaths and self._lease.is_own():
             self._slots.lower_deaths(death_counts(tasks.deaths()) - Counter(self._charged))
 
     def has_other_deaths(self, tasks: Tasks) -> bool:

@@ -222,11 +222,7 @@ class TaskRunner:
         return max(self._elapsed_ms(), self._state.progress.elapsed_ms)
 
     def _taken(self) -> dict[Any, str | None] | None:
-        slots = self._slots
-        with slots.lock:
-            taken = dict.fromkeys(slots.outcomes) | {
-                k: a.lane[1] for k, a in slots.attempts.items()
-            }
+        taken = self._slots.taken()
         return taken if taken or self._lease.is_held or not self._context.node else None
 
     async def wait_idle(self) -> float:
@@ -241,7 +237,7 @@ class TaskRunner:
         if not self._is_finishing:  # a repeated call grants no more time
             with suppress(DEngineError):
                 self._fill_last()
-            self._slots.is_finishing = True
+            self._slots.set_finishing(True)
             self._stop_s = time.monotonic()
             self._wake.set()
         longest_s = max(map(_grace_s, self._slots.attempts.copy().values()), default=0)
@@ -271,16 +267,15 @@ class TaskRunner:
             self._resume()
 
     def _resume(self) -> None:
-        self._slots.is_finishing = self._is_stopping
+        self._slots.set_finishing(self._is_stopping)
         self._wake.set()
 
     async def finish(self) -> None:
         """Give the running tasks their grace, so that a restart has to repeat few of them."""
         self._is_stopping = True
         await self._wait_for_running()
-        with self._slots.lock:  # under the lock, an attempt that has ended has its outcome
-            self._reported_s = min(self._reported_s, time.monotonic() + _FINISH_S)
-        while self._slots.outcomes and time.monotonic() < self._reported_s:  # noqa: ASYNC110 - as above
+        self._reported_s = min(self._reported_s, time.monotonic() + _FINISH_S)
+        while self._slots.has_outcomes and time.monotonic() < self._reported_s:  # noqa: ASYNC110 - as above
             await asyncio.sleep(_FINISH_POLL_S)
         self._slots.stop_charging()
         with suppress(DEngineError):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from datetime import timedelta
 from itertools import count
 from typing import Any
@@ -32,7 +32,7 @@ busy node could not keep the rate.
 
 
 class Slots:
-    """The attempts of one node; any thread may use it.
+    """The attempts of one node; any thread may use it, and changes it only through its methods.
 
     The thread that ends an attempt fills the free slot itself, because a detour over the node's
     event loop would take longer than a short task.
@@ -53,9 +53,9 @@ class Slots:
         margin_ms: Callable[[], int],
         offset_ms: Callable[[], int],
     ) -> None:
-        self.backlog, self.note, self._now_ms, self._margin_ms = backlog, note, now_ms, margin_ms
+        self._backlog, self._note, self._now_ms, self._margin_ms = backlog, note, now_ms, margin_ms
         self._offset_ms = offset_ms
-        self.lock = BriefLock()
+        self._lock = BriefLock()
         """Guards this object, its note and its quarantine."""
         self._quarantine = Quarantine(note)
         self.attempts: dict[Any, Attempt] = {}
@@ -70,11 +70,10 @@ class Slots:
         """How many of the outcomes are in the report that is being committed."""
         self._announced: set[Any] = set()
         """The keys of the tasks that the log is known to charge with a death of this process."""
-        self.on_unannounced: Callable[[], None] = lambda: None
-        """Is called, in any thread, when an attempt begins to wait for its announcement."""
+        self._on_unannounced: Callable[[], None] = lambda: None
         self.is_finishing = False
         """Whether no further task gets a slot. A task that has one may still begin."""
-        self.moved: dict[tuple[str, str], Task[Any, Any]] = {}
+        self._moved: dict[tuple[str, str], Task[Any, Any]] = {}
         """The functions that attempts have found, by the module and name that their rows have."""
         self.runs_async = True
         """Whether there is an event loop for async tasks."""
@@ -95,12 +94,24 @@ class Slots:
     @property
     def is_busy(self) -> bool:
         """Whether a task has a slot, or an outcome is not committed."""
-        with self.lock:
+        with self._lock:
             return bool(self.attempts or self.outcomes)
+
+    def taken(self) -> dict[Any, str | None]:
+        """Return the function's name for each task with a slot, and None for each outcome."""
+        with self._lock:
+            names = {key: one.lane[1] for key, one in self.attempts.items()}
+            return dict.fromkeys(self.outcomes) | names
+
+    @property
+    def has_outcomes(self) -> bool:
+        """Whether an outcome is not committed, also that of an attempt which is just ending."""
+        with self._lock:
+            return bool(self.outcomes)
 
     def is_idle(self) -> bool:
         """Tell whether no task runs, has an uncommitted outcome, or may begin now."""
-        with self.lock:
+        with self._lock:
             if self.attempts or self.outcomes:
                 return False
             now_ms = self._now_ms()
@@ -109,7 +120,7 @@ class Slots:
 
     def is_rate_limited(self) -> bool:
         """Tell whether a rate limit forbids a start now, which no other node would know."""
-        with self.lock:
+        with self._lock:
             return (
                 max(self._allowed_ms.values(), default=-math.inf) + self._offset_ms()
                 > self._now_ms()
@@ -117,15 +128,15 @@ class Slots:
 
     def next_ms(self) -> float:
         """Return when a task becomes ready that was not ready when `next` last found none."""
-        if not (self._allowed_ms or self.backlog.has_retries()):
+        if not (self._allowed_ms or self._backlog.has_retries()):
             return math.inf
-        with self.lock:
+        with self._lock:
             later = [one.ready_ms for one in self._demands()[1] if one.ready_ms > self._filled_ms]
         return min(later, default=math.inf)
 
     def open(self, tasks: Tasks, until_ms: float) -> list[Attempt]:
         """Let tasks begin until an elapsed time; return the announced attempts, to be started."""
-        with self.lock:
+        with self._lock:
             taken = [*self.attempts, *self.outcomes]
             self.outcomes |= self._quarantine.review(tasks, taken)
             self._quarantine.plan_retry(tasks, taken, self._now_ms() - self._margin_ms())
@@ -137,42 +148,46 @@ class Slots:
 
     def pause(self) -> None:
         """Let no task begin until the next `open`, not even one that has a slot already."""
-        with self.lock:
+        with self._lock:
             self._open_until_ms = 0
             self._announced.clear()
             for one in [one for one in self.attempts.values() if one.stage is not Stage.RUNNING]:
                 self._free(one)
-                self.backlog.put_back(one.lane, one.key)
+                self._backlog.put_back(one.lane, one.key)
 
     def prepare_takeover(self, tasks: Tasks, *, was_holder: bool) -> None:
         """Choose the first tasks now, so that the report which takes the lease announces them."""
-        with self.lock:
+        with self._lock:
             taken, now_ms = [*self.attempts, *self.outcomes], self._now_ms()
             # Otherwise the stored counts of deaths include this process's own attempts.
             if not was_holder:
-                self.note.load(tasks.deaths())
+                self._note.load(tasks.deaths())
             self._quarantine.note_takeover(tasks, now_ms)
             self.outcomes |= self._quarantine.review(tasks, taken)
         self.reserve()
 
     def reserve(self) -> None:
         """Give the free slots to tasks that begin after the next report about the lease."""
-        with self.lock:
+        with self._lock:
             while one := self._give_slot(self._now_ms()):
                 one.stage, one.is_recorded = Stage.UNANNOUNCED, True
 
+    def set_finishing(self, is_finishing: bool) -> None:
+        """Stop giving slots to further tasks, or give them slots again."""
+        self.is_finishing = is_finishing
+
     def close(self) -> list[Attempt]:
         """Begin nothing more, and ignore the ends of the running attempts, which it returns."""
-        with self.lock:
+        with self._lock:
             abandoned, self.attempts, self._open_until_ms = [*self.attempts.values()], {}, 0
-            self.note.close()
+            self._note.close()
         return abandoned
 
     # For the reports
 
     def begin_report(self) -> dict[Any, Outcome]:
         """Return the outcomes to commit next; unless there are none, `end_report` has to follow."""
-        with self.lock:
+        with self._lock:
             outcomes = self.outcomes.copy()
             for key, have_returned in [*self._held.items()]:
                 del (self._held if have_returned() else outcomes)[key]
@@ -182,14 +197,14 @@ class Slots:
 
     def end_report(self, committed: Collection[Any]) -> None:
         """Forget the outcomes whose keys are given; the others go into the next report."""
-        with self.lock:
+        with self._lock:
             self.is_reporting, self._reported = False, 0
             for key in committed:
                 del self.outcomes[key]
 
     def unannounced(self) -> list[Any]:
         """Return the keys of the attempts that wait for their announcement."""
-        with self.lock:
+        with self._lock:
             return [key for key, one in self.attempts.items() if one.stage is Stage.UNANNOUNCED]
 
     def charge(self) -> tuple[list[list[Any]], set[Any]]:
@@ -197,7 +212,7 @@ class Slots:
 
         No other task counts as announced afterwards, because the next report takes its charge back.
         """
-        with self.lock:
+        with self._lock:
             charged = {
                 key: one.code
                 for key, one in self.attempts.items()
@@ -205,18 +220,18 @@ class Slots:
             }
             has_rates = self._starting or (self._allowed_ms and self._open_until_ms)
             # After a crash, only the tasks that really run are charged, to find the guilty one.
-            if has_rates and not (self.is_finishing or self.note.deaths):
+            if has_rates and not (self.is_finishing or self._note.deaths):
                 for lane, _, task in self._demands()[0]:
                     if task and (limit := task.rate_limit):
-                        keys = self.backlog.next_keys(lane, int(_AHEAD / limit.per * limit.count))
+                        keys = self._backlog.next_keys(lane, int(_AHEAD / limit.per * limit.count))
                         inherited = self._quarantine.inherited(lane, keys)
                         charged |= dict.fromkeys(inherited, code_of_lane(lane))
             self._announced.intersection_update(charged)
-            return self.note.listed(charged), {*charged}
+            return self._note.listed(charged), {*charged}
 
     def note_announced(self, charged: set[Any], retried: Collection[Any]) -> None:
         """Note that a report has charged some tasks, and announced the retries of parked ones."""
-        with self.lock:
+        with self._lock:
             self._announced = {*charged}
             for key, one in self.attempts.items():
                 if one.stage is Stage.UNANNOUNCED and (key in charged or key in retried):
@@ -224,25 +239,51 @@ class Slots:
 
     def lower_deaths(self, counts: Counter[Any]) -> None:
         """Forget the deaths that former holders of the lease have taken back."""
-        with self.lock:
-            self.note.lower(counts)
+        with self._lock:
+            self._note.lower(counts)
 
     def stop_charging(self) -> None:
         """Keep an orderly stop from counting as a death during the tasks that still run."""
-        with self.lock:
+        with self._lock:
             for one in self.attempts.values():
                 one.is_recorded = False
 
     # For the threads and coroutines that run tasks
 
+    def call_when_unannounced(self, function: Callable[[], None]) -> None:
+        """Have a function called, in any thread, when an attempt waits for its announcement."""
+        self._on_unannounced = function
+
+    def follow(self, backlog: Backlog) -> None:
+        """Use the backlog of the node's present state, which a rebuild may have replaced."""
+        self._backlog = backlog
+
+    def hold_async_tasks(self) -> None:
+        """Give no more slots to async tasks, because their event loop is ending."""
+        self.runs_async = False
+
+    def open_note(self) -> None:
+        """Open the note's file before attempts start; see `TaskNote.open`."""
+        with self._lock:
+            self._note.open()
+
+    def flush_note(self) -> None:
+        """Write the note, so that a death of the process counts for no attempt that has ended."""
+        self._note.flush()
+
+    @property
+    def deaths(self) -> Mapping[Any, tuple[int, int]]:
+        """The note's counts of deaths, by task key."""
+        return self._note.deaths
+
     def next(self) -> Attempt | None:
         """Give a free slot to a waiting task; return its attempt, which the caller has to start."""
-        with self.lock:
+        with self._lock:
             now_ms = self._now_ms()
             while now_ms < self._open_until_ms and (attempt := self._give_slot(now_ms)):
                 if attempt.stage is Stage.QUEUED:
                     return attempt
-                self.on_unannounced()
+                self._on_unannounced()
             self._filled_ms = now_ms
             return None
 
@@ -259,7 +300,7 @@ class Slots:
             if not demands or (at := choose(demands, now_ms)) is None:
                 return None
             lane, key, task = fronts[at]
-            self.backlog.take(lane, key)
+            self._backlog.take(lane, key)
             is_risky = quarantine.take(lane, key)
             if key not in self.attempts and key not in self.outcomes:  # else it was read again
                 break
@@ -274,10 +315,10 @@ class Slots:
     def _demands(self) -> tuple[list[tuple[Lane, Any, Task[Any, Any] | None]], list[Demand]]:
         """Return each lane with its next key and its function, and the demand of each lane."""
         quarantine, fronts, demands = self._quarantine, [], []
-        waiting = {} if quarantine.has_suspects else self.backlog.fronts()
+        waiting = {} if quarantine.has_suspects else self._backlog.fronts()
         for lane, key in (dict.fromkeys(self._running) | waiting | quarantine.front).items():
             module, name, is_retry = lane
-            task = Task._known.get(name, {}).get(module) or self.moved.get((module, name))
+            task = Task._known.get(name, {}).get(module) or self._moved.get((module, name))
             running, turn = self._running.get(lane, 0), self._last_turns.get(lane, 0)
             ready_ms = math.inf if key is None else 0 if lane in quarantine.front else due_ms(key)
             if is_retry and ready_ms:
@@ -301,7 +342,7 @@ class Slots:
 
     def begin(self, attempt: Attempt) -> bool:
         """Note that an attempt begins; return False if it must not."""
-        with self.lock:
+        with self._lock:
             if not self.has(attempt) or (now_ms := self._now_ms()) >= self._open_until_ms:
                 return False
             attempt.stage, attempt.began_s = Stage.RUNNING, time.monotonic()
@@ -312,27 +353,40 @@ class Slots:
                 allowed_ms = self._allowed_ms.get(limit, now_ms)
                 self._allowed_ms[limit] = next_start_ms(limit, allowed_ms, now_ms)
             # A parked task needs no note, because its committed back-off allows for a crash.
-            if self.note.has_file and state_of(attempt.key) != "parked":
-                self.note.begin(attempt.key, attempt.code)
-        self.note.flush()
+            if self._note.has_file and state_of(attempt.key) != "parked":
+                self._note.begin(attempt.key, attempt.code)
+        self._note.flush()
         return True
+
+    def begin_on_loop(self, attempt: Attempt, cancel: Callable[[], object]) -> bool:
+        """Note that the awaitable of a `def` task begins; return False if the attempt has ended."""
+        with self._lock:
+            if not self.has(attempt):
+                return False
+            attempt.began_s, attempt.waits_for_loop = time.monotonic(), False
+            attempt.cancel = cancel
+            return True
+
+    def note_function(self, attempt: Attempt, task: Task[Any, Any]) -> None:
+        """Remember the function that an attempt has imported, also for the rest of its lane."""
+        self._moved[attempt.lane[:2]] = attempt.task = task
 
     def put_back(self, attempt: Attempt) -> None:
         """Take the slot from an attempt whose function was not called, and let its task wait."""
-        with self.lock:
+        with self._lock:
             if self.has(attempt):
                 self._free(attempt)
-                self.note.undo_begin(attempt.key)
-                self.backlog.put_back(attempt.lane, attempt.key)
-        self.note.flush()
+                self._note.undo_begin(attempt.key)
+                self._backlog.put_back(attempt.lane, attempt.key)
+        self._note.flush()
 
     def end(self, attempt: Attempt, outcome: Outcome | None) -> bool:
         """Free an attempt's slot, and keep its outcome; return False if it has ended before."""
-        with self.lock:
+        with self._lock:
             if not self.has(attempt):
                 return False
             self._free(attempt)
-            self.note.forget(attempt.key)
+            self._note.forget(attempt.key)
             if outcome is not None:
                 self.outcomes[attempt.key] = outcome
                 if attempt.calls and attempt.calls.sending:

@@ -70,7 +70,8 @@ class Workers:
         """One item for each thread that waits for work; `append` and `pop` are atomic."""
         self._ending: list[None] = []
         """One item for each attempt whose end is being logged and counted."""
-        self._is_told, slots.on_unannounced = False, self._tell
+        self._is_told = False
+        slots.call_when_unannounced(self._tell)
 
     def is_idle(self) -> bool:
         """Tell whether no task runs or may begin, and the end of each attempt is fully recorded."""
@@ -80,13 +81,12 @@ class Workers:
     def follow(self, state: ApplicationState) -> None:
         """Use the node's present state, which a rebuild may have replaced."""
         self._state, self._verdicts.metrics = state, state.metrics
-        self._slots.backlog = state.backlog
+        self._slots.follow(state.backlog)
 
     def start(self, attempts: list[Attempt]) -> None:
         """Hand attempts to threads and to the event loop of the tasks."""
         if attempts:
-            with self._slots.lock:
-                self._slots.note.open()
+            self._slots.open_note()
             self._task_loop.open()
         for one in attempts:
             self._start(one)
@@ -99,7 +99,7 @@ class Workers:
         """Fail the attempts that are over their timeouts, and abandon their threads."""
         now_s, has_ended = time.monotonic(), self._task_loop.has_ended()
         if self._slots.runs_async and self._task_loop.is_ending():
-            self._slots.runs_async = False
+            self._slots.hold_async_tasks()
             logger.warning("async tasks wait for close() and serve(), because %s", _LOOP_HAS_ENDED)
         for one in self._slots.attempts.copy().values():
             error: Exception
@@ -162,7 +162,7 @@ class Workers:
             self._start(attempt)
         self._idle.append(None)
         # The note's file still names this thread's last task, and no next one rewrites it now.
-        self._slots.note.flush()
+        self._slots.flush_note()
         return self._queued.get()
 
     def _attempt(self, attempt: Attempt) -> bool:
@@ -190,12 +190,8 @@ class Workers:
         ended = queue.SimpleQueue[BaseException | None]()
 
         async def run() -> None:
-            cancel = self._task_loop.canceller()
-            with self._slots.lock:
-                if not self._slots.has(attempt):
-                    return  # it has ended already, and running it would double the next attempt
-                attempt.began_s, attempt.waits_for_loop = time.monotonic(), False
-                attempt.cancel = cancel
+            if not self._slots.begin_on_loop(attempt, self._task_loop.canceller()):
+                return  # it has ended already, and running it would double the next attempt
             try:
                 await django_connections.renewing(work)
             except BaseException as exc:
@@ -252,7 +248,7 @@ class Workers:
         if following := self._slots.next():
             self._start(following)
         else:
-            self._slots.note.flush()
+            self._slots.flush_note()
 
     def _error_on_loop(self, error: BaseException) -> BaseException:
         """Return a coroutine's error, unless the end of the program's own loop has caused it."""
@@ -285,7 +281,7 @@ class Workers:
             self._tell()
             return None
         attempt.pending = one = PendingTask._of(key, stored)
-        if noted := slots.note.deaths.get(key):
+        if noted := slots.deaths.get(key):
             text = "the process has died while the task %s %s ran; it runs again%s"
             logger.warning(text, one.name, one.id, ", alone" * (noted[0] >= ALONE_AFTER))
         return stored, spans.of_task(one.name, one.id, one.failures + 1, trace)
@@ -323,7 +319,7 @@ class Workers:
             raise
         task, arguments = call
         if task is not attempt.task:  # it was imported just now, or has moved
-            self._slots.moved[attempt.lane[:2]] = attempt.task = task
+            self._slots.note_function(attempt, task)
             if has_limits := task.concurrency or task.rate_limit:
                 self._slots.put_back(attempt)
             self._tell()
@@ -342,7 +338,7 @@ class Workers:
             if error is not None:
                 # The note is written first, because logging may take long, and a death meanwhile is
                 # not this task's.
-                self._slots.note.flush()
+                self._slots.flush_note()
             self._verdicts.record(attempt, outcome, error, self._task_loop.is_own)
         finally:
             self._ending.pop()
