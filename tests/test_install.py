@@ -37,6 +37,18 @@ WAYS = dict(
 )
 SHORT_KIT = "PYTEST_ADDOPTS='-k start_1'"
 """The tests of each plugin run the whole kit."""
+HOLD_A_SEAT = """
+from dengine_sm import connect
+
+with connect(Seats, "seats/") as seats, seats.serve():
+    seats.execute(Seats.hold, 7)
+    try:
+        seats.execute(Seats.hold, 7)
+    except Rejected:
+        pass
+    else:
+        raise AssertionError("the seat is not held")
+"""
 
 
 class Environment(Shell):
@@ -172,15 +184,17 @@ def test_released_extras_need_no_index_and_the_wheel_has_every_file(user, tmp_pa
 @pytest.mark.slow
 def test_every_block_of_the_readme_runs_in_its_order(user, tmp_path):
     blocks = re.findall(r"```\w+\n(.*?)```", (ROOT / "README.md").read_text(), re.S)
-    commands, seats, wallet, console = blocks
+    shop, commands, seats, wallet, console = blocks
     install, configure, kit, run, put = commands.splitlines()
-    (tmp_path / "seats.py").write_text(seats)
+    (tmp_path / "shop.py").write_text(shop)
+    (tmp_path / "seats.py").write_text(seats + HOLD_A_SEAT)
     (tmp_path / "wallet.py").write_text(wallet)
     [plugin] = (one for one in PLUGINS if one["name"] == "dengine-sm-rocksdb")
     bindings = [one for one in plugin["dependencies"] if not one.startswith("dengine-sm")]
     user.link(EXTRAS["conformance"] + bindings)
 
     user.in_clone(install)
+    assert [user.run("python -W error shop.py") for _ in range(2)] == ["2", "4"]
     user.run(configure)
 
     assert "1 passed" in user.run(f"{SHORT_KIT} {kit}")

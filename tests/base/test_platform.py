@@ -49,7 +49,7 @@ def test_only_the_platform_modules_make_platform_calls():
 @pytest.mark.slow
 def test_macos_falls_back_to_fsync_only_where_a_full_sync_is_unsupported(mac):
     mac.run("FULLFSYNC_ERROR=ENOTSUP python readme.py")
-    assert "Rejected: taken" in mac.run("python readme.py", code=1)
+    assert mac.run("python readme.py").endswith("4")
     assert "EIO" in mac.run("FULLFSYNC_ERROR=EIO python readme.py", code=1)
 
 
