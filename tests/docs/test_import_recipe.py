@@ -1,6 +1,7 @@
 """The CSV recipe stores every valid row, names every bad one, and resumes."""
 
 import csv
+import os
 import re
 import signal
 import subprocess
@@ -102,6 +103,31 @@ def test_a_file_that_cannot_be_read_stops_the_import(books, file):
         file.write_text(text, "cp1252")
         with pytest.raises(error, match=message):
             import_file(books, file)
+
+
+def test_the_header_and_the_columns_may_have_any_letter_case(books, file, monkeypatch):
+    monkeypatch.setattr(import_csv, "COLUMNS", ("ID", "Customer", "day", "Amount", "Straße"))
+    file.write_text("id,Customer,DAY,AMOUNT,STRASSE\n1,Ann,2030-01-31,5,\n")
+
+    assert import_file(books, file) == 0
+    assert books.query(Audited.stored) == {1: Payment("Ann", date(2030, 1, 31), Decimal(5))}
+
+
+def test_a_refused_first_row_is_quoted(books, file):
+    for row in ("sep=;", "Payments of May,,,", "id;Custmer;day;amount", 'id,"customer'):
+        file.write_text(f"\n,,,\n{row}\n{HEADER}", "utf-8-sig")
+        with pytest.raises(csv.Error, match=re.escape(f"each once, observed {row!r}")):
+            import_file(books, file)
+
+
+def test_a_file_that_cannot_be_opened_or_read_again_gets_one_line(books, tmp_path, file):
+    reading, writing = os.pipe()
+    os.close(writing)
+    causes = {file: "No such file", tmp_path: "Is a directory", f"/dev/fd/{reading}": "a pipe"}
+    with open(reading):
+        for path, cause in causes.items():
+            with pytest.raises(SystemExit, match=f"^{re.escape(str(path))}: {cause}.*$"):
+                import_csv.main(str(tmp_path / "data"), str(path))
 
 
 def test_outdated_code_stops_the_import(tmp_path, file):
