@@ -34,6 +34,7 @@ import re
 import sys
 from collections.abc import Iterable
 from decimal import Decimal
+from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -233,19 +234,23 @@ def decode(data: bytes) -> str:
         ) from None
 
 
-def lines(stream: BinaryIO) -> Iterable[bytes]:
+def lines(stream: BinaryIO, limit: int = -1) -> Iterable[bytes]:
     """Return the lines of a seekable stream in UTF-8, also if it is in UTF-16 or UTF-32.
 
     The caller passes each line to `decode`, so that an invalid byte makes only its own line fail.
+    With a `limit`, longer lines come in pieces, as from `readline`.
     """
     encoding = json.detect_encoding(stream.read(4))
     stream.seek(0)
-    return stream if encoding.startswith("utf-8") else _transcoded(stream, encoding)
+    if encoding.startswith("utf-8"):
+        return iter(partial(stream.readline, limit), b"")
+    return _transcoded(stream, encoding, limit)
 
 
-def _transcoded(stream: BinaryIO, encoding: str) -> Iterable[bytes]:
+def _transcoded(stream: BinaryIO, encoding: str, limit: int) -> Iterable[bytes]:
     with io.TextIOWrapper(stream, encoding, "surrogatepass", newline="\n") as text:
-        yield from (line.encode(errors="surrogatepass") for line in text)
+        while line := text.readline(limit):
+            yield line.encode(errors="surrogatepass")
 
 
 def import_object(place: str) -> Any:

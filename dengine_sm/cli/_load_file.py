@@ -23,6 +23,8 @@ _MAX_ARRAY_BYTES = 64 << 20
 """The size limit of a JSON array, which is parsed in memory as a whole."""
 _HEAD_LINES = 20
 """How many lines that are not blank are read to tell the format."""
+_PIECE_SIZE = 1 << 20
+"""How much of a line is read at once to tell the format, since one line may be a whole array."""
 _GZIP = b"\x1f\x8b"
 _OF_APPLICATION = re.compile(rb'\s*{\s*"(machine|field)"\s*:(?!.*"op"\s*:)')
 _OBJECT = re.compile(r"""{\s*(["']|$)""")
@@ -32,6 +34,7 @@ _IS_OF_APPLICATION = (
     "the file is the dump of an application, and load takes only keys and values. "
     "To copy an application, use backup and restore"
 )
+_HAS_TEXT_AROUND = "the file has text around its JSON array; remove that text"
 _IS_CSV = (
     "the file looks like CSV, and load takes only JSON. Convert each row to a line such as "
     '{"op": "put", "key": "a", "value": "1"}. To import into an application, use execute_many'
@@ -54,7 +57,8 @@ class LoadFile:
     def read(self, done: int, until: int | None) -> Iterator[tuple[int, bytes]]:
         """Yield the lines or items after the first `done`, numbered, and show the progress."""
         if self.items is None:
-            yield from _read_lines(self.path, done, until)
+            with closing(_read_lines(self.path)) as lines:
+                yield from islice(lines, done, until)
             return
         items = self.items[done:until]
         with progress_bar("loading", len(items), counts_bytes=False) as advance:
@@ -76,10 +80,11 @@ def examine(path: Path) -> LoadFile:
         if file.items is None and _INNER_ARRAY.search("\n".join(head)):
             lines = (text for text in _texts(path) if text[0] + text[-1] == "{}")
             if len([*islice(lines, 2)]) < 2:  # otherwise lines of JSON follow the array's last item
-                raise click.UsageError("the file has text around its JSON array; remove that text")
+                raise click.UsageError(_HAS_TEXT_AROUND)
         may_be_csv = file.items is None and any(re.search("[,;\t|]", text) for text in head)
         if may_be_csv and not any(map(_OBJECT.match, _texts(path))):
-            raise click.UsageError(_IS_CSV)
+            has_array = any(re.match(r"\[\s*{", text) for text in head)
+            raise click.UsageError(_HAS_TEXT_AROUND if has_array else _IS_CSV)
     return file
 
 
@@ -91,17 +96,27 @@ def _array_in(path: Path, head: list[str]) -> list[Any] | None:
         # Lines of JSON may follow a stray line, such as `[INFO] exporting`.
         is_opened = re.fullmatch(r"\[\s*({.*)?", head[0]) and not head[0].endswith("]")
         has_commas = is_opened and any("," in (text[0], text[-1]) for text in head)
-        if not has_commas and any(text[0] + text[-1] == "{}" for text in _texts(path)):
+        if not has_commas and any(map(_may_be_one_object, _texts(path))):
             return None
         if isinstance(exc, StorageError):
             raise
         raise click.UsageError(f"the file cannot be loaded as a JSON array: {exc}") from None
 
 
+def _may_be_one_object(text: str) -> bool:
+    """Tell whether a line looks like a JSON object, and not like several items of an array."""
+    if text[0] + text[-1] != "{}":
+        return False
+    with suppress(ValueError, RecursionError):
+        _, end = json.JSONDecoder().raw_decode(text)
+        return not text[end:].lstrip().startswith(",")
+    return True
+
+
 def _parse_array(path: Path) -> list[Any]:
     data = bytearray()
-    with closing(_read_lines(path, 0, None)) as lines:
-        for _, text in lines:
+    with closing(_read_lines(path, _PIECE_SIZE)) as pieces:
+        for _, text in pieces:
             if len(data) + len(text) > _MAX_ARRAY_BYTES:
                 advice = "Convert it to lines, which have no limit, with jq -c '.[]'"
                 raise ValueError(f"it is larger than {_MAX_ARRAY_BYTES >> 20} MiB. {advice}")
@@ -110,25 +125,35 @@ def _parse_array(path: Path) -> list[Any]:
 
 
 def _texts(path: Path) -> Generator[str, None, None]:
-    """Yield the lines that are not blank, without the spaces around them."""
-    for _, line in _read_lines(path, 0, None):
-        if text := line.decode("utf-8-sig", "replace").strip():
-            yield text
+    """Yield the lines that are not blank, without the spaces around them.
+
+    The middle of a long line is left out, because its two ends tell the format.
+    """
+    start = end = ""
+    for _, piece in _read_lines(path, _PIECE_SIZE):
+        text = piece.decode("utf-8-sig", "replace")
+        if not start:
+            start = text.lstrip()
+        elif text.strip():
+            end = text
+        if start and piece.endswith(b"\n"):
+            yield (start + end).rstrip()
+            start = end = ""
+    if start:
+        yield (start + end).rstrip()
 
 
-def _read_lines(
-    file: Path, done: int, until_line: int | None
-) -> Generator[tuple[int, bytes], None, None]:
-    """Yield a file's lines after the first `done`, with their numbers, and show the progress."""
+def _read_lines(file: Path, limit: int = -1) -> Generator[tuple[int, bytes], None, None]:
+    """Yield a file's lines with their numbers, in pieces of `limit`, and show the progress."""
     number = 0
     try:
         with open_with_progress(file) as raw:
             is_packed = raw.read(2) == _GZIP
             raw.seek(0)
-            lines = inputs.lines(cast("BinaryIO", gzip.GzipFile(fileobj=raw)) if is_packed else raw)
-            for number, text in enumerate(islice(lines, until_line), 1):
-                if number > done:
-                    yield number, text
+            stream = cast("BinaryIO", gzip.GzipFile(fileobj=raw)) if is_packed else raw
+            for text in inputs.lines(stream, limit):
+                yield number + 1, text
+                number += text.endswith(b"\n")
     except (OSError, EOFError, UnicodeError, zlib.error) as exc:
         problem = f"{file}: cannot be read after line {number}: {exc}"
         raise StorageError(problem, path=file) from exc

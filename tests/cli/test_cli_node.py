@@ -210,6 +210,7 @@ def test_a_json_array_is_loaded_and_resumed_by_items(
         ("// exported\n[\nPUT,\nPUT\n]", 2, "text around its JSON array"),
         ("[\nPUT,\nPUT\n", 2, "JSON array: Expecting ',' delimiter: line 4"),
         ("[\n" + "PUT,\n" * 30 + "PUT\n]", 2, "JSON array: it is larger than"),
+        ("// exported\n[PUT, PUT]\n", 2, "text around its JSON array"),
         ('[{"field": "orders", "key": 1}]', 2, "dump of an application"),
         *((f"{stray}\nPUT\n", 1, "line 1: ") for stray in ("key,value", "[INFO] a,", "[1]", "[")),
     ],
