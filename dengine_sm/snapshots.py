@@ -15,6 +15,7 @@ are the same with and without it.
 
 A machine may write any number of regular files, under any names in UTF-8 except SNAPSHOT and
 SNAPSHOT.tmp. `_is_file_name` is the one rule, both for writing a snapshot and for reading it.
+Those two names in another letter case get a warning, or an error if the file system ignores case.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
-from itertools import chain, combinations, islice
+from itertools import chain, combinations, islice, product
 from pathlib import Path
 from typing import IO, Protocol, cast
 
@@ -37,6 +38,7 @@ import attrs
 
 from dengine_sm._base.codec import decode, encode
 from dengine_sm._base.file_stamps import Stamp, new_stamp, stamp_of
+from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.platform import sync_data
 from dengine_sm._base.shortage import is_shortage, suppress_unless_shortage
 from dengine_sm.contract import LogId, SnapshotMetadata
@@ -60,6 +62,8 @@ from dengine_sm.files import (
 )
 
 _METADATA = "SNAPSHOT"
+_NEW_METADATA = f"{_METADATA}.tmp"
+"""The name under which `write_file` writes the metadata first."""
 _CHUNK_BYTES = 1 << 20
 _MAX_SEARCHED_FILES = 12
 _LEAST_OPEN_FILES = 16
@@ -105,7 +109,8 @@ def _written_files(directory: Path) -> list[Path]:
 
 def refuse_reserved_names(directory: Path) -> None:
     """Raise `SnapshotError` if the metadata would overwrite a file that the machine has written."""
-    name = f"{_METADATA}.tmp"  # `write_file` writes the metadata under this name first
+    _check_letter_case(directory)
+    name = _NEW_METADATA
     if not os.path.lexists(directory / name):
         try:
             sessions_in(directory)  # a machine may have copied the metadata of an earlier snapshot
@@ -115,6 +120,24 @@ def refuse_reserved_names(directory: Path) -> None:
     text = f"the state machine has written a file named {name!r} into its snapshot"
     advice = "the node needs that name for the metadata, so give the file another one"
     raise SnapshotError(f"{text}; {advice}", path=directory / name)
+
+
+def _check_letter_case(directory: Path) -> None:
+    """Warn of a file such as `snapshot`, or refuse it if the file system ignores letter case."""
+    names = os.listdir(directory)
+    for name, reserved in product(names, (_METADATA, _NEW_METADATA)):
+        if name == reserved or name.casefold() != reserved.casefold():
+            continue
+        text = (
+            f"the state machine has written a file named {name!r} into its snapshot, and the node "
+            f"needs the name {reserved!r} for the metadata"
+        )
+        advice = "so give the file another name"
+        if reserved not in names and os.path.lexists(directory / reserved):
+            text += f"; this file system ignores letter case, {advice}"
+            raise SnapshotError(text, path=directory / name)
+        text += f"; that fails where the file system ignores letter case, as on macOS, {advice}"
+        warn_once(logger.name, "%s", text)
 
 
 def digest_of(path: Path, copy: IO[bytes] | None = None) -> tuple[str, int, bytes]:
@@ -624,8 +647,13 @@ def receive_files(stream: ByteStream, directory: Path) -> None:
         SnapshotError: the stream ends early, or has something else than plain files.
     """
     for name, content in _read_archive(stream):
-        with storage_errors(directory / name, "write"), open(directory / name, "xb") as file:
-            file.writelines(content)
+        with storage_errors(path := directory / name, "write"):
+            if os.path.lexists(path) and name not in os.listdir(directory):
+                text = f"the snapshot has a file {name!r}, and another whose name is the same here"
+                advice = "use a file system that distinguishes letter case"
+                raise SnapshotError(f"{text}; {advice}", path=path)
+            with open(path, "xb") as file:
+                file.writelines(content)
 
 
 def verify_archive(stream: ByteStream) -> SnapshotMetadata:

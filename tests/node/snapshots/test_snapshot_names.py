@@ -15,9 +15,10 @@ from support.urls import url as url
 from support.wallets import Wallet
 
 from dengine_sm import LogId, SnapshotError, SnapshotMetadata, connect
+from dengine_sm._base.log_once import warn_once
 from dengine_sm._history.archive import check_archive, unpack_backup
 from dengine_sm.config import BackupSection
-from dengine_sm.snapshots import SnapshotStore, checksum_of, send_files
+from dengine_sm.snapshots import SnapshotStore, checksum_of, receive_files, send_files
 
 NAMES = [
     *[".meta", "...", "..a", ".DS_Store", "lost+found", "Thumbs.db", " ", "a\nb", "\t", "..\\a"],
@@ -109,6 +110,43 @@ def test_a_file_named_like_the_metadata_is_overwritten_only_with_sessions(tmp_pa
     store.publish(written, metadata, b"sessions").verify()
 
     assert message in caplog.text
+
+
+def exists_in_any_case(path):
+    return path.name.lower() in map(str.lower, os.listdir(path.parent))
+
+
+@pytest.fixture
+def case_sensitive(tmp_path):
+    if tmp_path.with_name(tmp_path.name.upper()).exists():
+        pytest.skip("the file system ignores letter case")
+
+
+@pytest.mark.parametrize("name", ["snapshot", "SNAPSHOT.TMP"])
+def test_a_reserved_name_in_another_case_gets_one_warning(case_sensitive, tmp_path, caplog, name):
+    warn_once.cache_clear()
+
+    for _ in range(2):
+        publish(tmp_path, {name: b"state"}).verify()
+
+    assert caplog.text.count(f"a file named {name!r}") == 1
+
+
+@pytest.mark.parametrize("name", ["Snapshot", "snapshot.tmp"])
+def test_a_reserved_name_is_refused_where_case_is_ignored(tmp_path, monkeypatch, name):
+    ((written := (store := SnapshotStore(tmp_path)).new_directory("taken")) / name).touch()
+    monkeypatch.setattr(os.path, "lexists", exists_in_any_case)
+
+    with pytest.raises(SnapshotError, match=f"named {name!r}.*this file system ignores letter"):
+        store.publish(written, SnapshotMetadata(LogId(1, 1), checksum_of(written), ""), b"sessions")
+
+
+def test_a_backup_whose_names_collide_is_explained(case_sensitive, tmp_path, monkeypatch):
+    archive = b"".join(send_files(publish(tmp_path / "linux", {"snapshot": b"1"}).directory))
+    monkeypatch.setattr(os.path, "lexists", exists_in_any_case)
+
+    with pytest.raises(SnapshotError, match=r"'snapshot'.*distinguishes letter case"):
+        receive_files(io.BytesIO(archive), tmp_path)
 
 
 def test_a_machine_may_copy_the_metadata_of_an_earlier_snapshot(tmp_path):
