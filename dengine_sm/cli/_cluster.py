@@ -10,17 +10,18 @@ from typing import Any
 import attrs
 import click
 
+from dengine_sm._base.format_names import data_name_in
 from dengine_sm._base.scratch import temporary_directory
 from dengine_sm._loader.load import ON
 from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import command, example, main, run_async
 from dengine_sm.cli._backup import _bump_option, _warn_of_old_revisions, _write_stopped
 from dengine_sm.cli._import_class import machine_of_stopped
-from dengine_sm.cli._output import open_with_progress, print_json, print_result
+from dengine_sm.cli._output import open_with_progress, print_json, print_result, progress_bar
 from dengine_sm.cli._target import Target, config_option, json_option, machine_option, target_option
 from dengine_sm.cli._types import LocationText, UserPath, as_typed
 from dengine_sm.config import LogSection, NodeConfig
-from dengine_sm.errors import ConfigError, SnapshotError
+from dengine_sm.errors import ConfigError, DEngineError, SnapshotError
 from dengine_sm.files import DirectoryLock, make_directory, storage_errors
 from dengine_sm.log._embedded import check_log, segment_paths
 from dengine_sm.node._builder import NodeBuilder
@@ -224,6 +225,7 @@ def seed(
             snapshot = _of_directory(source.path, config, machine, work)
         if bump_revision:
             snapshot = with_bumped_revision(snapshot, bump_revision, work / "bumped")
+        pending, lines = _pending_in(snapshot, work)
         term = run_async(seed_log(log, snapshot))
     last = snapshot.metadata.last_included
     if is_archive and bump_revision is None:
@@ -231,7 +233,27 @@ def seed(
     stream = getattr(options, "stream", None)  # scripts of earlier releases read it
     kind, name = ("stream", stream) if stream else ("log", engine)
     text = f"the {kind} {name!r} starts after {last}; start the nodes"
-    print_result(as_json, {"event": "seeded", kind: name, "term": term, "index": last.index}, text)
+    facts = {"event": "seeded", kind: name, "term": term, "index": last.index, **pending}
+    print_result(as_json, facts, "\n".join([text, *lines]))
+
+
+def _pending_in(snapshot: PublishedSnapshot, work: Path) -> tuple[dict[str, Any], list[str]]:
+    """Return the pending tasks and timers of an application, for `--json` and as lines of text."""
+    if data_name_in(format := snapshot.metadata.format) is None:
+        return {}, []
+    from dengine_sm._history.source import LogPosition, LogRange
+    from dengine_sm.application._hosted.admin.past_rows import pending_after
+    from dengine_sm.cli._point_in_time import pending_lines
+
+    end = LogPosition(snapshot.metadata.last_included.index, 0)
+    log_range = LogRange(snapshot, lambda: iter(()), format, end, end, end)
+    try:
+        with progress_bar("reading") as advance:
+            _, pending = pending_after(log_range, (), work, advance)
+    except DEngineError as exc:  # the seed itself only copies the files, so it can go on
+        return {}, [f"its timers are not known: {exc}"]
+    how = "restore with --cancel-timer ID, and seed a new log from that directory with --machine"
+    return pending, pending_lines(pending, how)
 
 
 def unpack_backup(archive: Path, work: Path) -> PublishedSnapshot:

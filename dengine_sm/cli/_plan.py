@@ -90,7 +90,8 @@ def plan(
         if new != old and directory.socket.parent.is_dir():
             text = f"changes the retention from {attrs.asdict(old)} to {attrs.asdict(new)}"
             found.changes.append(Change("retention", "history", text))
-    print_result(as_json, _facts(found), "\n".join(map(inputs.printable, _lines(found))))
+    lines = _lines(found, is_backup=ask.target.kind in (Kind.BACKUP, Kind.ARCHIVE))
+    print_result(as_json, _facts(found), "\n".join(map(inputs.printable, lines)))
     is_warned = fail_on_warning and found.warnings
     if found.problems or is_warned or (require_rollback and not found.can_roll_back):
         click.get_current_context().exit(_exit_codes.NEGATIVE)
@@ -158,16 +159,19 @@ def _facts(found: Plan) -> dict[str, Any]:
     }
 
 
-def _lines(found: Plan) -> list[str]:
+def _lines(found: Plan, *, is_backup: bool) -> list[str]:
     problems = found.problems[:_SHOWN_PROBLEMS]
     if len(found.problems) > _SHOWN_PROBLEMS:
         problems.append("more; --json lists them")
+    waiting = "These wait until the nodes with other code have stopped:"
+    if is_backup:
+        waiting = "In the cluster that this backup is from, these would wait for old code to stop:"
     sections = {
         "Changes:": [*map(str, found.changes)],
         "Deleted values:": [
             f"{path}: {count} item{'s' * (count != 1)}" for path, count in found.deletions.items()
         ],
-        "These wait until the nodes with other code have stopped:": [*map(str, found.waiting)],
+        waiting: [*map(str, found.waiting)],
         "This is earlier code. It keeps what newer code has stored in:": found.unknown,
         "Warnings:": found.warnings,
         "Problems:": problems,

@@ -62,7 +62,8 @@ def rewind(
             "time": when,
         }
         if pending is not None:
-            facts, lines = facts | pending, _described(pending)
+            facts |= pending
+            lines = pending_lines(pending, "restore with --cancel-timer ID")
         elif log_range.data_name is not None:
             lines = ["its timers are not known: an earlier release wrote it"]
         if source.kind is Kind.BACKUP:
@@ -76,7 +77,8 @@ def rewind(
     return facts, lines, log_range.format
 
 
-def _described(pending: Pending) -> list[str]:
+def pending_lines(pending: Pending, how_to_cancel: str) -> list[str]:
+    """Describe the tasks and timers that a restored state will run."""
     lines = [
         f"  {count} x {kind[:-1]} {printable(name)}"
         for kind, found in pending.items()
@@ -85,7 +87,7 @@ def _described(pending: Pending) -> list[str]:
     if not any(chain(*pending.values())):
         return ["no task or timer would run again"]
     head = "these were pending then, and run there even if they have run since; --json lists each:"
-    advice = "timers that are due run at the start, unless you restore with --cancel-timer ID"
+    advice = f"timers that are due run at the start, unless you {how_to_cancel}"
     switch = (
         "to keep the tasks from running, pass run_tasks=False to connect, or set "
         "DENGINE_SM__NODE__RUN_TASKS=false for any node"

@@ -490,8 +490,22 @@ def test_a_backup_is_restored_to_a_url(data, url, monkeypatch):
 
     assert "--target" in cli(*seed, code=2).output
     assert "is a data directory" in cli(*seed, "--to", "./data", code=3).output
-    cli(*seed, "--to", "$DATABASE_URL")
+    output = cli(*seed, "--to", "$DATABASE_URL").stdout
+    assert "1 x timer join" in output
+    assert "1 x task" in output
+    assert [one["name"] for one in lines(*seed, "--to", f"{url}x")[0]["timers"]] == ["join"]
 
     with on_host("one", url) as club:
         assert club.query(Club.names) == ["ada"]
         assert club.once("first").execute(Club.join, "ada") == 1
+
+
+@pytest.mark.slow
+def test_a_plan_on_a_backup_says_which_nodes_it_means(url):
+    with on_host("one", url) as club:
+        fill(club)
+        cli("backup", "monday.tar", "--target", url)
+
+    output = cli("plan", "--machine", f"{__name__}:Club2", "--target", "monday.tar").stdout
+
+    assert "In the cluster that this backup is from, these would wait" in output
