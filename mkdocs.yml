@@ -101,6 +101,7 @@ nav:
       - reference/locations.md
       - reference/sql-tables.md
       - reference/warnings.md
+      - reference/http.md
       - reference/metrics.md
       - reference/formats.md
   - Python API:

@@ -289,6 +289,9 @@ class BackupSection:
     To go back in time under `auto_restore`, stop the containers, and restore with `--until` and
     `--take-over` on any host. Run the service there with its usual `backup=` until `shipped_index`
     in its status is above 0, and stop it. The containers then restore that state.
+
+    A writer that was replaced or rolled back keeps serving, but reports `backup.error`, and needs a
+    new target.
     """
 
     target: str = attrs.field(default="", repr=False, converter=_target)
@@ -311,6 +314,10 @@ class BackupSection:
     """The time between two uploads, from `10ms` to `1h`.
 
     A longer interval makes fewer requests, but a lost disk loses the commits of about that time.
+
+    At $5 for a million uploads, listings or deletes, and $0.40 for a million reads, a busy node
+    costs about $20 a month. That falls to $2.30 at 10 s, and to $0.90 at a minute. An idle node
+    costs $0.25, plus $1.30 with `auto_restore`. You also pay for storing the history, uncompressed.
     """
     auto_restore: bool = attrs.field(default=False, validator=instance_of(bool))
     """Restore an empty `data_dir` from `target`, and become the writer of that backup.
@@ -426,7 +433,11 @@ class ServerSection:
     allow_insecure: bool = False
     """Let other hosts connect without TLS or without authentication."""
     quota_bytes: int = attrs.field(default=0, validator=ge(0))
-    """Refuse writes that add data once the stored data exceeds this size; 0 is no quota."""
+    """Refuse writes that add data once the stored data exceeds this size; 0 is no quota.
+
+    The node then raises the alarm `NOSPACE`. As with etcd, delete keys, and then run `etcdctl
+    compact REVISION`, `etcdctl defrag` and `etcdctl alarm disarm`.
+    """
     max_range_bytes: int = attrs.field(default=1 << 30, validator=[ge(1024), lt(1 << 31)])
     """The largest size of keys and values in a response to an etcd client; less than 2 GiB.
 

@@ -286,6 +286,9 @@ class ClientError(DEngineError):
     A task's calls, the rows of `execute_many`, resent commands that may have run, watches and
     blocking local queries are never shed, though they can time out at first. A task's own threads
     count only if they have its context, as with `asyncio.to_thread`.
+
+    A `Machine`'s slow queries are no overload while they only wait, and the process that runs them
+    is idle.
     """
 
     def __init__(

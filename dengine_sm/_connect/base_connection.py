@@ -119,6 +119,11 @@ class BlockingBase(BaseConnection):
         process sends its commands to the fix, provided that both have the same directory or URL. So
         tasks record their results as usual.
 
+        The worker with the newest code runs its host's commands. Code is newer if it has a higher
+        `version` or, at the same version, was the last to begin serving. But during a rollback of a
+        release that added a field, that release runs a host's commands until its last worker there
+        stops.
+
         Raises:
             ConfigError: the connection is read-only, has `host=False`, or is to addresses.
             DEngineError: the cause of a failed start, such as `SchemaError`. The connection is

@@ -310,6 +310,11 @@ def dump(prefix: bytes, at: Moment | None, machine: str | None, ask: Ask) -> Non
     A running node converts an application's values itself, and needs room for the dump in its data
     directory. Without a node, or with --at or --machine, the command converts them, and TMPDIR
     needs room for three times a backup. If it fails midway, the exit code is not 0.
+
+    The first line of an application's dump has `machine`, `version`, `last_applied`, and the number
+    of items of each field in `fields`. The others have `field`, `value` and, for an item, `key`.
+    Tasks, timers and idempotency keys are left out, and secrets are masked. Models are printed with
+    their excluded fields. To copy an application, use `backup` and `restore`.
     """
     cls, text = None if machine is None else import_machine(machine), os.fsdecode(prefix)
     source = click.get_current_context().get_parameter_source("target")

@@ -282,7 +282,7 @@ def recover(target: Target, source: str | None, machine: str | None, as_json: bo
 
     Without --from, show the last entry that each source reaches, and change nothing. With it,
     start a new log after that entry. The old log, snapshots and state are moved to
-    `before-recovery-...` in the data directory.
+    `before-recovery-...` in the data directory; delete that once you have checked the data.
 
     The node must be stopped, and have the log `embedded`. TMPDIR needs room for the state. If root
     runs the command, the new files get the owner of the data directory.

@@ -33,6 +33,9 @@ def status(ask: Ask, as_json: bool) -> None:
     is 0 after a start until the target has answered. `backup.lag_s` and `backup.lag_entries` are
     the most that a dead disk would lose now. `backup.error` says why the last upload failed, or why
     the backup cannot be restored.
+
+    `machine.converting` shows the progress of a conversion to a new version. `machine.newer_data`
+    names the stored fields that the running code does not have; `dump` still shows them.
     """
     found = ask(lambda client: client.status()) if ask.target.kind is Kind.SERVERS else _status(ask)
     machine = found["machine"] or {}

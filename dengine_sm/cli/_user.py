@@ -82,6 +82,9 @@ def add(name: str, roles: tuple[str, ...], password: str | None, ask: Ask) -> No
 
     The given roles replace all that the user had. Without --role or --password, those stay as they
     are; tokens always do.
+
+    The role `read:` without a prefix also allows the queries of a custom state machine. Its
+    commands need `root`, as do backups, dumps and the history.
     """
     if password and not inputs.one_line(password):
         raise click.UsageError("--password: expected more than a line end")

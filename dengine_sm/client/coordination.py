@@ -124,6 +124,9 @@ class Lock(Lease):
 
     A process that was paused may go on after it has lost the lock. So let the storage refuse it:
     by `guard` in a transaction, or by a `token` that is lower than one it has seen.
+
+    `etcdctl lock NAME` and Go's `concurrency.Mutex` also wait for any other key under `NAME/`, so
+    keep that prefix free if you use them.
     """
 
     key: bytes

@@ -135,6 +135,12 @@ class StateMachineTests(  # pytest runs the tests of the last base first
 
     The kit holds up to six views of an engine in one thread, and one in each of 32 threads. In the
     second case, a connection pool may block but must not raise.
+
+    Under `dengine-sm conformance`, one call of your plugin may take 2 minutes with `quick`, 10 with
+    `standard`, and 2 hours with `deep`. To change that, append `-- --dengine-sm-timeout 300`.
+
+    A class with four methods runs in a thread of its own, which `pdb` does not follow, so write
+    `breakpoint()` where it should stop.
     """
 
     earlier_versions: ClassVar[Sequence[EarlierVersion]] = ()

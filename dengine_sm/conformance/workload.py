@@ -57,6 +57,9 @@ class Workload:
 
     The search, and the list of lines that never ran, leave out installed libraries, and functions
     whose bytecode is saved or compiled, as by cloudpickle or numba.
+
+    To count their lines, the kit imports those of your modules that your class imports on demand.
+    It leaves out a task's modules, and those with a bare call at their top level.
     """
 
     name: str

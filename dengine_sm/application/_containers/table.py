@@ -89,6 +89,11 @@ def table(*, indexes: Iterable[Fields] = (), unique: Iterable[Fields] = ()) -> T
     A duplicate in a unique index raises `UniqueViolation` at the assignment. For a change in place,
     it is raised when the outermost command ends, so that two rows can swap their values.
 
+    A NaN, which pandas makes of an empty cell, sorts after every number, so `range(100, None)`
+    finds it.
+
+    A table that a new version declares again keeps its indexes, unless it gets a new `table(...)`.
+
     Args:
         indexes: each is the name of a field of the values, or a tuple of several. `"buyer.email"`
             names a field of a field.

@@ -460,6 +460,13 @@ def task(
     To find a function that has moved, the node imports the module that it was in, and the modules
     that commands import in their bodies.
 
+    A burst of commands does not move the tasks to another node, but a single command that runs for
+    over 2 s can. The node logs at most 10 crashes of one kind a minute, of tasks as of timers.
+
+    If a task does not await a call of the connection, the node logs the error `has dropped a call`.
+    If the forgotten call is a command, a strict machine fails the task without a retry, because a
+    retry could charge again. For your own functions, rely on pyright or mypy.
+
     Args:
         function: stored tasks find it by its name, also after it has moved to another module.
         timeout: after which an attempt counts as failed.
@@ -566,7 +573,10 @@ def current_task() -> PendingTask:
 
 
 def pending_tasks(machine: Any) -> Iterator[PendingTask]:
-    """Yield the tasks of a machine, the failing ones first; in a command, a query or a test."""
+    """Yield the tasks of a machine, the failing ones first; in a command, a query or a test.
+
+    It scans the stored tasks.
+    """
     return (PendingTask._of(key, stored) for key, stored in Tasks(machine.__scope__.rows).items())
 
 

@@ -98,6 +98,9 @@ def type_of(annotation: Any, names: Mapping[str, Any]) -> Type:
     type, each record, list, tuple or set is one level, a `dict` is two, and a union of several
     types besides None adds one. A deeper value, or one that contains itself, raises `TypeError`.
 
+    A stored `str` cannot be of a subclass, such as Django's `SafeString` or a `StrEnum`. Reading a
+    stored model runs neither its validators nor `model_post_init`.
+
     Args:
         annotation: resolved, not text.
         names: of the scope in which classes were defined, to resolve their annotations.
