@@ -23,7 +23,7 @@ from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.printed_files import named_files
 
-from dengine_sm import DataLossError, IdempotencyKeyReused, connect, sandbox
+from dengine_sm import ClientError, DataLossError, IdempotencyKeyReused, connect, sandbox
 
 DOCS = Path(__file__).parents[2] / "docs"
 SHOP, WALLET = "applications/web-service.md", "plugins/run-in-production.md"
@@ -217,6 +217,32 @@ def test_each_lifespan_shares_one_client_until_its_tasks_have_ended(mail):
         asyncio.run(sell_two(3))
 
     assert (len(mail.messages), len(mail.callers)) == (4, 2)
+
+
+@pytest.mark.slow
+def test_the_events_of_a_receipt_follow_its_changes():
+    release_all(Guide(SHOP, "#").modules)
+    main = importlib.import_module("main")
+
+    async def follow():
+        events = (await main.receipt_events(1)).body_iterator
+        assert await anext(events) == "data: pending\n\n"
+        await main.shop.execute(main.Shop.record_receipt, 1, "m1")
+        assert await anext(events) == "data: m1\n\n"
+
+    with sandbox(main.shop):
+        asyncio.run(follow())
+
+
+@pytest.mark.slow
+def test_an_outage_asks_for_a_retry_and_hides_its_cause():
+    release_all(Guide(SHOP, "#").modules)
+    main = importlib.import_module("main")
+
+    response = asyncio.run(main.refuse(None, ClientError("db1 is down", code="UNAVAILABLE")))
+
+    assert (response.status_code, response.headers["Retry-After"]) == (503, "1")
+    assert b"db1" not in response.body
 
 
 @pytest.mark.slow
