@@ -191,8 +191,9 @@ def _load(point: EntryPoint, kind: type[Plug]) -> list[Plug]:
         raise error(text) from exc
     if point.attr and not manager.get_hookcallers(plugin):
         raise error(
-            f"{where}: its entry point names {point.value!r}, expected the module that has the "
-            f'@hookimpl function: write {point.name} = "{point.module}", and install it again'
+            f"{where}: its entry point names {point.value!r}, expected a module with a "
+            f"@hookimpl function such as {hook}: define that if it is missing, "
+            f'write {point.name} = "{point.module}", and install the plugin again'
         )
     for plug in plugs:
         if not isinstance(plug, kind):

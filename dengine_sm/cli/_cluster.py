@@ -201,6 +201,8 @@ def seed(
     A directory with the log `embedded` gives all its data; an application needs --machine for that.
     Without it, or from the directory of a shared log's node, the seed takes the newest snapshot,
     and a warning names the later entries.
+
+    To list an application's pending tasks and timers, it makes a copy of the state in TMPDIR.
     """
     from dengine_sm._admin.restore import seed_log, with_bumped_revision
     from dengine_sm._history.shared_log import unopened_log
@@ -225,7 +227,7 @@ def seed(
             snapshot = _of_directory(source.path, config, machine, work)
         if bump_revision:
             snapshot = with_bumped_revision(snapshot, bump_revision, work / "bumped")
-        pending, lines = _pending_in(snapshot, work)
+        pending, lines = _pending_in(snapshot)
         term = run_async(seed_log(log, snapshot))
     last = snapshot.metadata.last_included
     if is_archive and bump_revision is None:
@@ -237,7 +239,7 @@ def seed(
     print_result(as_json, facts, "\n".join([text, *lines]))
 
 
-def _pending_in(snapshot: PublishedSnapshot, work: Path) -> tuple[dict[str, Any], list[str]]:
+def _pending_in(snapshot: PublishedSnapshot) -> tuple[dict[str, Any], list[str]]:
     """Return the pending tasks and timers of an application, for `--json` and as lines of text."""
     if data_name_in(format := snapshot.metadata.format) is None:
         return {}, []
@@ -248,7 +250,7 @@ def _pending_in(snapshot: PublishedSnapshot, work: Path) -> tuple[dict[str, Any]
     end = LogPosition(snapshot.metadata.last_included.index, 0)
     log_range = LogRange(snapshot, lambda: iter(()), format, end, end, end)
     try:
-        with progress_bar("reading") as advance:
+        with temporary_directory() as work, progress_bar("reading") as advance:
             _, pending = pending_after(log_range, (), work, advance)
     except DEngineError as exc:  # the seed itself only copies the files, so it can go on
         return {}, [f"its timers are not known: {exc}"]
