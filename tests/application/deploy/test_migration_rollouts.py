@@ -74,10 +74,12 @@ def host(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("ending", usually(["stop", "kill"], "stop"))
-async def test_one_host_migrates_once_after_the_old_host(cluster, ending):
+async def test_one_host_migrates_once_after_the_old_host(cluster, ending, caplog):
+    caplog.set_level("INFO", "dengine_sm.application")
     new = edited(NEW, (MOVE, f"{MOVE}; self.visits += 1; wait()"))
     new.wait = lambda: None
     behind, *ahead = await beside_old(cluster, new, new)
+    assert caplog.text.count("the migrations wait until the nodes with other code") == 2
     await behind.execute(new.Shop.do, "self.customers[1].street = 'late'")
 
     def wait_for_renewals():
