@@ -12,6 +12,7 @@ pytestmark = pytest.mark.slow
 
 class TestSimulatedStore(LogStoreTests):
     can_fork = False
+    repeats = "size|nodes"  # NATS has these checks, and every simulation runs nodes on this store
 
     @pytest.fixture
     def create_store(self):

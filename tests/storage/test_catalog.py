@@ -13,6 +13,7 @@ import pytest
 from support.applications import application_of
 from support.effort import EFFORT
 from support.nodes import BACKENDS, node_on
+from support.variants import usually
 
 from dengine_sm.errors import CorruptionError, StorageError
 from dengine_sm.kv import KeyValueStateMachine, Put, encode_command
@@ -97,7 +98,7 @@ def applied(model, rows):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(12 * EFFORT))
+@pytest.mark.parametrize("seed", usually(range(12 * EFFORT), *range(6)))
 def test_a_store_with_a_catalog_is_a_map_that_misses_every_lost_row(tmp_path, monkeypatch, seed):
     random = Random(seed)
     for module, name, values in [
