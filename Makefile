@@ -80,7 +80,6 @@ bytecode: $(VENV)/compiled.txt
 $(VENV)/compiled.txt: $(INSTALLED)
 	@echo "Compiling the tests"
 	-@$(BIN)/python -m pytest --collect-only -qq >/dev/null
-	-@$(BIN)/python -m quick_start
 	@touch $@
 
 types: $(INSTALLED)
@@ -202,7 +201,7 @@ $(LMDB_INSTALLED): $(DEMO_INSTALLED)
 	@$(INSTALL_OURS) -e $(LMDB)
 	@$(END_STEP)
 
-$(INSTALLED): $(DEMO_INSTALLED) tests/quick_exit.pth tests/quick_start.py
+$(INSTALLED): $(DEMO_INSTALLED) tests/quick_exit.pth
 	@echo "Installing the packages for development, from requirements/dev.txt"
 	@$(BEGIN_STEP)
 	@$(call without,$(LEFT_OUT)) requirements/dev.txt >$(VENV)/selected.txt
@@ -215,7 +214,7 @@ $(INSTALLED): $(DEMO_INSTALLED) tests/quick_exit.pth tests/quick_start.py
 	@echo "Installing the other plugins$(if $(FREE_THREADED), except LMDB (it needs the GIL))"
 	@$(INSTALL_OURS) $(OTHER_PLUGINS:%=-e %)
 	@$(BIN)/python -m pip check
-	@cp tests/quick_exit.pth tests/quick_start.py "$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')"
+	@cp tests/quick_exit.pth "$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')"
 	@$(END_STEP)
 
 clean:

@@ -124,7 +124,7 @@ class Probes:
         for file, code in self._compiled.items():
             plain |= _functions_in(file.compiled(file.tree))
             probed |= _functions_in(_bound(code, self._counters))
-        for function in _functions_of({key[0] for key in probed}) if probed else ():
+        for function in _all_functions() if probed else ():
             if _key(old := function.__code__) not in probed:
                 continue
             new = probed[_key(old)]
@@ -292,10 +292,6 @@ def _all_functions() -> list[FunctionType]:
     if was_frozen:
         gc.freeze()
     return functions
-
-
-def _functions_of(paths: set[str]) -> list[FunctionType]:
-    return [one for one in _all_functions() if one.__code__.co_filename in paths]
 
 
 def _key(code: CodeType) -> _Key:

@@ -11,8 +11,6 @@ from dengine_sm.kv import KeyValueStateMachine
 @pytest.mark.slow
 class TestRocksDB(StateMachineTests):
     survives = Survives.POWER_LOSS
-    # These check the key-value machine above the engine, as SQLite's run does.
-    repeats = "apply_[15]|det_[23]|snap_5|read_5"
 
     @pytest.fixture
     def open_state_machine(self):
