@@ -36,6 +36,8 @@ def made(path):
 
 
 class TestDirectory(BackupTargetTests):
+    repeats = "its_twin"  # S3 has this check, and most other tests restore from a directory
+
     @pytest.fixture
     def open_backup_target(self, tmp_path):
         return lambda name: open_target(made(tmp_path / name))

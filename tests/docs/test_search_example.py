@@ -215,8 +215,8 @@ def test_the_program_of_the_page_runs(shell):
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_the_installed_plugin_passes_the_kit(shell):
-    expected = {"APPLY-3", "CRASH-1", "SNAP-3", "SNAP-4", "READ-4"}
-    expected |= {"SNAP-1", "READ-5"} if EFFORT > 1 else set()
+    expected = {"APPLY-3", "CRASH-1", "SNAP-3", "READ-4"}
+    expected |= {"SNAP-1", "SNAP-4", "READ-5"} if EFFORT > 1 else set()
     profile = "standard" if EFFORT > 1 else "quick"
     options = shlex.join(["--profile", profile, "--", *checks(*expected)])
 

@@ -64,7 +64,7 @@ def test_a_data_directory_of_the_release_opens_whole(root, backend, end):
 @pytest.mark.parametrize("project", ["shelf", "queue"])
 def test_a_scaffold_passes_its_own_tests(root, project):
     own_tests = "takes_the_oldest", "refuses_a_newer"
-    clauses = ["START-3", "APPLY-2"] + ["SNAP-2"] * (project == "queue")  # the last one is long
+    clauses = ["START-3", "APPLY-2"]  # another test rebuilds each scaffold from its snapshot
     options = "--conformance-profile", "quick", *checks(*own_tests, *clauses)
     output = python(root, "-m", "pytest", "-q", project, *options)
 

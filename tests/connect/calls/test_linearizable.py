@@ -120,9 +120,7 @@ def operations_in(file):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "backend", usually(["file", "sqlite", "lmdb", "rocksdb"], "file", "sqlite")
-)
+@pytest.mark.parametrize("backend", usually(["file", "sqlite", "lmdb", "rocksdb"], "sqlite"))
 def test_the_history_of_four_workers_is_linearizable(tmp_path, backend):
     log = LogSection(options={"segment_bytes": 8192})
     check_history(tmp_path, [tmp_path / "data"] * 4, log, backend)

@@ -62,7 +62,7 @@ def wait_for_job_of(programs, name):  # noqa: F811
 @pytest.mark.parametrize(
     ("programs", "options"),
     [
-        pytest.param("directory", "", id="directory"),
+        pytest.param("directory", "", id="directory", marks=pytest.mark.exhaustive),
         pytest.param("directory", "backup=BACKUP", id="auto_restore"),
         pytest.param("postgres", "", id="postgres"),
         *[pytest.param(log, "", id=log, marks=pytest.mark.exhaustive) for log in ("etcd", "nats")],

@@ -14,6 +14,7 @@ from support import victim
 from support.damage import SEED
 from support.effort import EFFORT
 from support.nodes import BACKENDS
+from support.variants import with_repeats
 
 KILLS = 6 * EFFORT
 
@@ -33,7 +34,8 @@ def live(directory: Path, backend: str, rng: random.Random) -> list[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", BACKENDS)
+# The kit kills each engine too.
+@pytest.mark.parametrize("backend", with_repeats(BACKENDS, ["lmdb"]))
 def test_killed_nodes_lose_and_double_nothing(tmp_path: Path, backend: str) -> None:
     print(f"DENGINE_SM_SEED={SEED}")
     rng = random.Random(f"{SEED} {backend}")
