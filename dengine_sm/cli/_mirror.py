@@ -24,7 +24,7 @@ from dengine_sm.cli._systemd_and_logging import set_up_logging
 from dengine_sm.cli._target import Target, json_option, target_option
 from dengine_sm.errors import ClientError, ConfigError
 
-_PAUSE_S = 0.05
+_PAUSE_S = 0.1
 """The pause between two rounds, in which commits gather for one transaction."""
 _RETRY_S = 0.5
 _ONCE_S = 30.0

@@ -20,6 +20,10 @@ from dengine_sm.files import storage_errors
 _BUSY_S = 0.1
 """How long SQLite waits for a lock at a time. No signal is handled meanwhile."""
 _WAL_BYTES = 16 << 20
+_SIZES = f"journal_size_limit={_WAL_BYTES}", "wal_autocheckpoint=4000", "cache_size=2000"
+"""The last two count pages. A busy mirror exceeds SQLite's defaults in almost every transaction,
+and the extra writes and syncs then slow a service on the same disk.
+"""
 
 
 class Sqlite:
@@ -50,7 +54,7 @@ class Sqlite:
                 lock(fd, is_shared=False)
             except BlockingIOError:
                 raise BusyError("the file is locked") from None
-        for one in ("journal_mode=WAL", "synchronous=NORMAL", f"journal_size_limit={_WAL_BYTES}"):
+        for one in ("journal_mode=WAL", "synchronous=NORMAL", *_SIZES):
             self.run(f"PRAGMA {one}")
 
     def names(self, wanted: Sequence[str], *, of_tables: bool) -> list[str]:
