@@ -9,8 +9,9 @@ A service has invoices, and a customer for every four. Each destination is measu
 - The page joins, filters and sorts. The copy has two indexes of the user's, and the query in Python
   has one on the filtered field. The times are medians of five and of three.
 - The lag is the time from the return of a command, at 200 a second, until a reader sees its change.
-- The highest rate is that of 32 threads, in three turns with and without the mirror. The mirror is
-  frozen for the turns without it, and catches up between the turns.
+- The highest rate is that of 32 threads, in nine pairs of turns with and without the mirror. The
+  mirror is frozen for the turns without it, and catches up between the turns. The service's own
+  snapshot of a million rows slows several turns, so a median needs that many pairs.
 - The memory is the mirror's peak over all of that. Needs PostgreSQL's programs.
 """
 
@@ -38,12 +39,12 @@ from typing import Any
 import psycopg
 
 from benchmarks.local_postgres import postgres
-from benchmarks.measure import command_line, in_turns, report
+from benchmarks.measure import command_line, in_turns, report, spread
 from dengine_sm import Machine, Table, command, connect, query, table
 
 ROWS = 100_000, 1_000_000
 _CLI = sys.executable, "-m", "dengine_sm.cli"
-_FILLED, _RATE, _THREADS = 1000, 200, 32
+_FILLED, _RATE, _THREADS, _PAIRS = 1000, 200, 32, 9
 _PAGE = """SELECT c.name, i.key FROM invoices i JOIN customers c ON c.key = i.customer
     WHERE i.status = 'open' AND c.country = 'DE' ORDER BY c.name, i.key LIMIT 25"""
 _INDEXES = "CREATE INDEX a ON customers (name)", "CREATE INDEX b ON invoices (customer)", "ANALYZE"
@@ -173,14 +174,15 @@ def _measure(
         assert sql(_PAGE).fetchall() == billing.query(Billing.page)
         sql_s = median(repeat(lambda: sql(_PAGE).fetchall(), number=1, repeat=5))
         python_s = median(repeat(lambda: billing.query(Billing.page), number=1, repeat=3))
-        lag_s = _lag_s(billing, sql, 2 * seconds)
-        rate, rate_alone = map(median, in_turns([beside, alone], 3))
+        lag_s = _lag_s(billing, sql, 5 * seconds)
+        rates, rates_alone = in_turns([beside, alone], _PAIRS)
         status = Path(f"/proc/{process.pid}/status").read_text()
     return {
         "First copy (÷ `export`)": f"{copy_s:.1f} s ({copy_s / export_s:.2f})",
         "Page (in Python)": f"{sql_s * 1000:.2f} ms ({python_s * 1000:,.0f} ms)",
         "Lag, p99": f"{lag_s * 1000:.0f} ms",
-        "Highest rate (÷ alone)": f"{rate:,.0f}/s ({rate / rate_alone:.2f})",
+        "Highest rate": f"{median(rates):,.0f}/s",
+        "÷ alone": spread([one / two for one, two in zip(rates, rates_alone, strict=True)]),
         "Lag after it": f"{max(lags_s) * 1000:.0f} ms",
         "Memory": f"{int(status.partition('VmHWM:')[2].split()[0]) / 1024:.0f} MiB",
     }
