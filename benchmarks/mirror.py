@@ -161,7 +161,9 @@ def _measure(
         process.send_signal(signal.SIGSTOP)
         rate = _highest_rate(billing, seconds)
         process.send_signal(signal.SIGCONT)
-        _catch_up_s(billing, sql)
+        # SQLite's checkpoint follows the commit of the backlog, and must not slow the next turn.
+        for _ in range(2):
+            _catch_up_s(billing, sql)
         return rate
 
     export = [*_CLI, "export", f"{root}/export.sqlite", "--target", source]
