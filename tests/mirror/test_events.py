@@ -179,6 +179,7 @@ def test_an_erasure_waits_for_a_reader_while_changes_arrive(copy, data, old, pri
         """Only the purge's own entry tells the mirror of it then."""
 
     monkeypatch.setattr("dengine_sm._admin.purge._delete_up_to", keep_the_log)
+    monkeypatch.setattr("dengine_sm.application._hosted.mirror.sqlite._ATTEMPTS", 1)
     with serving(old, data) as do:
         do(f"self.customers[1].street = {private!r}")
         copy.follow(data)

@@ -19,15 +19,19 @@ from dengine_sm.files import storage_errors
 
 _BUSY_S = 0.1
 """How long SQLite waits for a lock at a time. No signal is handled meanwhile."""
+_ATTEMPTS = 20
+"""How often a checkpoint waits that long for readers, before the mirror writes again."""
 _WAL_BYTES = 16 << 20
 _SIZES = f"journal_size_limit={_WAL_BYTES}", "wal_autocheckpoint=4000", "cache_size=2000"
-"""The last two count pages. A busy mirror exceeds SQLite's defaults in almost every transaction,
-and the extra writes and syncs then slow a service on the same disk.
+"""A checkpoint is due after 4,000 pages, which is about `_WAL_BYTES`, and 2,000 pages are cached.
+
+A busy mirror exceeds SQLite's defaults in almost every transaction, and the extra writes and syncs
+then slow a service on the same disk.
 """
 
 
 class Sqlite:
-    """A `Database` in WAL mode, in which readers and the mirror never wait for each other."""
+    """A `Database` in WAL mode, in which readers never wait for the mirror."""
 
     types, most_columns, altering_blocks_readers = SQLITE, MOST_COLUMNS - 1, False
 
@@ -38,12 +42,14 @@ class Sqlite:
         with storage_errors(path, "create"), suppress(FileExistsError):
             self._path.touch(0o600, exist_ok=False)  # SQLite gives its other files this mode.
         self._status = self._path.stat()
+        self._wal, self._most_wal_bytes = Path(f"{self._path}-wal"), 2 * _WAL_BYTES
         with self._errors():
             self._connection = sqlite3.connect(self._path, timeout=_BUSY_S, isolation_level=None)
+        self._open.callback(self._connection.close)
 
     def close(self) -> None:
-        with self._open:
-            self._connection.close()
+        with suppress(ConfigError, UnavailableError):  # A failed checkpoint loses no commit.
+            self._open.close()
 
     def claim(self) -> None:
         # A lock on the database's own file would interfere with SQLite's locks.
@@ -56,6 +62,7 @@ class Sqlite:
                 raise BusyError("the file is locked") from None
         for one in ("journal_mode=WAL", "synchronous=NORMAL", *_SIZES):
             self.run(f"PRAGMA {one}")
+        self._open.callback(self._empty_wal)  # SQLite does so only for the last connection.
 
     def names(self, wanted: Sequence[str], *, of_tables: bool) -> list[str]:
         return distinct(wanted, reserved="sqlite_") if of_tables else distinct(wanted)
@@ -84,8 +91,12 @@ class Sqlite:
 
     @contextmanager
     def transaction(self) -> Iterator[None]:
-        if not (self._path.exists() and os.path.samestat(self._path.stat(), self._status)):
+        exists = self._path.exists() and self._wal.exists()
+        if not (exists and os.path.samestat(self._path.stat(), self._status)):
             raise UnavailableError(f"{self.name}: the file was deleted or replaced")
+        if (size := self._wal.stat().st_size) > self._most_wal_bytes:
+            # After a long reader has prevented this, the next attempt is due at twice the size.
+            self._most_wal_bytes = 2 * (_WAL_BYTES if self._empty_wal() else size)
         self.run("BEGIN IMMEDIATE")
         with self._errors(), self._connection:
             yield
@@ -116,8 +127,15 @@ class Sqlite:
         if self.run("SELECT 1 FROM sqlite_master WHERE name = 'sqlite_stat4'"):
             self.run("DELETE FROM sqlite_stat4")  # These statistics are samples of the values.
         self.run("VACUUM")
-        while self.run("PRAGMA wal_checkpoint(TRUNCATE)")[0][0]:
-            yield "the open transaction of a reader"
+        while not self._empty_wal():
+            yield "the open transactions of readers"
+
+    def _empty_wal(self) -> bool:
+        """Move all commits from the WAL into the file, and tell whether readers have allowed it.
+
+        Readers whose transactions overlap leave the WAL only while nothing is written to it.
+        """
+        return not all(self.run("PRAGMA wal_checkpoint(TRUNCATE)")[0][0] for _ in range(_ATTEMPTS))
 
     @contextmanager
     def _errors(self) -> Iterator[None]:

@@ -1,0 +1,111 @@
+"""How a mirror empties the WAL of an SQLite file that readers keep open."""
+
+import secrets
+import shutil
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from mirror.destinations import Destination, serving
+from support.applications import program
+from support.cli import cli
+from support.migrations import FILL, OLD
+from support.polling import until
+
+from dengine_sm.application._hosted.mirror import sqlite
+
+VISITS = "SELECT value FROM visits"
+
+
+@pytest.fixture
+def do(lite, data, monkeypatch):
+    monkeypatch.setattr(sqlite, "_WAL_BYTES", 100_000)
+    with serving(program(OLD), data) as do:
+        do(FILL)
+        lite.follow(data)
+        yield do
+
+
+@pytest.fixture
+def wal(lite):
+    return Path(f"{lite.where}-wal")
+
+
+@contextmanager
+def overlapping_readers(lite):
+    """Keep a transaction open at all times, and each one for longer than SQLite waits."""
+    has_begun, done = threading.Event(), threading.Event()
+
+    def read():
+        with lite.connect() as one, lite.connect() as other:
+            while not done.wait(1.5 * sqlite._BUSY_S):
+                one.rollback()
+                one.execute("BEGIN").execute(VISITS).fetchall()
+                one, other = other, one
+                has_begun.set()
+
+    with ThreadPoolExecutor() as pool:
+        reader = pool.submit(read)
+        try:
+            until(has_begun.is_set)
+            yield
+        finally:
+            done.set()
+    reader.result()
+
+
+def test_the_file_is_complete_after_a_stop_beside_an_idle_reader(lite, do, tmp_path):
+    with lite.connect() as reader:
+        reader.execute(VISITS).fetchall()
+        do("self.visits = 41")
+        lite.catch_up()
+        lite.close()
+        copied = shutil.copy(lite.where, tmp_path / "copied")
+
+    assert Destination(copied).sql(VISITS) == [(41,)]
+
+
+def test_an_erasure_ends_beside_overlapping_readers(lite, do, data):
+    do(f"self.customers[1].street = {(private := secrets.token_hex())!r}")
+    lite.catch_up()
+    with overlapping_readers(lite):
+        do("del self.customers[1]")
+        cli("purge", "--target", data, "--yes")
+
+        until(lambda: do("self.visits += 1") and not lite.step())
+
+        assert not lite.has_trace_of(private)
+
+
+def test_the_wal_shrinks_beside_overlapping_readers(lite, do, wal):
+    def shrinks():
+        before = wal.stat().st_size
+        do("self.visits += 1")
+        lite.step()
+        return wal.stat().st_size < before
+
+    with overlapping_readers(lite):
+        until(shrinks)
+
+
+def test_a_long_reader_is_not_awaited_at_every_commit(lite, do, wal, monkeypatch):
+    sizes, empty = [], sqlite.Sqlite._empty_wal
+    monkeypatch.setattr(sqlite, "_ATTEMPTS", 1)
+    monkeypatch.setattr(
+        sqlite.Sqlite, "_empty_wal", lambda self: sizes.append(wal.stat().st_size) or empty(self)
+    )
+    with lite.transaction(VISITS):
+        until(lambda: do("self.visits += 1") and not lite.step() and len(sizes) == 2)
+
+    assert sizes[1] > 2 * sizes[0]
+
+
+def test_a_deleted_wal_loses_no_commit(lite, do, wal):
+    wal.unlink()
+    do("self.visits = 41")
+    lite.catch_up()
+
+    assert lite.sql(VISITS) == [(41,)]
+    assert lite.sql("SELECT count(*) FROM customers") == [(2,)]
