@@ -12,6 +12,8 @@ A service has invoices, and a customer for every four. Each destination is measu
 - The highest rate is that of 32 threads, in nine pairs of turns with and without the mirror. The
   mirror is frozen for the turns without it, and catches up between the turns. The service's own
   snapshot of a million rows slows several turns, so a median needs that many pairs.
+  PostgreSQL's vacuum and checkpoints are not frozen, and may slow turns of either kind.
+- The worst lag at that rate is the longest of nine times to catch up at the end of a turn.
 - The memory is the mirror's peak over all of that. Needs PostgreSQL's programs.
 """
 
@@ -152,16 +154,17 @@ def _highest_rate(billing: Any, seconds: float) -> float:
 def _measure(
     billing: Any, source: str, destination: str, root: str, seconds: float
 ) -> dict[str, str]:
+    # Each turn catches up twice, so that SQLite's checkpoint does not fall into the next turn.
     def beside() -> float:
         rate = _highest_rate(billing, seconds)
         lags_s.append(_catch_up_s(billing, sql))
+        _catch_up_s(billing, sql)
         return rate
 
     def alone() -> float:
         process.send_signal(signal.SIGSTOP)
         rate = _highest_rate(billing, seconds)
         process.send_signal(signal.SIGCONT)
-        # SQLite's checkpoint follows the commit of the backlog, and must not slow the next turn.
         for _ in range(2):
             _catch_up_s(billing, sql)
         return rate
@@ -185,7 +188,7 @@ def _measure(
         "Lag, p99": f"{lag_s * 1000:.0f} ms",
         "Highest rate": f"{median(rates):,.0f}/s",
         "÷ alone": spread([one / two for one, two in zip(rates, rates_alone, strict=True)]),
-        "Lag after it": f"{max(lags_s) * 1000:.0f} ms",
+        "Worst lag at that rate": f"{max(lags_s) * 1000:.0f} ms",
         "Memory": f"{int(status.partition('VmHWM:')[2].split()[0]) / 1024:.0f} MiB",
     }
 
