@@ -11,6 +11,7 @@ from support.migrations import DROP, FILL, NEW, OLD, edited, served
 from support.polling import until
 
 from dengine_sm import ConfigError
+from dengine_sm.application._hosted.mirror import sqlite
 from dengine_sm.application._hosted.mirror.tables import MirroredField
 from dengine_sm.application._runtime import maintenance
 
@@ -179,7 +180,7 @@ def test_an_erasure_waits_for_a_reader_while_changes_arrive(copy, data, old, pri
         """Only the purge's own entry tells the mirror of it then."""
 
     monkeypatch.setattr("dengine_sm._admin.purge._delete_up_to", keep_the_log)
-    monkeypatch.setattr("dengine_sm.application._hosted.mirror.sqlite._ATTEMPTS", 1)
+    monkeypatch.setattr(sqlite, "_ATTEMPTS", 1)
     with serving(old, data) as do:
         do(f"self.customers[1].street = {private!r}")
         copy.follow(data)
@@ -301,11 +302,13 @@ def test_an_interrupted_first_copy_is_erased(lite, data, old, private, monkeypat
         reader.execute("SELECT * FROM sqlite_master").fetchall()  # The WAL stays, as after a kill.
         with monkeypatch.context() as patch:
             patch.setattr(MirroredField, "all_rows", interrupted)
+            patch.setattr(sqlite, "_SIZES", ["cache_size=10"])  # The rows overflow into the WAL.
+            patch.setattr(sqlite, "_ATTEMPTS", 0)  # A killed mirror does not empty the WAL.
             lite.once(data, code=130)
         assert lite.has_trace_of(private)
         served(old, data, "self.customers.clear()")
 
-        lite.once(data)
+        lite.follow(data)
 
         assert not lite.has_trace_of(private)
 

@@ -99,11 +99,14 @@ def test_a_long_reader_is_not_awaited_at_every_commit(lite, do, wal, monkeypatch
     with lite.transaction(VISITS):
         until(lambda: do("self.visits += 1") and not lite.step() and len(sizes) == 2)
 
-    assert sizes[1] > 2 * sizes[0]
+    assert sizes[1] > 1.5 * sizes[0]
 
 
-def test_a_deleted_wal_loses_no_commit(lite, do, wal):
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_deleted_wal_loses_no_commit(lite, do, wal, is_replaced):
     wal.unlink()
+    if is_replaced:
+        wal.touch()  # The next reader does so.
     do("self.visits = 41")
     lite.catch_up()
 

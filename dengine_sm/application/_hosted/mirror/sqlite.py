@@ -4,7 +4,7 @@ import os
 import re
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -36,19 +36,20 @@ class Sqlite:
     types, most_columns, altering_blocks_readers = SQLITE, MOST_COLUMNS - 1, False
 
     qualified = staticmethod(quoted)
+    altering = nullcontext[None]
 
     def __init__(self, path: Path) -> None:
         self.name, self._path, self._open = str(path), path.resolve(), ExitStack()
         with storage_errors(path, "create"), suppress(FileExistsError):
             self._path.touch(0o600, exist_ok=False)  # SQLite gives its other files this mode.
-        self._status = self._path.stat()
-        self._wal, self._most_wal_bytes = Path(f"{self._path}-wal"), 2 * _WAL_BYTES
+        self._inodes = {self._path: self._path.stat().st_ino}
+        self._wal, self._wal_bytes = Path(f"{self._path}-wal"), 0
         with self._errors():
             self._connection = sqlite3.connect(self._path, timeout=_BUSY_S, isolation_level=None)
-        self._open.callback(self._connection.close)
 
     def close(self) -> None:
-        with suppress(ConfigError, UnavailableError):  # A failed checkpoint loses no commit.
+        # A checkpoint that fails here loses no commit.
+        with closing(self._connection), suppress(ConfigError, UnavailableError):
             self._open.close()
 
     def claim(self) -> None:
@@ -91,18 +92,17 @@ class Sqlite:
 
     @contextmanager
     def transaction(self) -> Iterator[None]:
-        exists = self._path.exists() and self._wal.exists()
-        if not (exists and os.path.samestat(self._path.stat(), self._status)):
-            raise UnavailableError(f"{self.name}: the file was deleted or replaced")
-        if (size := self._wal.stat().st_size) > self._most_wal_bytes:
-            # After a long reader has prevented this, the next attempt is due at twice the size.
-            self._most_wal_bytes = 2 * (_WAL_BYTES if self._empty_wal() else size)
+        for file in (self._path, self._wal):
+            inode = file.stat().st_ino if file.exists() else None
+            if inode is None or inode != self._inodes.setdefault(file, inode):
+                raise UnavailableError(f"{file}: the file was deleted or replaced")
+        # A long reader makes each attempt wait in vain, so one is due only at each power of two.
+        before, self._wal_bytes = self._wal_bytes, self._wal.stat().st_size
+        if self._wal_bytes.bit_length() > max(before, _WAL_BYTES).bit_length():
+            self._empty_wal()
         self.run("BEGIN IMMEDIATE")
         with self._errors(), self._connection:
             yield
-
-    def altering(self) -> AbstractContextManager[object]:
-        return nullcontext()
 
     def retype(self, table: str, column: str, old: str, new: str) -> None:
         # SQLite cannot change a type, so the table is created again, with its indexes and triggers.
