@@ -13,7 +13,7 @@ A service has invoices, and a customer for every four. Each destination is measu
   mirror is frozen for the turns without it, and catches up between the turns. The service's own
   snapshot of a million rows slows several turns, so a median needs that many pairs.
   PostgreSQL's vacuum and checkpoints are not frozen, and may slow turns of either kind.
-- The worst lag at that rate is the longest of nine times to catch up at the end of a turn.
+- A catch-up is the lag at the end of a turn with the mirror.
 - The memory is the mirror's peak over all of that. Needs PostgreSQL's programs.
 """
 
@@ -188,7 +188,7 @@ def _measure(
         "Lag, p99": f"{lag_s * 1000:.0f} ms",
         "Highest rate": f"{median(rates):,.0f}/s",
         "÷ alone": spread([one / two for one, two in zip(rates, rates_alone, strict=True)]),
-        "Worst lag at that rate": f"{max(lags_s) * 1000:.0f} ms",
+        "Longest catch-up": f"{max(lags_s) * 1000:.0f} ms",
         "Memory": f"{int(status.partition('VmHWM:')[2].split()[0]) / 1024:.0f} MiB",
     }
 
