@@ -33,6 +33,12 @@ _F_GETPATH, _F_FULLFSYNC, _MAXPATHLEN, _OPEN_MAX = 50, 51, 1024, 10_240  # of ma
 _UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
 DESCRIPTORS = "/proc/self/fd"
 """On Linux, the folder with a link to each open file of this process."""
+_IMPORTING_PID = os.getpid()
+
+
+def is_forked_child() -> bool:
+    """Tell whether this process was forked from one that had already imported this package."""
+    return os.getpid() != _IMPORTING_PID
 
 
 def sync(fd: int) -> None:

@@ -18,6 +18,7 @@ from dengine_sm._base.frames import current_frames
 from dengine_sm._base.library_errors import catchable
 from dengine_sm._base.loop_thread import run_in_new_loop
 from dengine_sm._base.os_errors import missing_feature_in
+from dengine_sm._base.platform import is_forked_child
 from dengine_sm._base.scratch import scratch_directory
 from dengine_sm._base.shortage import raise_if_shortage
 from dengine_sm._base.signatures import attribute
@@ -68,6 +69,10 @@ _LAST = LogId(1, 2)
 _NO_DATA = (
     "; the entry had no data, like those that a node writes itself: if entry.data is empty, only "
     "advance last_applied() and return a result (APPLY-5)"
+)
+_FORKED = (
+    "; this process was forked, so it does not have the threads that the plugin or its database "
+    "may have started in the parent: make no call before the fork"
 )
 
 logger = logging.getLogger("dengine_sm.node")
@@ -207,7 +212,9 @@ class _Run:
                 with current_frames() as tops:
                     calls = [*walk_stack(tops[thread.ident])] if thread.ident in tops else []
                 place = running_at(reversed(calls)) or self._place()
-                return [*self.findings, f"{self.step}: still busy after {_TIMEOUT_S:g} s{place}"]
+                cause = _FORKED if is_forked_child() else ""
+                finding = f"{self.step}: still busy after {_TIMEOUT_S:g} s{place}{cause}"
+                return [*self.findings, finding]
 
     def _place(self) -> str:
         """Return the file and line of the plugin's method that the present step calls."""
