@@ -12,6 +12,7 @@ import io
 import os
 import socket
 import sqlite3
+import ssl
 import sys
 import threading
 import time
@@ -148,7 +149,7 @@ def _io_operation(
         name not in known
         or frame.f_code.co_name in _WAKEUPS
         or (caller := frame.f_globals.get("__name__", "")).startswith(_NOT_THE_PLUGIN)
-        or isinstance(owner, io.BytesIO | io.StringIO)
+        or _is_in_memory(name, owner)
     ):
         return ""
     if name == "posix.scandir" and caller.partition(".")[0] in ("os", "glob", "pathlib"):
@@ -157,6 +158,18 @@ def _io_operation(
         if name == "io.write" and syncs_each_write(owner.fileno()):
             return "posix.fdatasync"
     return name
+
+
+def _is_in_memory(operation: str, owner: Any) -> bool:
+    """Tell whether an operation works only on a buffer, so that no outage can make it fail.
+
+    An event loop encrypts between buffers, and its socket gets the faults. An `SSLSocket` uses the
+    same native methods as those connections, but there they reach the network.
+    """
+    if isinstance(owner, io.BytesIO | io.StringIO | ssl.MemoryBIO):
+        return True
+
+    return operation.startswith("ssl.") and isinstance(getattr(owner, "owner", None), ssl.SSLObject)
 
 
 def _plugin_step(frame: FrameType, event: str, function: Any) -> str:
