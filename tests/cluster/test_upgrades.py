@@ -114,7 +114,8 @@ def final_rows(programs, hosts):  # noqa: F811
 
 
 @pytest.fixture(
-    scope="module", params=usually(["637d940", "5b34d7f", "ddf9d21", "68a0a07"], "68a0a07")
+    scope="module",
+    params=usually(["637d940", "5b34d7f", "ddf9d21", "68a0a07", "d7f0e3a"], "d7f0e3a"),
 )
 def commit(request):
     return request.param

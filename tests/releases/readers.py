@@ -15,15 +15,20 @@ def archive_of(release):
     return DATA / f"{release}.tar.xz"
 
 
+def import_paths(release):
+    """A release's own folder comes first, since several have stored a module named `shop`."""
+    return DATA / release, DATA, DATA.parents[1]
+
+
 class Reader:
     """Runs `data/read_RELEASE.py` for any number of cases, each in a process of its own."""
 
     def __init__(self, release):
         self._release = release
         environ = {key: one for key, one in os.environ.items() if not key.startswith("DENGINE_SM")}
-        paths = str(DATA.parents[1]), environ.get("PYTHONPATH", "")
+        paths = *map(str, import_paths(release)), environ.get("PYTHONPATH", "")
         self._server = subprocess.Popen(
-            [sys.executable, DATA / "fork_server.py", f"read_{release}"],
+            [sys.executable, "-P", DATA / "fork_server.py", f"read_{release}"],
             env=environ | {"PYTHONPATH": os.pathsep.join(paths)},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

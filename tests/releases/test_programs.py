@@ -7,12 +7,12 @@ import sys
 from pathlib import Path
 
 import pytest
+from releases.readers import import_paths
 from support.effort import EFFORT
 from support.postgres import skip_without_postgres
 from support.variants import short_checks, with_repeats
 
 PROGRAMS = Path(__file__).with_name("programs")
-IMPORTED = PROGRAMS, PROGRAMS.with_name("data"), PROGRAMS.parents[1]
 NAMES = sorted(str(path.relative_to(PROGRAMS)) for path in PROGRAMS.glob("*/*.py"))
 COSTLY = {f"117e0d6/{name}.py" for name in ("backups", "commands_by_url", "monitoring", "moves")}
 COSTLY |= {"f783c63/backup_target.py"}  # the target of 0.4.0 runs the same kit
@@ -21,6 +21,8 @@ COSTLY |= {"5b34d7f/kit_examples.py"}
 COSTLY |= {f"ddf9d21/{name}.py" for name in ("answers", "kit_lines", "refusals")}
 COSTLY |= {f"68a0a07/{name}.py" for name in ("arrays", "kit_lines", "kit_verdict", "recipes")}
 COSTLY |= {"68a0a07/shedding.py", "68a0a07/task_loops.py"}
+COSTLY |= {f"d7f0e3a/{name}.py" for name in ("due_times", "exits", "new_copies", "plans")}
+COSTLY |= {"d7f0e3a/live_mirror.py"}
 REPEATS = {"117e0d6/by_url.py", "f783c63/custom_connections.py", "f783c63/custom_http.py"}
 REPEATS |= {"5b34d7f/plain_classes.py", "637d940/serving.py", "ddf9d21/batches.py"}
 """The tests of later releases make the same calls."""
@@ -33,7 +35,9 @@ def test_a_program_runs_to_its_end(name, tmp_path):
         skip_without_postgres()
     environ = {key: value for key, value in os.environ.items() if not key.startswith("DENGINE_SM")}
     environ["DENGINE_SM_EFFORT"] = str(EFFORT)
-    environ["PYTHONPATH"] = os.pathsep.join([*map(str, IMPORTED), environ.get("PYTHONPATH", "")])
+    own, *shared = import_paths(Path(name).parent.name)
+    imported = own, PROGRAMS, *shared
+    environ["PYTHONPATH"] = os.pathsep.join([*map(str, imported), environ.get("PYTHONPATH", "")])
     if name == "117e0d6/backup_target.py":  # today's targets go through the kit's long checks
         environ["PYTEST_ADDOPTS"] = shlex.join(short_checks())
 

@@ -187,8 +187,10 @@ async def test_only_old_code_serves_after_a_late_bad_row(cluster, caplog):
 
 
 @pytest.mark.parametrize("log", usually(LOGS, "postgres"))
-async def test_calls_wait_for_a_host_of_the_previous_release(tmp_path, host, log):
-    new, release = edited(NEW), unpacked(tmp_path, "68a0a07")
+@pytest.mark.parametrize("commit", usually(["68a0a07", "d7f0e3a"], "d7f0e3a"))
+async def test_calls_wait_for_a_host_of_an_earlier_release(tmp_path, host, log, commit):
+    new = edited(NEW)
+    release = unpacked(tmp_path, commit)
     ask, noted = new.Shop.ask, f"RUNS.append(%r) or {ADDRESSES}"
     with LogServer(log, tmp_path) as server, ExitStack() as stack:
         words = [*release.python, "-c", f"{OLD}{SERVE}    sys.stdin.read()", server.url, FILL, "0"]

@@ -24,9 +24,9 @@ def cli(*arguments, code=0):
     """Return what a command of `dengine-sm` prints.
 
     Starting a process costs more than most commands, so by default they run in this one. The thread
-    is for callers that have a running event loop.
+    is for callers that have a running event loop. `mirror` handles signals, which a thread cannot.
     """
-    if EFFORT > 1 or arguments[0] == "conformance":
+    if EFFORT > 1 or arguments[0] in ("conformance", "mirror"):
         command = [*DENGINE_SM, *arguments]
         done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S)
         observed = done.returncode
