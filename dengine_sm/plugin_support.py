@@ -14,11 +14,13 @@ from typing import TYPE_CHECKING, Any
 import attrs
 
 from dengine_sm._base import deprecation
+from dengine_sm._base.installation import install_command
 from dengine_sm._base.lazy import LazyModule
 from dengine_sm._base.platform import signal_at_parent_death
 from dengine_sm._base.retired_settings import Retired, retired
 from dengine_sm.contract import LogId, StateMachine
 from dengine_sm.entries import EntryBlock
+from dengine_sm.errors import ConfigError
 from dengine_sm.files import make_directory, remove_directory
 from dengine_sm.log._logins import LoginBackoff, TlsFiles
 from dengine_sm.log._records import Position
@@ -40,6 +42,8 @@ __all__ = [
     "Retired",
     "RetryPolicy",
     "TlsFiles",
+    "install_command",
+    "log_options",
     "old_names",
     "retired",
     "signal_at_parent_death",
@@ -58,6 +62,32 @@ def old_names(module: str, names: Mapping[str, tuple[str, str]]) -> None:
             `"package.module:name"` is imported when the old name is used.
     """
     deprecation.old_names(module, names)
+
+
+def log_options(name: str, location: str) -> Any:
+    """Return the options of the log `name`, for a plugin's command that takes a location.
+
+    Args:
+        name: of an installed log.
+        location: its URL or a `.toml` file, read as `--target` is.
+
+    Raises:
+        ConfigError: the location is wrong, or names another log.
+    """
+    from dengine_sm._locations.log_urls import with_url
+    from dengine_sm._locations.parsing import Kind, parse
+    from dengine_sm.config import load_config
+    from dengine_sm.plugins import LogBackend, find, structure_options
+
+    found = parse(location)
+    if found.kind in (Kind.LOG, Kind.CONFIG):
+        file = found.path if found.kind is Kind.CONFIG else None
+        # With any data directory, the URL gets no cache, which would have to be created.
+        overrides = {"log.url": None if file else found.text, "node.data_dir": Path("/")}
+        section = with_url(load_config(file, overrides=overrides)).log
+        if section.engine.lower() == name:
+            return structure_options(find(LogBackend, name), section.options)
+    raise ConfigError(f"{found}: expected a URL of the log {name!r}, or a .toml file that names it")
 
 
 def standalone_machine(

@@ -97,7 +97,8 @@ class BlockingBase(BaseConnection):
         """Wait until there is a node to call; a client on a directory waits for the service."""
         self._opener.refuse_self_call("open")
         dispatcher = self._dispatcher()
-        dispatcher.run(dispatcher.router.wait_ready(), None)
+        with self._opener.interruptible():
+            dispatcher.run(dispatcher.router.wait_ready(), None)
 
     def serve(self) -> Serving[Self]:
         """Make this process the service: deploy its code, run its jobs and write the backup.
@@ -110,6 +111,9 @@ class BlockingBase(BaseConnection):
         It waits beyond `timeout_s` while this or another worker loads or saves the state.
         When it returns, the deploy is in effect, with its unique indexes. On a shared log, a new
         version or a dropped field takes effect later, once the older nodes have stopped.
+
+        On a `peers` log with `data=`, it waits ten minutes for the other hosts. In the main thread,
+        SIGTERM ends that start with `SystemExit`, after the program's own handler has run.
 
         A `Machine`'s schedules and `history=` change with the deploy. Until the old workers stop,
         the node keeps all the history that either release retains, and a removed schedule keeps
@@ -183,7 +187,8 @@ class AsyncBase(BaseConnection):
         """Wait until there is a node to call; see `Connection.open`."""
         self._opener.refuse_self_call("open")
         dispatcher = self._dispatcher()
-        await dispatcher.run_async(dispatcher.router.wait_ready(), None)
+        with self._opener.interruptible():
+            await dispatcher.run_async(dispatcher.router.wait_ready(), None)
 
     def serve(self) -> AsyncServing[Self]:
         """Make this process the service; see `Connection.serve`.

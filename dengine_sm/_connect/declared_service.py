@@ -63,7 +63,8 @@ class AsyncServing(Coroutine[Any, Any, None], Generic[C]):
     async def _wait(self) -> None:
         try:
             if self._start is not None:
-                await self._start
+                with self._opener.interruptible():
+                    await self._start
         except asyncio.CancelledError:
             await self.__aexit__()
             raise

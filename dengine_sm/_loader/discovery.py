@@ -47,10 +47,18 @@ _HOOKS: Mapping[type, tuple[str, str]] = {
     CliCommand: ("dengine_sm_commands", "command"),
 }
 BUNDLED_SCHEMES: Mapping[type, Mapping[str, str]] = {
-    LogBackend: {"postgres": "postgres", "postgresql": "postgres", "etcd": "etcd", "nats": "nats"},
+    LogBackend: {
+        "postgres": "postgres",
+        "postgresql": "postgres",
+        "etcd": "etcd",
+        "peers": "etcd",
+        "nats": "nats",
+    },
     BackupBackend: {"s3": "s3", "gs": "s3", "az": "s3"},
 }
 """The plugin of this project for each scheme, so that an error can say what to install."""
+_EXTRA_OF_SCHEME = {"peers": "peers"}
+"""For a plugin's second log: the name of both its entry point and the extra that it needs."""
 
 
 @keeps_defaults
@@ -126,8 +134,9 @@ def find_by_scheme(kind: type[UrlPlug], scheme: str) -> UrlPlug:
         PluginError: no plugin takes the scheme, or the plugin of that name does not load.
     """
     plugin = BUNDLED_SCHEMES[kind].get(scheme)
+    extra = _EXTRA_OF_SCHEME.get(scheme, "")
     with suppress(BackendNotFoundError):  # this imports no other plugin
-        if scheme in (likely := find(kind, plugin or scheme)).schemes:
+        if scheme in (likely := find(kind, extra or plugin or scheme)).schemes:
             return likely
     what = _HOOKS[kind][1].removeprefix("commit ")
     plugs: list[UrlPlug] = [one.plug for one in installed(kind) if one.plug]
@@ -140,7 +149,7 @@ def find_by_scheme(kind: type[UrlPlug], scheme: str) -> UrlPlug:
     known = [f"{name}://" for one in plugs for name in one.schemes]
     text = f"no installed {what} takes {scheme}:// (installed: {', '.join(known) or 'none'})"
     if plugin:
-        text += f". Install dengine-sm-{plugin} with: {install_command(plugin=plugin)}"
+        text += f". Install dengine-sm-{plugin} with: {install_command(plugin=plugin, extra=extra)}"
     else:
         text += _misplaced()
     raise BackendNotFoundError(text, name=plugin or scheme, installed=[one.name for one in plugs])

@@ -114,6 +114,17 @@ class LogBackend:
     password. `dengine-sm check --log` tries it on a few wrong URLs. Decode the login with
     `urllib.parse.unquote`.
     """
+    start_timeout_s: Callable[[Any], float | None] | None = attrs.field(default=None, kw_only=True)
+    """For a `SharedLog` whose servers start with the application: called with the options.
+
+    It returns how long a starting node waits for the servers, or None for the log's usual timeout,
+    which tools and clients always have. A signal or the `shutdown_event` ends such a start.
+    """
+    not_purged: str = attrs.field(default="", kw_only=True)
+    """For `dengine-sm purge`: where the servers may keep erased values, and the remedy.
+
+    To have it shown for a server's address too, let `describe` return this log's name as `log`.
+    """
 
 
 @attrs.frozen

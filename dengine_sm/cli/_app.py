@@ -151,7 +151,7 @@ def _sections(group: CommandGroup) -> dict[str, list[tuple[str, str]]]:
         for name, one in group.loaded.items()
         if name not in _index.MODULES and not one.hidden
     ]
-    # The project's own plugins have no commands, and their libraries take long to import.
+    # The project's own plugins are not asked, because their libraries take long to import.
     own = {"dengine_sm", *(f"dengine_sm_{name}" for name in bundled_plugins())}
     points = installed_entry_points("dengine_sm")
     if others := {one.name for one in points if one.module.partition(".")[0] not in own}:
@@ -159,6 +159,9 @@ def _sections(group: CommandGroup) -> dict[str, list[tuple[str, str]]]:
 
         found = [one for one in installed(CliCommand) if one.plug or one.name in others]
         added += [(one.name, str(one.error or one.plug.summary)) for one in found]
+    else:
+        summaries = _index.OF_OWN_PLUGINS
+        added += [(one.name, summaries[one.module]) for one in points if one.module in summaries]
     return sections | ({"Commands of plugins": added} if added else {})
 
 

@@ -58,3 +58,6 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
 """The module and the summary of each command, by task."""
 
 MODULES = {name: module for group in GROUPS.values() for name, (module, _) in group.items()}
+
+OF_OWN_PLUGINS = {"dengine_sm_etcd.peers": "Create, run and repair a cluster of your own hosts."}
+"""The summary of each command of this project's plugins, by the module of its entry point."""

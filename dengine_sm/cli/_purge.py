@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import click
 from click.core import ParameterSource
 
@@ -10,6 +12,7 @@ from dengine_sm.cli._app import command
 from dengine_sm.cli._node_client import Ask, node_options, temporary_node_option
 from dengine_sm.cli._output import print_result, progress_bar
 from dengine_sm.cli._target import Use, json_option
+from dengine_sm.errors import PluginError
 
 _OUT_OF_REACH = [
     "backup files, earlier backup targets, old versions in a bucket, and its replicas",
@@ -65,13 +68,15 @@ def purge(ask: Ask, as_json: bool) -> None:
     is_default = (
         click.get_current_context().get_parameter_source("timeout_s") is ParameterSource.DEFAULT
     )
-    elsewhere = _OF_A_URL
+    elsewhere = []
     timeout_s = _NO_LIMIT_S if is_default else None
 
     def run() -> PurgeResponse:
         nonlocal elsewhere
-        if ask.target.kind is not Kind.LOG:
-            elsewhere = _OF_A_CLUSTER if ask(lambda one: one.status())["shared_log"] else []
+        if ask.target.kind is Kind.LOG:
+            elsewhere = _OF_A_URL + _of_the_log(ask.target.config().log.engine)
+        elif shared := ask(lambda one: one.status())["shared_log"]:
+            elsewhere = _OF_A_CLUSTER + _of_the_log(shared.get("log"))
         return ask(
             lambda one: call_service(one, PurgeRequest(), PurgeResponse, timeout_s=timeout_s)
         )
@@ -90,3 +95,13 @@ def purge(ask: Ask, as_json: bool) -> None:
     text = f"the history now begins at position {done.index}. A purge cannot reach:"
     facts = {"position": done.index, "not_reached": left}
     print_result(as_json, facts, "\n  ".join([text, *left]))
+
+
+def _of_the_log(name: object) -> list[str]:
+    """Return what the plugin of a log says about its servers' files, if it is installed here."""
+    from dengine_sm.plugins import LogBackend, find
+
+    with suppress(PluginError):
+        if isinstance(name, str) and (text := find(LogBackend, name).not_purged):
+            return [text]
+    return []

@@ -21,8 +21,11 @@ import click
 from dengine_sm._base import inputs
 from dengine_sm._base.platform import raise_descriptor_limit
 from dengine_sm._base.short_traceback import one_line
+from dengine_sm._base.start_signals import ended_by_signals
+from dengine_sm._loader.start_timeout import start_timeout_of
 from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import command, run_async
+from dengine_sm.cli._exit_codes import OK
 from dengine_sm.cli._import_class import import_machine, machine_of_stopped
 from dengine_sm.cli._output import print_json, print_result
 from dengine_sm.cli._running import noting_address
@@ -193,7 +196,8 @@ async def _serve(config: NodeConfig, machine: str | None, as_json: bool) -> None
         builder.state_machine(import_machine(machine))
     node: Node = build_as(Role(is_service=True, check_server=lambda: _check_server(node)), builder)
     try:
-        await node.start()
+        with ended_by_signals(OK) if start_timeout_of(config.log) else contextlib.nullcontext():
+            await node.start()
     except Exception as exc:
         # A `PluginError` is raised as it is, because it has its own exit code.
         if failed_command(exc) and not isinstance(exc, PluginError):

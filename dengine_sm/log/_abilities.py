@@ -106,6 +106,12 @@ class LogAbilities:
         return getattr(self.cluster, "divergence", None) or ""
 
     @property
+    def missing_members(self) -> int:
+        """How many members a shared log's store lacks; 0 if it does not count them."""
+        inner = LOGS_BY_STORE.get(id(attribute(self.cluster, "store")))
+        return 0 if inner is None else int(inner._count_missing_members())
+
+    @property
     def syncs(self) -> Durations | None:
         """The durations of the log's syncs; None if the log lacks them, as a closed wrapper may."""
         return getattr(self._sync_times, "syncs", None)

@@ -38,6 +38,8 @@ class MachineDescription:
     class_name: str
     is_strict: bool = False
     may_create: bool = True
+    start_timeout_s: float | None = None
+    """How long its node waits for the servers at a start; None for the log's usual timeout."""
 
     @property
     def name(self) -> str:

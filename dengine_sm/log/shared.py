@@ -34,7 +34,7 @@ from dengine_sm.log._local_metadata import readable
 from dengine_sm.log._membership import Membership
 from dengine_sm.log._outage import Outage
 from dengine_sm.log._records import Duty, Position, Retention
-from dengine_sm.log._retry import RetryPolicy
+from dengine_sm.log._retry import PAUSE_S, RetryPolicy
 from dengine_sm.log._snapshot_exchange import SnapshotExchange
 from dengine_sm.log._space import StoreSpace, with_space
 from dengine_sm.log._store_client import ANSWER_S, StoreClient
@@ -70,6 +70,8 @@ class SharedLog:
         directory: keeps this node's name, and how far it has read.
         store: not open.
         timeout_s: for how long a call to the store is repeated.
+        count_missing: returns at once how many of the store's members are missing, for the metric
+            `dengine_sm_log_missing_members`.
     """
 
     is_shared = True
@@ -79,7 +81,14 @@ class SharedLog:
     _limit_advice = ""
     _loss_error = DataLossError
 
-    def __init__(self, directory: Path, store: LogStore, *, timeout_s: float = 30.0) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        store: LogStore,
+        *,
+        timeout_s: float = 30.0,
+        count_missing: Callable[[], int] = lambda: 0,
+    ) -> None:
         self.store = store
         LOGS_BY_STORE[id(store)] = self
         self.count_retained: Callable[[Sequence[int]], int] = lambda _: 2
@@ -104,6 +113,8 @@ class SharedLog:
         self._snapshots = SnapshotExchange(client, appender, follower, self._keeper)
         self._space = StoreSpace(client, follower)
         client.make_room = self._space.free
+        self._count_missing_members = count_missing
+        self._start_deadline_s: float | None = None
 
     # Life
 
@@ -210,11 +221,23 @@ class SharedLog:
                 raise
 
         outage.note(f"{name}: its servers have not answered")
+        usual_s = retry.timeout_s
+        retry.timeout_s = self._left_of_start_s() or usual_s
         try:
             return await retry.call(f"open {name}", attempt, may_be_long=True)
         finally:
+            retry.timeout_s = usual_s
             self.open_failure = outage.cause
             outage.note("")
+
+    def _left_of_start_s(self) -> float | None:
+        """Return the rest of `LogBackend.start_timeout_s`; `find_identity` and `open` share it."""
+        described = self._machine_description
+        if described is None or described.start_timeout_s is None:
+            return None
+        if self._start_deadline_s is None:
+            self._start_deadline_s = time.monotonic() + described.start_timeout_s
+        return max(PAUSE_S, self._start_deadline_s - time.monotonic())
 
     async def _open_store(self) -> Identity:
         try:
@@ -226,6 +249,7 @@ class SharedLog:
     async def close(self) -> None:
         """Disconnect from the store, which ends `follow`."""
         self._expected = ""  # also after a start that has ended before `open`
+        self._start_deadline_s = None
         if not (client := self._client).is_open:
             return
         client.is_open, client.retry.is_closed = False, True

@@ -86,6 +86,10 @@ def _node_metrics(node: Node, is_ready: bool) -> Iterator[Metric]:
             "Part of its limit that a shared log's store has used; 0 if no limit is known.",
             space.used_ratio if (space := core_of(node).snapshotter.purger.space) else 0,
         ),
+        "dengine_sm_log_missing_members": (
+            "Hosts of a peers log that do not vote, as seen from this node; 0 on other logs.",
+            core_of(node).log_abilities.missing_members,
+        ),
         "etcd_mvcc_db_total_size_in_bytes": ("Size of the stored state.", node.state_bytes()),
         "dengine_sm_free_bytes": ("Free disk space for the data directory.", counted.free_bytes),
         "dengine_sm_snapshot_bytes": ("Size of the newest snapshot.", counted.snapshot_bytes),

@@ -6,7 +6,8 @@ import asyncio
 import logging
 import math
 import time
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from dengine_sm._base.threads import in_thread
 from dengine_sm._capabilities import is_reproducible
 from dengine_sm._loader.load import checked_log
 from dengine_sm._loader.source import format_of
+from dengine_sm._loader.start_timeout import start_timeout_of
 from dengine_sm._loader.structure import check_log
 from dengine_sm._locations.log_urls import is_cache, make_private
 from dengine_sm.contract import LogId, SupportsTasks
@@ -61,7 +63,8 @@ async def start(core: NodeCore, shutdown_event: asyncio.Event | None = None) -> 
             with starting_service():
                 has_taken_over = await _restore(core)
                 await _open_directory(core)
-                await _open_log(core)
+                async with _unless_shut_down(core, shutdown_event):
+                    await _open_log(core)
                 await _open_state(core)
                 await _identify_cluster(core)
                 caught_up = await _start_applying(core)
@@ -125,6 +128,30 @@ async def _open_directory(core: NodeCore) -> None:
     if must_migrate and is_first_release(directory.path):
         await adapter(EarlierDirectory).migrate(directory.path, core.source, now_ms)
     core.role.on_locked()
+
+
+@asynccontextmanager
+async def _unless_shut_down(core: NodeCore, event: asyncio.Event | None) -> AsyncIterator[None]:
+    """End the block when the event is set, if the log may wait minutes for other hosts."""
+    if event is None or start_timeout_of(core.config.log) is None:
+        yield
+        return
+
+    async def expire(limit: asyncio.Timeout) -> None:
+        await event.wait()
+        limit.reschedule(0)
+
+    try:
+        async with asyncio.timeout(None) as limit:
+            watching = asyncio.create_task(expire(limit))
+            try:
+                yield
+            finally:
+                watching.cancel()
+    except TimeoutError:
+        if not limit.expired():
+            raise
+        raise NotRunningError("the node was shut down while it waited for its log") from None
 
 
 async def _open_log(core: NodeCore) -> None:

@@ -1,0 +1,23 @@
+"""Asks the plugin of a configured log how long a start may wait for other hosts."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from dengine_sm._loader.discovery import find, installed_spelling
+from dengine_sm._loader.hooks import LogBackend
+from dengine_sm._loader.options import structure_options
+from dengine_sm.config import LogSection
+from dengine_sm.errors import DEngineError
+
+
+def start_timeout_of(section: LogSection) -> float | None:
+    """Return the result of `LogBackend.start_timeout_s`; None if the log's usual timeout holds."""
+    if section.engine == LogSection().engine:
+        return None
+
+    with suppress(DEngineError):  # building the node reports it
+        backend = find(LogBackend, installed_spelling(LogBackend, section.engine))
+        if backend.start_timeout_s is not None:
+            return backend.start_timeout_s(structure_options(backend, section.options))
+    return None
