@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import logging
 import re
+from collections.abc import Callable
+from ssl import SSLContext
 from typing import Any
 
 from dengine_sm.errors import CommitLogError, ConfigError
@@ -55,9 +57,16 @@ class NoSpaceError(StoreFullError):
 class Endpoint:
     """The connection to one member, or to a proxy."""
 
-    def __init__(self, url: str, options: EtcdLogOptions, tls: TlsFiles | None) -> None:
+    when_full = (
+        "Run 'etcdctl compact', 'defrag' and 'alarm disarm'; then turn on the members' "
+        "--auto-compaction-retention, or raise --quota-backend-bytes"
+    )
+
+    def __init__(
+        self, url: str, options: EtcdLogOptions, tls: Callable[[], SSLContext] | None
+    ) -> None:
         self.address = url.rpartition("://")[2].rstrip("/")
-        self.channel = Channel(self.address, tls.context if tls else None, _LIMITS)
+        self.channel = Channel(self.address, tls, _LIMITS)
         self._options, self._logins = options, LoginBackoff()
         self.metadata = {"hasleader": "true"}
         """A member without a leader then refuses at once."""
@@ -79,7 +88,7 @@ class Endpoint:
         """Return the response; get a token first, or a new one if it has expired."""
         if not self._needs_token and self.channel.is_connected:
             try:
-                return await self._send(request, self.metadata)
+                return await send(self.channel, request, self.metadata)
             except RpcError as exc:
                 if not (self._options.user and any(one in exc.message for one in _STALE_TOKEN)):
                     raise
@@ -91,7 +100,7 @@ class Endpoint:
         try:
             if self._options.user:
                 await self._authenticate()
-            response = await self._send(request, self.metadata)
+            response = await send(self.channel, request, self.metadata)
         except RpcError as exc:
             self._note_failed_login(exc)
             raise
@@ -117,16 +126,11 @@ class Endpoint:
             raise
         return call
 
-    async def _send(self, request: Any, metadata: dict[str, str]) -> Any:
-        path, response = _METHODS[request.DESCRIPTOR.name]
-        answer = await self.channel.call(path, request.SerializeToString(), None, metadata)
-        return getattr(pb, response).FromString(answer)
-
     async def _authenticate(self) -> None:
         metadata, user = {"hasleader": "true"}, self._options.user
         try:
             request = pb.AuthenticateRequest(name=user, password=self._options.password)
-            metadata["token"] = (await self._send(request, metadata)).token
+            metadata["token"] = (await send(self.channel, request, metadata)).token
         except RpcError as exc:
             if "authentication is not enabled" not in exc.message:
                 raise
@@ -142,10 +146,7 @@ class Endpoint:
         """Return what a failed call means to the log."""
         text = f"etcd at {self.address}: {cause.message.removeprefix('etcdserver: ')}"
         if "database space exceeded" in text:
-            return NoSpaceError(
-                f"{text} (NOSPACE). Run 'etcdctl compact', 'defrag' and 'alarm disarm'; then turn "
-                "on the members' --auto-compaction-retention, or raise --quota-backend-bytes"
-            )
+            return NoSpaceError(f"{text} (NOSPACE). {self.when_full}")
         if self._options.user and any(one in text for one in _STALE_TOKEN):
             return StoreUnavailableError(text, is_in_doubt=False)
         if _WRONG_PASSWORD in text and not self.is_starting:
@@ -161,6 +162,15 @@ class Endpoint:
             is_in_doubt=not (is_unsent or LEARNER in text),
             is_lasting=cause.is_lasting and self.is_starting,
         )
+
+
+async def send(
+    channel: Channel, request: Any, metadata: dict[str, str], timeout_s: float | None = None
+) -> Any:
+    """Return the response to a request of etcd's API, or raise `RpcError`."""
+    path, response = _METHODS[request.DESCRIPTOR.name]
+    answer = await channel.call(path, request.SerializeToString(), timeout_s, metadata)
+    return getattr(pb, response).FromString(answer)
 
 
 def tls_files(options: EtcdLogOptions) -> TlsFiles:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
@@ -21,8 +21,7 @@ from dengine_sm.errors import CommitLogError, DataLossError
 from dengine_sm.etcd.messages import pb
 from dengine_sm.log.store import StoreUnavailableError
 from dengine_sm.rpc import ClientCall, RpcError
-from dengine_sm_etcd import EtcdLogOptions
-from dengine_sm_etcd._endpoint import LEARNER, Endpoint, tls_files
+from dengine_sm_etcd._endpoint import LEARNER, Endpoint
 from dengine_sm_etcd._identity import Answer, Home, Survey
 
 _STALL_S = 0.2
@@ -42,13 +41,11 @@ class Link:
     """Sends each call to one working member of the cluster that holds the log.
 
     Args:
-        options: where the members are.
+        endpoints: those of the members.
         head_key: the key whose value identifies the log.
     """
 
-    def __init__(self, options: EtcdLogOptions, head_key: bytes) -> None:
-        tls = tls_files(options) if options.uses_tls else None
-        endpoints = [Endpoint(url, options, tls) for url in options.endpoints]
+    def __init__(self, endpoints: Iterable[Endpoint], head_key: bytes) -> None:
         self._endpoints = {one.address: one for one in endpoints}
         self._head_request = pb.RangeRequest(key=head_key)
         self._home = Home(0, b"")

@@ -45,7 +45,7 @@ from dengine_sm.log.store import (
 )
 from dengine_sm.rpc import ClientCall, RpcError
 from dengine_sm_etcd import EtcdLogOptions
-from dengine_sm_etcd._endpoint import NoSpaceError
+from dengine_sm_etcd._endpoint import Endpoint, NoSpaceError, tls_files
 from dengine_sm_etcd._link import Link
 
 _FORMAT = "etcd-log/1"
@@ -62,7 +62,6 @@ _TRIMMED_PAGES = 64
 _WAIT_S = 1.0
 _MEMBER_TTL_S = 3
 _COMPACT_S = 300.0
-_CANNOT_COMPACT = "cannot compact etcd, as log.options.compact asks: %s"
 _WATCH_ID = 1 << 40
 """A member gives a watch the ID that the client asks for; grpc-proxy numbers them itself."""
 
@@ -120,6 +119,8 @@ class _Watch:
 class EtcdStore:
     """One log under one prefix."""
 
+    _cannot_compact = "cannot compact etcd, as log.options.compact asks: %s"
+
     def __init__(self, options: EtcdLogOptions) -> None:
         self.name = f"the etcd log {options.prefix!r}"
         self.own_log_hint = "name another prefix as the URL's path, as in etcd://HOST/PREFIX"
@@ -159,9 +160,14 @@ class EtcdStore:
             return int((await self._open_link.call(request)).deleted)
         return int(response.responses[0].response_delete_range.deleted)
 
+    def _new_endpoints(self) -> list[Endpoint]:
+        options = self._options
+        tls = tls_files(options).context if options.uses_tls else None
+        return [Endpoint(url, options, tls) for url in options.endpoints]
+
     async def open(self, identity: str) -> Identity:
         """Find a member, and there the log; make it for a new node."""
-        self._link = Link(self._options, self._head_key)
+        self._link = Link(self._new_endpoints(), self._head_key)
         self._watch, self._lease, self._compacted_s = None, 0, time.monotonic()
         # A caller that only asks which log there is gives an identity that no log can have.
         head = await self._link.open(identity if _IDENTITY.fullmatch(identity) else "")
@@ -201,7 +207,7 @@ class EtcdStore:
         except StoreUnavailableError:
             raise
         except CommitLogError as exc:
-            logger.warning(_CANNOT_COMPACT, exc)
+            logger.warning(self._cannot_compact, exc)
 
     async def close(self) -> None:
         """Disconnect."""
@@ -381,7 +387,7 @@ class EtcdStore:
             revision = (await self._head(Place()))[1]
             await self._open_link.call(pb.CompactionRequest(revision=revision))
         except CommitLogError as exc:
-            logger.warning(_CANNOT_COMPACT, exc)
+            logger.warning(self._cannot_compact, exc)
 
     # Snapshots
 

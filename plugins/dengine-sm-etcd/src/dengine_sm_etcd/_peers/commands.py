@@ -1,0 +1,202 @@
+"""`dengine-sm peers`. Each command imports its module late, so that the help needs no extra."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+import sys
+from collections.abc import Mapping, Sequence
+from subprocess import CalledProcessError
+from typing import TYPE_CHECKING
+
+import attrs
+import click
+
+from dengine_sm.plugin_support import log_options
+from dengine_sm_etcd._peers.addresses import normalized
+from dengine_sm_etcd._peers.options import PeersLogOptions
+
+if TYPE_CHECKING:
+    from dengine_sm_etcd._peers.cluster import Cluster, HostStatus
+
+_SALVAGE_STEPS = (
+    "Stop all applications and keepers.",
+    "Keep the lost hosts off: with their old disks, they are still a majority.",
+    "Run salvage on each surviving host, and take the file with the highest position. Do so for "
+    "each log of the cluster.",
+    "Choose a new URL, with a new secret_file and empty directories. Run 'dengine-sm peers init "
+    "NEW_URL' on one host, and copy the secret to the others.",
+    "Run 'dengine-sm peers member NEW_URL' on each host.",
+    "Run 'dengine-sm cluster seed FILE --target NEW_URL', and then start the applications with it.",
+)
+
+_url_argument = click.argument(
+    "options", metavar="URL", callback=lambda _context, _argument, text: log_options("peers", text)
+)
+_json_option = click.option("--json", "as_json", is_flag=True, help="Print one line of JSON.")
+
+
+def _example(*lines: str) -> str:
+    return "\b\nExample:\n" + "".join(f"  {line}\n" for line in lines)
+
+
+def _numbered(steps: Sequence[str]) -> str:
+    return "\n".join(f"  {number}. {step}" for number, step in enumerate(steps, 1))
+
+
+def _print(as_json: bool, facts: Mapping[str, object], text: str) -> None:
+    click.echo(json.dumps(facts) if as_json else text)
+
+
+def _cluster(options: PeersLogOptions) -> Cluster:
+    from dengine_sm_etcd._peers.cluster import Cluster
+    from dengine_sm_etcd._peers.host import on_this_host
+    from dengine_sm_etcd._peers.secret import read_secret
+
+    secret = read_secret(options.secret_file)
+    return Cluster(on_this_host(options) if options.bind else options, secret)
+
+
+@click.group(
+    epilog=_example(
+        "LOG='peers://host1,host2,host3/shop?secret_file=/srv/shop/secret&data=/srv/shop/log'",
+        'dengine-sm peers init "$LOG"',
+        'dengine-sm peers status "$LOG"',
+    )
+)
+def peers() -> None:
+    """Create, run and repair a cluster of your own hosts.
+
+    URL is the log's peers:// URL, '$VARIABLE' for one, or a .toml file that names the log.
+    """
+
+
+@peers.command(epilog=_example('dengine-sm peers init "$LOG"'))
+@_url_argument
+@_json_option
+def init(options: PeersLogOptions, as_json: bool) -> None:
+    """Write a new secret, and let this host found one cluster.
+
+    Run it once, on one host, as the owner of the directory. It refuses an existing secret file and
+    a used directory. Never put it into a start script: after a loss of the disks, it would begin an
+    empty cluster.
+    """
+    from dengine_sm_etcd._peers.host import initialize
+
+    host = initialize(options).host
+    others = " and ".join(one for one in options.hosts if one != host)
+    steps = [
+        f"Copy {options.secret_file} to {others}, and keep it private.",
+        "Create the directory that data= names on each of them. Do not run init there.",
+        "Start the application, or 'dengine-sm peers member URL', on all hosts.",
+        "Check them with 'dengine-sm peers status URL'.",
+    ]
+    facts = {"host": host, "secret_file": str(options.secret_file), "next_steps": steps}
+    text = f"wrote {options.secret_file}; {host} founds the cluster once all hosts run. Next:"
+    _print(as_json, facts, f"{text}\n{_numbered(steps)}")
+
+
+@peers.command(epilog=_example('dengine-sm peers member "$LOG"'))
+@_url_argument
+def member(options: PeersLogOptions) -> None:
+    """Run this host's keeper until SIGTERM or Ctrl-C.
+
+    The keeper founds or joins the cluster, and restarts this host's member. It takes over from a
+    keeper that an application has started. From then on, applications start none in this directory,
+    until you delete its file SUPERVISED.
+
+    It ends with an error if the settings are wrong. If the member has to wait or its data is
+    damaged, the keeper logs the remedy, and stays to show it in the status.
+    """
+    from dengine_sm_etcd._peers.keeper import run_supervised
+
+    run_supervised(options)
+
+
+@peers.command(epilog=_example('dengine-sm peers status "$LOG" --json'))
+@_url_argument
+@_json_option
+def status(options: PeersLogOptions, as_json: bool) -> None:
+    """Show each host; exit with 0 only if all of them vote.
+
+    A leader and a follower vote. A host is starting while its member runs without voting, waiting
+    while only its keeper runs, foreign if it has another secret or name, and otherwise unreachable.
+    The last two columns have a fingerprint for each line of the secret file that the keeper has
+    read. This command starts no keeper.
+    """
+
+    async def survey() -> list[HostStatus]:
+        async with _cluster(options) as cluster:
+            return await cluster.survey()
+
+    hosts = asyncio.run(survey())
+    all_vote = all(one.votes for one in hosts)
+    _print(as_json, {"all_vote": all_vote, "hosts": [*map(attrs.asdict, hosts)]}, _table(hosts))
+    sys.exit(0 if all_vote else 1)
+
+
+def _table(hosts: Sequence[HostStatus]) -> str:
+    rows = [["host", "state", "etcd", "signs with", "trusts"]]
+    for one in hosts:
+        cells = [one.host, one.state, one.etcd_version, one.signs_with, ",".join(one.trusts)]
+        rows.append([cell or "-" for cell in cells])
+
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    lines += [f"{one.host}: {one.problem}" for one in hosts if one.problem]
+    return "\n".join([*lines, f"{sum(one.votes for one in hosts)} of {len(hosts)} hosts vote"])
+
+
+@peers.command(epilog=_example('dengine-sm peers remove "$LOG" host3'))
+@_url_argument
+@click.argument("host", type=normalized)
+@_json_option
+def remove(options: PeersLogOptions, host: str, as_json: bool) -> None:
+    """Remove the member of a HOST that is lost, or has lost its disk.
+
+    That host, or a successor with the new list, then joins with an empty directory. It refuses a
+    member that runs, and a second removal before the successor votes. It revokes no secret.
+    """
+
+    async def change() -> None:
+        async with _cluster(options) as cluster:
+            await cluster.remove(host)
+
+    asyncio.run(change())
+    warning = "this revokes no secret: if others may have that host's disk, change the secret"
+    text = (
+        f"removed the member of {host}. With an empty directory, that host joins again. For a "
+        "successor, start it with the new list, and then restart the others with that list."
+    )
+    _print(as_json, {"removed": host, "warning": warning}, f"{text}\nwarning: {warning}")
+
+
+@peers.command(epilog=_example('dengine-sm peers salvage "$LOG" shop.tar'))
+@_url_argument
+@click.argument("file", type=click.Path(dir_okay=False))
+@click.option("--machine", metavar="MODULE:CLASS", help="The class of a custom state machine.")
+@_json_option
+def salvage(options: PeersLogOptions, file: str, machine: str | None, as_json: bool) -> None:
+    """Write a backup FILE from this host alone, if the majority is lost.
+
+    Stop the applications and the keeper first. The command only reads the directory, and needs room
+    for a copy of it in TMPDIR. The newest writes may be missing from the backup, because only a
+    majority has them all. It prints the backup's position, and the steps to a new cluster.
+    """
+    from dengine_sm_etcd._peers import salvage as work
+
+    if file == "-":
+        raise click.UsageError("expected a file, because the position goes to standard output")
+
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the copy is deleted
+    arguments = ["--machine", machine, "--", file] if machine else ["--", file]
+    try:
+        position = work.salvage(options, arguments, lambda text: click.echo(text, err=True))
+    except CalledProcessError as exc:
+        sys.exit(exc.returncode)
+
+    warning = "the newest writes may be missing, even if they were acknowledged"
+    facts = {"file": file, "position": position, "warning": warning, "next_steps": _SALVAGE_STEPS}
+    text = f"{file}: has the log up to position {position}\nwarning: {warning}. Next:"
+    _print(as_json, facts, f"{text}\n{_numbered(_SALVAGE_STEPS)}")

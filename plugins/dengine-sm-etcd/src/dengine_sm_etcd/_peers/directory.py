@@ -1,0 +1,176 @@
+"""The directory of a member, which the option `data` names.
+
+    PEERS                  the `Record` as JSON, followed by its CRC-32
+    SUPERVISED             exists once `dengine-sm peers member` has run here; that command locks it
+    etcd/                  the member's data
+    etcd-new/              a founder's data while it is being prepared
+    etcd-lost-TIME/        what was left of a member without its WAL
+    workers-DIGEST         locked by each process that wants a keeper with certain settings
+    keeper.log, etcd.log   each with one older file
+
+A keeper and its etcd hold a lock on the directory itself, which outlasts a deletion of the files.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import secrets
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import attrs
+import cattrs
+
+from dengine_sm.errors import CorruptionError, StorageFormatError
+from dengine_sm.files import read_file, storage_errors, sync_path, write_file
+
+FORMAT = "peers/1"
+_POLL_S = 0.05
+
+
+def new_disk_id() -> str:
+    """Return an id that no directory has had."""
+    return secrets.token_hex(16)
+
+
+@attrs.frozen(kw_only=True)
+class Record:
+    """What a keeper remembers. It changes in one synced write."""
+
+    host: str
+    disk_id: str
+    init: str = ""
+    """While the `init` of this host is unused, the fingerprint of the secret that it wrote."""
+    founders: dict[str, str] = attrs.field(factory=dict)
+    """The disk id of each host at the founding; empty until this host learns of a cluster."""
+    has_run: bool = False
+    """Whether a member may have voted under this disk id."""
+    authorities: tuple[str, ...] = ()
+    """The fingerprints of the secret file's lines, at the keeper's latest start."""
+    etcd_minor: int | None = None
+    """The minor release of etcd 3 with which the member has last run."""
+
+    @property
+    def may_found(self) -> bool:
+        """Whether the `init` is unused, and no other host's secret was copied over its own."""
+        return self.init in self.authorities
+
+
+class Directory:
+    """The paths in a member's directory."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.record = path / "PEERS"
+        self.supervised = path / "SUPERVISED"
+        self.member = path / "etcd"
+        self.new_member = path / "etcd-new"
+
+    def is_owned(self) -> bool:
+        """Tell whether this process may write here."""
+        with suppress(OSError):
+            return self.path.stat().st_uid == os.geteuid()
+        return False
+
+    def has_wal(self) -> bool:
+        """Tell whether the member has its write-ahead log, which holds its vote."""
+        return bool(wal_files(self.member))
+
+    def read(self, host: str) -> Record | None:
+        """Return the record; None if the directory has neither a record nor a member."""
+        # A keeper writes the record before the WAL, so this order cannot miss a new record.
+        has_wal = self.has_wal()
+        try:
+            if self.record.exists():
+                return self._parsed(read_file(self.record))
+            if not has_wal:
+                return None
+        except CorruptionError:
+            pass
+        text = f"{self.record} is damaged or missing. {self.remedy(host)}"
+        raise CorruptionError(text, path=self.record)
+
+    def _parsed(self, content: bytes) -> Record:
+        with suppress(ValueError, KeyError, TypeError, cattrs.BaseValidationError):
+            fields = json.loads(content)
+            if (found := fields["format"]) == FORMAT:
+                return cattrs.Converter().structure(fields, Record)
+            text = f"{self.record} has the format {found!r}, expected {FORMAT!r}; upgrade this host"
+            raise StorageFormatError(text, expected=FORMAT, observed=found)
+        raise CorruptionError(f"{self.record} is damaged", path=self.record)
+
+    def write(self, record: Record) -> None:
+        """Replace the record durably."""
+        write_file(self.record, json.dumps({"format": FORMAT, **attrs.asdict(record)}).encode())
+
+    def set_member_aside(self) -> None:
+        """Keep what is left of a member under another name, because it may be the last copy."""
+        if self.member.exists():
+            with storage_errors(self.member, "rename"):
+                self.member.rename(self.path / f"etcd-lost-{time.time_ns()}")
+                sync_path(self.path)
+
+    def remedy(self, host: str) -> str:
+        """Return how to replace a member whose files cannot be used."""
+        return (
+            f"To replace this member, stop its keeper, move everything out of {self.path}, run "
+            f"'dengine-sm peers remove URL {host}', and start the keeper again"
+        )
+
+    def workers_file(self, digest: str) -> Path:
+        """Return the file that the processes with certain settings lock."""
+        return self.path / f"workers-{digest}"
+
+    def wanted_digests(self) -> set[str]:
+        """Return the digests of the settings of all live processes that want a keeper."""
+        files = self.path.glob("workers-*")
+        return {one.name.removeprefix("workers-") for one in files if is_locked(one)}
+
+
+def wal_files(member: Path) -> list[Path]:
+    """Return the files of a member's write-ahead log; an unreadable one is an error, not a loss."""
+    wal = member / "member" / "wal"
+    with storage_errors(wal, "list"), suppress(FileNotFoundError):
+        return [one for one in wal.iterdir() if one.suffix == ".wal"]
+    return []
+
+
+def lock(
+    path: Path, wait_s: float, *, is_shared: bool = False, creates: bool = False
+) -> int | None:
+    """Lock a file or directory, and return its descriptor; None if another process keeps it."""
+    descriptor = os.open(path, os.O_RDONLY | (os.O_CREAT if creates else 0), 0o600)
+    deadline_s = time.monotonic() + wait_s
+    while True:
+        with suppress(BlockingIOError):
+            fcntl.flock(descriptor, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+            return descriptor
+        if time.monotonic() >= deadline_s:
+            os.close(descriptor)
+            return None
+        time.sleep(_POLL_S)
+
+
+def unlock(descriptor: int) -> None:
+    """Release a lock, also if a forked child has a copy of its descriptor."""
+    fcntl.flock(descriptor, fcntl.LOCK_UN)
+    os.close(descriptor)
+
+
+def is_locked(path: Path) -> bool:
+    """Tell whether a process has a lock on a path. The test itself locks it for a moment."""
+    with suppress(FileNotFoundError):
+        if (descriptor := lock(path, 0)) is None:
+            return True
+        unlock(descriptor)
+    return False
+
+
+def is_open_as(path: Path, descriptor: int) -> bool:
+    """Tell whether a path still names the file that was opened."""
+    with suppress(FileNotFoundError):
+        return os.path.samestat(path.stat(), os.fstat(descriptor))
+    return False

@@ -1,0 +1,122 @@
+"""What a keeper tells whoever has the secret: one line of JSON after the TLS handshake.
+
+The keeper reads nothing from the connection. A reader ignores the keys that it does not know.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import socket
+import ssl
+from collections.abc import Callable
+
+import attrs
+import cattrs
+
+from dengine_sm_etcd._peers.addresses import Port, name_of, port_of
+from dengine_sm_etcd._peers.directory import FORMAT
+
+MOST_BYTES = 32 << 10
+_SERVED_S = 5.0
+_WRONG_NAME = 62, 64
+"""OpenSSL's codes for a trusted certificate of another host name or IP address."""
+_CONVERTER = cattrs.Converter()
+
+
+@attrs.frozen(kw_only=True)
+class Greeting:
+    """A keeper's settings and state."""
+
+    host: str
+    hosts: tuple[str, ...]
+    disk_id: str
+    founders: dict[str, str]
+    authorities: tuple[str, ...]
+    """The fingerprints of the CAs that the member trusts; it signs with the first."""
+    etcd_version: tuple[int, int, int]
+    may_found: bool = False
+    """Whether this host has an unused `init`."""
+    has_member: bool = False
+    """Whether a member runs or is being started, and has not been failing."""
+    problem: str = ""
+    """Why the member does not vote."""
+    warning: str = ""
+    """What an operator should know about a member that votes."""
+
+
+@attrs.frozen
+class Silence:
+    """Why a host has sent no greeting."""
+
+    problem: str
+    is_foreign: bool = False
+    """Whether the host has answered, but with another secret or under another name."""
+
+
+async def serve(
+    listener: socket.socket, context: ssl.SSLContext, current: Callable[[], Greeting]
+) -> asyncio.Server:
+    """Greet each client of a listening socket."""
+
+    class Greeter(asyncio.Protocol):
+        def connection_made(self, transport: asyncio.BaseTransport) -> None:
+            assert isinstance(transport, asyncio.WriteTransport)
+            line = json.dumps({"format": FORMAT, **attrs.asdict(current())})
+            transport.write(f"{line}\n".encode())
+            transport.close()
+
+    return await asyncio.get_running_loop().create_server(
+        Greeter,
+        sock=listener,
+        ssl=context,
+        ssl_handshake_timeout=_SERVED_S,
+        ssl_shutdown_timeout=_SERVED_S,
+    )
+
+
+async def ask(address: str, context: ssl.SSLContext, timeout_s: float) -> Greeting | Silence:
+    """Return the greeting of the keeper at a host's address."""
+    port = port_of(address, Port.GREETING)
+    try:
+        async with asyncio.timeout(timeout_s):
+            line = await _read_line(name_of(address), port, context)
+    except ssl.SSLCertVerificationError as exc:
+        if exc.verify_code in _WRONG_NAME:
+            return Silence("its own URL lists it under another name or address", is_foreign=True)
+        return Silence("it has another secret", is_foreign=True)
+    except ConnectionRefusedError:
+        return Silence("no keeper runs there")
+    except TimeoutError:
+        return Silence(f"its keeper does not answer on port {port}")
+    except (ssl.SSLError, socket.gaierror) as exc:
+        return Silence(f"its keeper cannot be reached on port {port} ({exc.strerror})")
+    except OSError as exc:
+        cause = os.strerror(exc.errno) if exc.errno else str(exc) or "the connection was closed"
+        return Silence(f"its keeper cannot be reached on port {port} ({cause})")
+    except ValueError:
+        return Silence(f"its greeting has more than {MOST_BYTES} bytes")
+    return _parsed(line)
+
+
+async def _read_line(name: str, port: int, context: ssl.SSLContext) -> bytes:
+    reader, writer = await asyncio.open_connection(name, port, ssl=context, limit=MOST_BYTES)
+    try:
+        return await reader.readline()
+    except ConnectionResetError:
+        return b""
+    finally:
+        writer.transport.abort()
+
+
+def _parsed(line: bytes) -> Greeting | Silence:
+    if not line:  # TLS 1.3 refuses a client's certificate only after the client's handshake
+        return Silence("its keeper is stopping, or does not trust the first line of this secret")
+    try:
+        fields = json.loads(line)
+        if fields["format"] != FORMAT:
+            return Silence(f"it greets as {fields['format']!r:.40}, expected {FORMAT!r}")
+        return _CONVERTER.structure(fields, Greeting)
+    except (ValueError, KeyError, TypeError, RecursionError, cattrs.BaseValidationError):
+        return Silence("its greeting is malformed")

@@ -1,0 +1,138 @@
+"""Checks that the settings, the computer and the directory belong to the same host."""
+
+from __future__ import annotations
+
+import os
+import sys
+from ipaddress import ip_address
+
+import attrs
+
+from dengine_sm.errors import ConfigError
+from dengine_sm.files import is_clutter, storage_errors, sync_path
+from dengine_sm_etcd._peers.addresses import local_ip, name_of, resolved
+from dengine_sm_etcd._peers.directory import Directory, Record, new_disk_id
+from dengine_sm_etcd._peers.options import PeersLogOptions
+from dengine_sm_etcd._peers.program import program_at, program_path
+from dengine_sm_etcd._peers.secret import Secret, new_line
+
+
+def directory_of(options: PeersLogOptions) -> Directory:
+    """Return the directory that `data` names, or raise `ConfigError`."""
+    if options.data is None:
+        raise ConfigError("expected data=DIRECTORY in the URL: the directory of this host's member")
+    if not sys.platform.startswith("linux"):
+        raise ConfigError("a member of the log peers runs only on Linux")
+    try:
+        exists = options.data.is_dir()
+    except PermissionError:  # it is another user's
+        exists = True
+
+    if not exists:
+        raise ConfigError(
+            f"data: {options.data} is not an existing directory. Check the path, and that its disk "
+            "is mounted; on a new host, create it"
+        )
+    return Directory(options.data)
+
+
+def owned_directory(options: PeersLogOptions) -> Directory:
+    """Return the directory for writing, or raise `ConfigError`."""
+    directory = directory_of(options)
+    if not directory.is_owned():
+        raise ConfigError(f"data: {directory.path} belongs to another user; run this as its owner")
+    return directory
+
+
+def on_this_host(options: PeersLogOptions) -> PeersLogOptions:
+    """Return the options with `me` filled in, or raise `ConfigError`."""
+    if options.me and options.bind:
+        return options
+
+    candidates = [options.me] if options.me else options.hosts
+    match [host for host in candidates if local_ip(name_of(host))]:
+        case [only]:
+            return attrs.evolve(options, me=only)
+        case []:
+            raise ConfigError(
+                "the URL has data=, but this host is not listed: it does not have the address of "
+                f"{' or '.join(map(name_of, candidates))}. Correct the list, or leave out data= "
+                "for a client; behind NAT, add me=LISTED_HOST and bind=LOCAL_IP"
+            )
+        case several:
+            raise ConfigError(
+                f"this computer has the addresses of {' and '.join(several)}; choose one in the "
+                f"URL, as with me={several[0]}"
+            )
+
+
+def listening_ip(options: PeersLogOptions) -> str:
+    """Return the IP address of the ports of the host `me`, or raise `ConfigError`."""
+    name = options.bind or name_of(options.me)
+    if not (ip := local_ip(name)):
+        raise ConfigError(f"cannot listen on {name}: this computer does not have that address")
+
+    # Debian's /etc/hosts gives a computer's own name the address 127.0.1.1.
+    listed = (ip_address(one) for host in options.hosts for one in resolved(name_of(host)))
+    if (
+        not options.bind
+        and ip_address(ip).is_loopback
+        and not all(one.is_loopback for one in listed)
+    ):
+        raise ConfigError(
+            f"{name} is the loopback address {ip} here, which the other hosts cannot reach; "
+            "correct the list or /etc/hosts, or add bind=LOCAL_IP to the URL"
+        )
+    return ip
+
+
+def checked_record(directory: Directory, host: str, secret: Secret) -> Record | None:
+    """Return the directory's record, unless it is of another host or another cluster."""
+    record = directory.read(host)
+    if record is None:
+        return None
+
+    if record.host != host:
+        raise ConfigError(
+            f"data: {directory.path} is the directory of {record.host}, but this host is {host}. "
+            "Each host needs its own; a host with a new address begins with an empty one"
+        )
+    if record.founders and set(record.authorities).isdisjoint(secret.authorities):
+        raise ConfigError(
+            f"data: {directory.path} belongs to a cluster with another secret than secret_file. "
+            "Add that secret's line to the file; a new cluster needs empty directories"
+        )
+    return record
+
+
+def initialize(options: PeersLogOptions) -> Record:
+    """Write a new secret, and allow this host to found one cluster with it."""
+    directory = owned_directory(options)
+    options = on_this_host(options)
+    listening_ip(options)
+    program_at(program_path())
+
+    path = options.secret_file
+    assert path is not None  # the options require it
+    if os.path.lexists(path):
+        raise ConfigError(
+            f"secret_file: {path} exists, and no two clusters may share a secret. Run init only "
+            "once, on one host; a new cluster needs a new secret_file"
+        )
+    if not all(map(is_clutter, os.listdir(directory.path))):
+        raise ConfigError(f"data: {directory.path} is used; a new cluster needs an empty directory")
+
+    line = new_line()
+    record = Record(host=options.me, disk_id=new_disk_id(), init=Secret([line]).authorities[0])
+    with storage_errors(path, "write"):
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        try:
+            with open(descriptor, "w") as file:
+                file.write(f"{line}\n")
+            sync_path(path)
+            sync_path(path.parent)
+            directory.write(record)
+        except BaseException:  # a secret without its `init` could never found a cluster
+            path.unlink()
+            raise
+    return record

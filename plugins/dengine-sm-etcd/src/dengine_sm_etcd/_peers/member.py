@@ -1,0 +1,310 @@
+"""Carries out the steps of `rules.py` for one host, and looks after its running member."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import signal
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+
+import attrs
+
+from dengine_sm.errors import DEngineError
+from dengine_sm.etcd.messages import pb
+from dengine_sm.files import remove_directory, sync_path, sync_tree
+from dengine_sm.rpc import RpcError
+from dengine_sm_etcd._peers import program
+from dengine_sm_etcd._peers.addresses import Port, joined, name_of, port_of, url_of
+from dengine_sm_etcd._peers.cluster import Cluster, Quorum
+from dengine_sm_etcd._peers.directory import Directory, Record, new_disk_id, wal_files
+from dengine_sm_etcd._peers.greeting import Greeting
+from dengine_sm_etcd._peers.host import checked_record, listening_ip
+from dengine_sm_etcd._peers.options import PeersLogOptions, route_to
+from dengine_sm_etcd._peers.program import Etcd, Launch
+from dengine_sm_etcd._peers.quota import RAISE_QUOTA, make_room
+from dengine_sm_etcd._peers.rules import Step, Store, View, Wait, decide, difference
+from dengine_sm_etcd._peers.secret import Secret, new_line, read_secret
+
+_LOOK_S = 0.3
+_IDLE_S = 1.0
+_LONGEST_PAUSE_S = 5.0
+_PREPARE_POLL_S = 0.02
+_FIRST_ENTRIES_BYTES = 64 << 10
+_HANDOVER_S = 3.0
+_NO_MAJORITY = "its member runs, and waits for a majority"
+
+logger = logging.getLogger("dengine_sm.peers")
+
+
+class _StartError(DEngineError):
+    """etcd has ended by itself."""
+
+
+class _RefusedError(DEngineError):
+    """The member's files must not be used again."""
+
+
+class OwnMember:
+    """The member of this host. The constructor checks the settings, and writes nothing.
+
+    Args:
+        options: with `me`.
+        directory: the one that they name.
+    """
+
+    def __init__(self, options: PeersLogOptions, directory: Directory) -> None:
+        self._options = options
+        self._directory = directory
+        self._host = options.me
+        self._others = [host for host in options.hosts if host != options.me]
+
+        self.ip = listening_ip(options)
+        self.names = [name_of(self._host), name_of(route_to(self._host, options))]
+        """The names in this host's certificates."""
+        self.secret = read_secret(options.secret_file)
+        self._program = program.program_at(program.program_path())
+        self._read_record()
+
+        self._cluster = Cluster(options, self.secret)
+        self._failures = 0
+        """How many starts have failed since the member last answered."""
+        self._problem = "its keeper is starting"
+        self._warning = ""
+
+    def _read_record(self) -> Record | None:
+        record = checked_record(self._directory, self._host, self.secret)
+        if record and self._directory.has_wal():
+            self._program.require_for(self._directory.path, record.etcd_minor)
+        return record
+
+    def open(self, lock: int) -> None:
+        """Load or create the record, once the descriptor `lock` holds the directory's lock."""
+        self._lock = lock
+        record = self._read_record()
+        if record is None:
+            self._directory.set_member_aside()
+            record = Record(host=self._host, disk_id=new_disk_id())
+
+        self._record = record
+        self._has_member = self._directory.has_wal()
+        self._store(attrs.evolve(record, authorities=self.secret.authorities))
+
+    def _store(self, record: Record) -> None:
+        if record != self._record:
+            self._directory.write(record)
+            self._record = record
+
+    def greeting(self) -> Greeting:
+        """Return what the keeper tells the others."""
+        return Greeting(
+            host=self._host,
+            hosts=self._options.hosts,
+            disk_id=self._record.disk_id,
+            founders=self._record.founders,
+            authorities=self.secret.authorities,
+            etcd_version=self._program.version,
+            may_found=self._record.may_found,
+            has_member=self._has_member,
+            problem=self._problem,
+            warning=self._warning,
+        )
+
+    def _report(self, problem: str, *, has_member: bool, warning: str = "") -> None:
+        if (problem, warning) != (self._problem, self._warning):
+            level = logging.INFO if has_member and not warning else logging.WARNING
+            logger.log(level, "%s: %s", self._host, problem or warning or "its member votes")
+        self._problem = problem
+        self._warning = warning
+        self._has_member = has_member
+
+    async def run(self) -> None:
+        """Start the member whenever it may run, until this is cancelled."""
+        async with self._cluster:
+            while True:
+                try:
+                    await self._step()
+                except _RefusedError as exc:
+                    self._report(str(exc), has_member=False)
+                    await asyncio.Future()  # the keeper stays, so that `status` shows the remedy
+                except (DEngineError, RpcError, OSError) as exc:
+                    self._failures += 1
+                    self._report(f"its member cannot run: {exc}", has_member=False)
+                    await asyncio.sleep(min(self._failures * _IDLE_S, _LONGEST_PAUSE_S))
+
+    async def _step(self) -> None:
+        view, quorum = await self._look()
+        match decide(view):
+            case Store(record):
+                self._store(record)
+            case Wait(reason):
+                self._report(reason, has_member=False)
+                await asyncio.sleep(_IDLE_S if view.record.founders else _LOOK_S)
+            case Step.RENEW:
+                self._directory.set_member_aside()
+                renewed = attrs.evolve(self._record, has_run=False, etcd_minor=None)
+                self._store(attrs.evolve(renewed, disk_id=new_disk_id()))
+            case Step.PREPARE:
+                await self._prepare()
+            case Step.JOIN:
+                assert quorum is not None
+                remove_directory(self._directory.member)  # of an earlier attempt; it has no WAL
+                await self._cluster.add_learner(self._host, quorum)
+                await self._run_etcd(program.joining(self._options.hosts))
+            case Step.RESUME:
+                await self._run_etcd(program.resuming(self._host))
+
+    async def _look(self) -> tuple[View, Quorum | None]:
+        record = self._record
+        is_founder = record.founders.get(self._host) == record.disk_id
+        may_join = record.founders and not (record.has_run or is_founder)
+        answers, quorum = await asyncio.gather(
+            asyncio.gather(*map(self._cluster.greet, self._others)),
+            self._cluster.quorum(self._others if may_join else []),
+        )
+
+        view = View(
+            record=record,
+            has_wal=self._directory.has_wal(),
+            hosts=self._options.hosts,
+            etcd_minor=self._program.minor,
+            others=dict(zip(self._others, answers, strict=True)),
+            members=quorum.members if quorum else None,
+        )
+        return view, quorum
+
+    def _launch(self, origin: Sequence[str]) -> Launch:
+        bound = joined(self.ip, port_of(self._host))
+        return Launch(
+            program=self._program,
+            host=self._host,
+            data=self._directory.member,
+            client_url=url_of(bound, Port.CLIENT),
+            raft_url=url_of(bound, Port.RAFT),
+            quota_bytes=self._options.quota_bytes,
+            origin=origin,
+        )
+
+    @asynccontextmanager
+    async def _running(self, launch: Launch, secret: Secret) -> AsyncIterator[Etcd]:
+        if not self._failures:  # otherwise the cause stays visible until a start succeeds
+            self._report(_NO_MAJORITY, has_member=True)
+        with secret.pem_files(self.names) as files:
+            async with program.running(launch, files, self._lock) as etcd:
+                yield etcd
+
+    async def _prepare(self) -> None:
+        """Create a founder's WAL under a CA that nobody trusts, so that it cannot vote yet."""
+        new = self._directory.new_member
+        remove_directory(new)
+        anywhere = f"https://{joined(self.ip, 0)}"
+        launch = self._launch(program.founding(self._record.founders))
+        launch = attrs.evolve(launch, data=new, client_url=anywhere, raft_url=anywhere)
+
+        async with self._running(launch, Secret([new_line()])) as etcd:
+            while not self._names_all_founders():
+                if etcd.ended.done():
+                    raise _StartError(etcd.cause)
+                await asyncio.sleep(_PREPARE_POLL_S)
+
+        sync_tree(new)
+        remove_directory(self._directory.member)  # of an earlier attempt; it has no WAL
+        new.rename(self._directory.member)
+        sync_path(self._directory.path)
+
+    def _names_all_founders(self) -> bool:
+        """Tell whether the new WAL has its first entries; etcd answers no call without a leader."""
+        for path in wal_files(self._directory.new_member):
+            with path.open("rb") as file:
+                entries = file.read(_FIRST_ENTRIES_BYTES)
+            return all(url_of(one, Port.RAFT).encode() in entries for one in self._record.founders)
+        return False
+
+    async def _run_etcd(self, origin: Sequence[str]) -> None:
+        """Run the member until it ends; raise unless it may be started again at once."""
+        # A package manager may have replaced the program since the last start.
+        decided_for = self._program
+        self._program = await asyncio.to_thread(program.program_at, decided_for.path)
+        self._program.require_for(self._directory.path, self._record.etcd_minor)
+        if self._program != decided_for:
+            return
+
+        async with self._running(self._launch(origin), self.secret) as etcd:
+            tending = asyncio.create_task(self._tend())
+            try:
+                await asyncio.wait([tending, etcd.ended], return_when=asyncio.FIRST_COMPLETED)
+            except asyncio.CancelledError:
+                tending.cancel()
+                await self._hand_over()
+                await etcd.terminate()
+                raise
+            if not tending.cancel():
+                tending.result()
+        self._explain_end(etcd)
+
+    def _explain_end(self, etcd: Etcd) -> None:
+        directory = self._directory
+        remedy = directory.remedy(self._host)
+        if etcd.is_removed:
+            raise _RefusedError(
+                f"{directory.path} has the data of a member that was removed. To join again, stop "
+                "its keeper, move everything out of that directory, and start the keeper"
+            )
+        if etcd.is_rolled_back:  # a later leader would not notice, so there is no other attempt
+            text = f"{directory.path} is damaged or an old copy: it lacks acknowledged writes"
+            raise _RefusedError(f"{text}. {remedy}")
+
+        if -etcd.ended.result() in (signal.SIGKILL, signal.SIGTERM):
+            logger.warning("%s: its member was killed", self._host)
+        elif etcd.blames_host or not directory.has_wal():
+            raise _StartError(etcd.cause)
+        else:
+            raise _StartError(f"{etcd.cause}. If this lasts, its files are damaged. {remedy}")
+
+    async def _tend(self) -> None:
+        """Look after the running member; return if its WAL vanishes."""
+        while self._directory.has_wal() or not self._record.has_run:
+            try:
+                await self._check()
+            except RpcError:
+                if not self._failures:
+                    self._report(_NO_MAJORITY, has_member=True)
+            await asyncio.sleep(_LOOK_S if self._problem else _IDLE_S)
+
+    async def _check(self) -> None:
+        if self._problem:
+            status = await self._cluster.call(self._host, pb.StatusRequest())
+            self._failures = 0
+            self._store(attrs.evolve(self._record, has_run=True, etcd_minor=self._program.minor))
+            if status.isLearner:
+                self._report("its member is catching up as a learner", has_member=True)
+                await self._promote(status.header.member_id)
+                return
+
+        warning = ""
+        members = await self._cluster.members(self._host)
+        # A removed host is missing from the members, which its own row of the status shows.
+        if not members.keys() <= set(self._options.hosts):
+            warning = f"{difference(members, self._options.hosts)}; restart it with the members"
+        if not await make_room(self._cluster, self._host, self._options.quota_bytes):
+            warning = f"live data fills its quota; {RAISE_QUOTA}"
+        self._report("", has_member=True, warning=warning)
+
+    async def _promote(self, member_id: int) -> None:
+        for host in await self._cluster.voting(self._others):
+            with suppress(RpcError):  # the leader refuses until the learner has caught up
+                await self._cluster.call(host, pb.MemberPromoteRequest(ID=member_id))
+                return
+
+    async def _hand_over(self) -> None:
+        """Pass the leadership on; at SIGTERM, etcd would first wait for its clients to leave."""
+        cluster = self._cluster
+        with suppress(RpcError, TimeoutError):
+            async with asyncio.timeout(_HANDOVER_S):
+                if await cluster.role(self._host) != "leader":
+                    return
+                members = await cluster.members(self._host)
+                del members[self._host]
+                if voting := await cluster.voting(members, _HANDOVER_S / 3):
+                    request = pb.MoveLeaderRequest(targetID=members[voting[0]].id)
+                    await cluster.call(self._host, request)

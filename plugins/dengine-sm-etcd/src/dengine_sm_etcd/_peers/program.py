@@ -1,0 +1,276 @@
+"""Finds the program etcd, and runs it. Only this module knows its flags and its output."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import logging
+import os
+import re
+import shutil
+import signal
+import subprocess
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import attrs
+
+from dengine_sm.errors import ConfigError
+from dengine_sm.plugin_support import signal_at_parent_death
+from dengine_sm_etcd._peers.addresses import Port, url_of
+from dengine_sm_etcd._peers.secret import PemFiles
+
+_OLDEST = 3, 4, 23
+_CORRUPTING = {(3, 5, 0), (3, 5, 1), (3, 5, 2)}
+_INSTALL = (
+    "put a release from https://etcd.io on PATH, or install your distribution's, as with "
+    "'apt-get install etcd-server'"
+)
+_VERSION_S = 30.0
+_STOP_S = 2.0
+_LONGEST_CAUSE = 300
+_REMOVED = "permanently removed"
+_ROLLED_BACK = "Was the raft log corrupted, truncated, or lost?"
+_OF_THE_HOST = re.compile(
+    "no space left|quota exceeded|too many open files|allocate memory|out of memory|bind: "
+    "|permission denied|read-only file system|downgrade"
+)
+
+output = logging.getLogger("dengine_sm_etcd.member")
+"""Gets each line that etcd prints, at the level INFO."""
+
+
+class Program(NamedTuple):
+    """An installed etcd."""
+
+    path: str
+    version: tuple[int, int, int]
+
+    @property
+    def minor(self) -> int:
+        """The second number of the version."""
+        return self.version[1]
+
+    def require_for(self, data: Path, minor: int | None) -> None:
+        """Raise `ConfigError` if this release is too far from the one that wrote a directory."""
+        if minor is not None and abs(self.minor - minor) > 1:
+            raise ConfigError(
+                f"{data} was last used with etcd 3.{minor}, but {self.path} is 3.{self.minor}. No "
+                f"minor release can be skipped: install 3.{minor} again, or 3.{minor + 1}"
+            )
+
+
+def program_path() -> str:
+    """Return the path of etcd, or raise `ConfigError`."""
+    if found := shutil.which("etcd"):
+        return os.path.abspath(found)
+    raise ConfigError(f"the log peers needs the program etcd on each host: {_INSTALL}")
+
+
+def program_at(path: str) -> Program:
+    """Ask etcd for its version; raise `ConfigError` unless that is safe to use."""
+    try:
+        shown = subprocess.run(  # noqa: S603 - the user's etcd
+            [path, "--version"],
+            env=_environment(),
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            timeout=_VERSION_S,
+        ).stdout.decode(errors="replace")
+    except OSError as exc:
+        shown = str(exc)
+    except subprocess.TimeoutExpired:
+        shown = "no answer"
+
+    found = re.search(r"etcd Version: (3\.(\d+)\.(\d+))", shown)
+    if not found:
+        raise ConfigError(f"{path} does not run as etcd 3 ({shown.strip()!r:.200}); {_INSTALL}")
+
+    version = 3, int(found[2]), int(found[3])
+    if version in _CORRUPTING:
+        raise ConfigError(f"{path} is etcd {found[1]}, which can corrupt data; {_INSTALL}")
+    if version < _OLDEST:
+        raise ConfigError(f"{path} is etcd {found[1]}, expected 3.4.23 or newer; {_INSTALL}")
+    return Program(path, version)
+
+
+def _environment() -> dict[str, str]:
+    """Leave out the variables of other etcd servers, and proxies, which etcd would use for Raft."""
+    return {
+        name: value
+        for name, value in os.environ.items()
+        if not (name.startswith("ETCD_") or name.lower().endswith("_proxy"))
+    }
+
+
+@attrs.frozen(kw_only=True)
+class Launch:
+    """How to run one process of etcd."""
+
+    program: Program
+    host: str
+    data: Path
+    client_url: str
+    raft_url: str
+    """With `client_url`, where it listens."""
+    quota_bytes: int
+    origin: Sequence[str]
+    """The flags of `founding`, `joining`, `resuming` or `alone`."""
+
+
+def founding(founders: Mapping[str, str]) -> list[str]:
+    """Return the flags that create a founder's WAL; the disk ids make the cluster's token."""
+    listed = ",".join(f"{host}={founders[host]}" for host in sorted(founders))
+    token = hashlib.sha256(listed.encode()).hexdigest()
+    return [
+        _cluster_of(founders),
+        "--initial-cluster-state=new",
+        f"--initial-cluster-token={token}",
+    ]
+
+
+def joining(hosts: Iterable[str]) -> list[str]:
+    """Return the flags of a learner that the cluster has just accepted."""
+    return [_cluster_of(hosts), "--initial-cluster-state=existing"]
+
+
+def resuming(host: str) -> list[str]:
+    """Return the flags of a member with a WAL. If that has just vanished, they make etcd fail."""
+    return joining([host])
+
+
+def alone(host: str) -> list[str]:
+    """Return the flags that turn a copy of a member into a cluster of one."""
+    return [*resuming(host), "--force-new-cluster"]
+
+
+def _cluster_of(hosts: Iterable[str]) -> str:
+    return "--initial-cluster=" + ",".join(f"{one}={url_of(one, Port.RAFT)}" for one in hosts)
+
+
+def _command(launch: Launch, files: PemFiles) -> list[str]:
+    flags = {
+        "name": launch.host,
+        "data-dir": launch.data,
+        "listen-client-urls": launch.client_url,
+        "listen-peer-urls": launch.raft_url,
+        "advertise-client-urls": url_of(launch.host, Port.CLIENT),
+        "initial-advertise-peer-urls": url_of(launch.host, Port.RAFT),
+        "quota-backend-bytes": launch.quota_bytes,
+        "enable-grpc-gateway": "false",
+        "pre-vote": "true",
+        # This check admits no learner while any member is down, so five hosts with two lost disks
+        # could never recover. `Cluster.remove` protects the majority instead.
+        "strict-reconfig-check": "false",
+        # etcd keeps the entries since its last snapshot in memory, and each may have a megabyte.
+        "snapshot-count": 1000,
+        "max-wals": 1,
+        "logger": "zap",
+        "log-level": "warn",
+    }
+    for side in ("", "peer-"):
+        flags[f"{side}cert-file"] = files.own
+        flags[f"{side}key-file"] = files.own
+        flags[f"{side}trusted-ca-file"] = files.authorities
+        flags[f"{side}client-cert-auth"] = "true"
+
+    # A member's connections may come from another address than its listed one, as behind NAT.
+    if launch.program.minor < 6:
+        flags["experimental-peer-skip-client-san-verification"] = "true"
+    else:
+        flags["peer-skip-client-san-verification"] = "true"
+        flags["snapshot-catchup-entries"] = 1000
+
+    arguments = [f"--{name}={value}" for name, value in flags.items()]
+    return [launch.program.path, *arguments, *launch.origin]
+
+
+class Etcd:
+    """A process of etcd, and what its output says about its end."""
+
+    def __init__(self, process: asyncio.subprocess.Process) -> None:
+        self._process = process
+        self._fatal = ""
+        self._last = ""
+        self.is_removed = False
+        """Whether the cluster has refused it as a removed member."""
+        self.is_rolled_back = False
+        """Whether it lacks entries that it has acknowledged."""
+        self.ended = asyncio.create_task(self._follow())
+        """Gives the exit code, which is negative after a signal."""
+
+    @property
+    def cause(self) -> str:
+        """The message with which it has ended."""
+        return " ".join((self._fatal or self._last).split())[:_LONGEST_CAUSE] or "no message"
+
+    @property
+    def blames_host(self) -> bool:
+        """Whether the cause is outside the member's files, such as a full disk or a busy port."""
+        return bool(_OF_THE_HOST.search(self._fatal or self._last))
+
+    async def _follow(self) -> int:
+        assert self._process.stdout is not None
+        while not self._process.stdout.at_eof():
+            with suppress(ValueError):  # the reader has dropped an overlong line
+                if line := (await self._process.stdout.readline()).rstrip():
+                    self._note(line.decode(errors="replace"))
+        return await self._process.wait()
+
+    def _note(self, line: str) -> None:
+        output.info("%s", line)
+        self.is_removed |= _REMOVED in line
+        self.is_rolled_back |= _ROLLED_BACK in line
+
+        self._last = line
+        is_fatal = line.startswith(("panic:", "fatal error:", "flag provided"))
+        with suppress(ValueError, KeyError, TypeError):
+            entry = json.loads(line)
+            is_fatal = entry["level"] in ("fatal", "panic")
+            self._last = str(entry.get("error") or entry["msg"])
+        if is_fatal and not self._fatal:
+            self._fatal = self._last
+
+    async def terminate(self) -> None:
+        """Ask it to stop, and wait briefly; it would wait long for its clients' watches."""
+        with suppress(ProcessLookupError):
+            self._process.terminate()
+        await asyncio.wait([self.ended], timeout=_STOP_S)
+
+
+@asynccontextmanager
+async def running(launch: Launch, files: PemFiles, *locks: int) -> AsyncIterator[Etcd]:
+    """Run etcd, which is killed when the block or this thread ends; it inherits the locks."""
+    process = await asyncio.create_subprocess_exec(
+        *_command(launch, files),
+        env=_environment(),
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        pass_fds=[*files, *locks],
+        umask=0o077,
+        preexec_fn=_bound_to(os.getpid()),
+        start_new_session=True,
+    )
+    etcd = Etcd(process)
+    try:
+        yield etcd
+    finally:
+        with suppress(ProcessLookupError):
+            process.kill()
+        await asyncio.wait([etcd.ended])
+
+
+def _bound_to(parent: int) -> Callable[[], None]:
+    """Return a `preexec_fn` that ends a child with its parent, even one that has just died."""
+    ask_for_signal = signal_at_parent_death(signal.SIGKILL)
+
+    def bind() -> None:
+        ask_for_signal()
+        if os.getppid() != parent:
+            os._exit(1)
+
+    return bind

@@ -1,0 +1,42 @@
+"""Frees a member that has reached its quota. Until then, etcd's alarm refuses all writes."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from dengine_sm.etcd.messages import pb
+from dengine_sm.rpc import RpcError
+from dengine_sm_etcd._peers.cluster import Cluster
+
+RAISE_QUOTA = "raise quota_bytes in the URL of every host, and restart one keeper at a time"
+_FULL_RATIO = 0.9
+_LONG_S = 600.0
+
+
+async def make_room(cluster: Cluster, host: str, quota_bytes: int) -> bool:
+    """Free the space of deleted data if that is needed; return False if live data fills the quota.
+
+    Raises:
+        RpcError: the member does not answer.
+    """
+    full_bytes = _FULL_RATIO * quota_bytes
+    status = await cluster.call(host, pb.StatusRequest())
+    # The size counts too, because a member with a smaller file may have cleared the alarm.
+    if status.dbSize < full_bytes and not any("NOSPACE" in one for one in status.errors):
+        return True
+
+    with suppress(RpcError):  # another keeper may have compacted already
+        compaction = pb.CompactionRequest(revision=status.header.revision, physical=True)
+        await cluster.call(host, compaction, _LONG_S)
+
+    status = await cluster.call(host, pb.StatusRequest())
+    if status.dbSizeInUse >= full_bytes:
+        return False
+    if status.dbSize >= full_bytes:
+        await cluster.call(host, pb.DefragmentRequest(), _LONG_S)
+
+    # Any member's alarm stops the whole cluster, even if that member is down.
+    for alarm in (await cluster.call(host, pb.AlarmRequest(action="GET"))).alarms:
+        request = pb.AlarmRequest(action="DEACTIVATE", memberID=alarm.memberID, alarm="NOSPACE")
+        await cluster.call(host, request)
+    return True

@@ -1,0 +1,142 @@
+"""Writes a backup from one member alone, after its cluster has lost the majority for good."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from urllib.parse import quote
+
+from dengine_sm.errors import ConfigError, CorruptionError, StorageError
+from dengine_sm.files import storage_errors
+from dengine_sm.plugin_support import signal_at_parent_death
+from dengine_sm.rpc import RpcError
+from dengine_sm_etcd._peers import program
+from dengine_sm_etcd._peers.addresses import Port, joined, url_of
+from dengine_sm_etcd._peers.cluster import Cluster
+from dengine_sm_etcd._peers.directory import Directory, is_locked, lock, unlock
+from dengine_sm_etcd._peers.host import directory_of
+from dengine_sm_etcd._peers.keeper import LINGER_S
+from dengine_sm_etcd._peers.options import PeersLogOptions
+from dengine_sm_etcd._peers.program import Etcd, Launch
+from dengine_sm_etcd._peers.quota import make_room
+from dengine_sm_etcd._peers.secret import PemFiles, Secret, new_line
+
+_LOOPBACK = "127.0.0.1"
+_START_S = 120.0
+_POLL_S = 0.1
+
+
+def salvage(options: PeersLogOptions, arguments: Sequence[str], tell: Callable[[str], None]) -> int:
+    """Run `dengine-sm backup` on a copy of this host's member, and return the backup's log index.
+
+    Args:
+        options: name the directory, which is only read, and the log.
+        arguments: for that command, without the target.
+        tell: shows the progress.
+
+    Raises:
+        CalledProcessError: that command has failed, and has printed why.
+    """
+    directory = directory_of(options)
+    if not directory.has_wal():
+        raise ConfigError(f"{directory.path} has no member's data; run this on a surviving host")
+
+    installed = program.program_at(program.program_path())
+    with suppress(CorruptionError):  # the member's own files may still be whole
+        if record := directory.read(options.me):
+            installed.require_for(directory.path, record.etcd_minor)
+
+    with tempfile.TemporaryDirectory(prefix="dengine-sm-salvage-") as scratch:
+        copy = Path(scratch, "etcd")
+        _copy(directory, copy, tell)
+
+        tell("reading the log from the copy")
+        host = _free_address()
+        size_bytes = sum(one.stat().st_size for one in copy.rglob("*"))
+        launch = Launch(
+            program=installed,
+            host=host,
+            data=copy,
+            client_url=url_of(host, Port.CLIENT),
+            raft_url=f"https://{_LOOPBACK}:0",
+            quota_bytes=options.quota_bytes + 2 * size_bytes,  # the member may be full
+            origin=program.alone(host),
+        )
+        return asyncio.run(_back_up(options, launch, arguments))
+
+
+def _copy(directory: Directory, copy: Path, tell: Callable[[str], None]) -> None:
+    is_wanted = directory.wanted_digests() or is_locked(directory.supervised)
+    if is_locked(directory.path) and not is_wanted:
+        tell("waiting for the keeper to stop")
+
+    descriptor = None if is_wanted else lock(directory.path, 3 * LINGER_S)
+    if descriptor is None:
+        raise ConfigError(f"{directory.path} is in use; stop the applications and the keeper first")
+    try:
+        tell(f"copying {directory.member} to {copy.parent}")
+        with storage_errors(copy.parent, "copy the member into TMPDIR"):
+            shutil.copytree(directory.member, copy)
+    finally:
+        unlock(descriptor)
+
+
+def _free_address() -> str:
+    with socket.create_server((_LOOPBACK, 0)) as probe:
+        return joined(_LOOPBACK, probe.getsockname()[1])
+
+
+async def _back_up(options: PeersLogOptions, launch: Launch, arguments: Sequence[str]) -> int:
+    secret = Secret([new_line()])  # the copy must never talk to the old members
+    with secret.pem_files([_LOOPBACK]) as files:
+        async with program.running(launch, files) as etcd, Cluster(options, secret) as cluster:
+            await _until_writable(cluster, launch, etcd)
+            return await _run_backup(options.name, launch, files, arguments)
+
+
+async def _until_writable(cluster: Cluster, launch: Launch, etcd: Etcd) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_START_S):
+            while not etcd.ended.done():
+                with suppress(RpcError):
+                    if await cluster.votes(launch.host):
+                        await make_room(cluster, launch.host, launch.quota_bytes)
+                        return
+                await asyncio.sleep(_POLL_S)
+    raise StorageError(
+        f"the copy of this member does not start: {etcd.cause}. Try another surviving host, or "
+        "seed the new cluster from a backup"
+    )
+
+
+async def _run_backup(name: str, launch: Launch, files: PemFiles, arguments: Sequence[str]) -> int:
+    prefix = quote(f"/{name}/")
+    url = f"etcds://{launch.host}?prefix={prefix}&tls_ca={files.authorities}&tls_cert={files.own}"
+    # The variables that configure the lost log would contradict this URL.
+    environment = {
+        key: value for key, value in os.environ.items() if not key.startswith("DENGINE_SM__LOG__")
+    }
+
+    command = [sys.executable, "-Pm", "dengine_sm.cli", "backup", "--json", "--target", url]
+    process = await asyncio.create_subprocess_exec(
+        *command,
+        *arguments,
+        env=environment,
+        stdout=subprocess.PIPE,
+        pass_fds=files,
+        preexec_fn=signal_at_parent_death(signal.SIGINT),
+    )
+    printed, _ = await process.communicate()
+    if process.returncode:
+        raise subprocess.CalledProcessError(process.returncode, command)
+    return int(json.loads(printed)["last_applied"])

@@ -1,0 +1,143 @@
+"""The `LogStore` of `peers`: an `EtcdStore` that starts its keeper and watches the hosts."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping
+from typing import Any
+
+import attrs
+
+from dengine_sm.errors import ConfigError
+from dengine_sm.log.store import Identity, Member, Space, StoreUnavailableError
+from dengine_sm_etcd import EtcdLogOptions
+from dengine_sm_etcd._endpoint import Endpoint
+from dengine_sm_etcd._peers.cluster import Cluster, HostStatus, problems
+from dengine_sm_etcd._peers.launcher import keep_member, why_not_started
+from dengine_sm_etcd._peers.options import PeersLogOptions, route_to
+from dengine_sm_etcd._peers.quota import RAISE_QUOTA
+from dengine_sm_etcd._peers.secret import read_secret
+from dengine_sm_etcd._store import EtcdStore
+
+_WATCH_S = 5.0
+_ANSWER_S = 1.5
+"""Less than a health check waits for the node's status."""
+
+logger = logging.getLogger("dengine_sm.log")
+
+
+class _PeerEndpoint(Endpoint):
+    when_full = f"The keepers free the space of deleted data; if this lasts, {RAISE_QUOTA}"
+
+
+class PeersStore(EtcdStore):
+    """One log of a cluster of peers."""
+
+    _cannot_compact = "cannot free the space of deleted records now: %s"
+
+    def __init__(self, options: PeersLogOptions) -> None:
+        prefix = f"/{options.name}/"
+        super().__init__(
+            EtcdLogOptions(prefix=prefix, quota_bytes=options.quota_bytes, compact=True)
+        )
+        self.name = f"the peers log {options.name!r}"
+        self.own_log_hint = "give the URL another path, as in peers://HOST,HOST,HOST/NAME"
+
+        self._peers = options
+        self._cluster: Cluster | None = None
+        self._watching: asyncio.Task[None] | None = None
+        self._hosts: list[HostStatus] = []
+        """The result of the latest survey."""
+        self._warning = ""
+
+    def _new_endpoints(self) -> list[Endpoint]:
+        addresses = [route_to(host, self._peers) for host in self._peers.hosts]
+        return [_PeerEndpoint(one, self._options, self._secret.context) for one in addresses]
+
+    async def open(self, identity: str) -> Identity:
+        """Start this host's keeper if that is this process's job, and open the log."""
+        self._secret = read_secret(self._peers.secret_file)
+        if self._peers.data is not None:
+            self._peers = await asyncio.to_thread(keep_member, self._peers, self._secret)
+
+        self._cluster = Cluster(self._peers, self._secret, _ANSWER_S)
+        try:
+            found = await super().open(identity)
+        except StoreUnavailableError as exc:
+            await self._survey("waits for a majority of its hosts")
+            text = problems(self._hosts) or str(exc)
+            if 2 * sum(one.state == "foreign" for one in self._hosts) > len(self._hosts):
+                raise ConfigError(
+                    f"{self.name}: {text}. Use the same list as these hosts, and a copy of their "
+                    "secret_file"
+                ) from exc
+            raise StoreUnavailableError(text, is_in_doubt=False) from exc
+
+        self._hosts = []
+        self._warning = ""
+        return found
+
+    async def close(self) -> None:
+        """Disconnect; the keeper follows the process, and stays."""
+        watching = self._watching
+        self._watching = None
+        try:
+            if watching is not None:
+                watching.cancel()
+                await asyncio.wait([watching])
+        finally:
+            await super().close()
+            if self._cluster is not None:
+                await self._cluster.close()
+
+    async def announce(self, member: Member) -> None:
+        """Announce this node, and from then on watch the hosts; a mere reader does neither."""
+        if self._watching is None and self._link is not None:
+            self._watching = asyncio.create_task(self._watch_hosts())
+        await super().announce(member)
+
+    async def _watch_hosts(self) -> None:
+        while True:
+            await self._survey("needs attention")
+            await asyncio.sleep(_WATCH_S)
+
+    async def _survey(self, headline: str) -> None:
+        """Ask all hosts; log their problems once, unless they are gone by the next survey."""
+        earlier = {one.host for one in self._hosts if one.problem}
+        self._hosts = await self._ask_hosts()
+
+        lasting = problems(one for one in self._hosts if one.host in earlier)
+        if lasting and lasting != self._warning:
+            logger.warning("%s %s: %s", self.name, headline, lasting)
+        elif self._warning and not problems(self._hosts):
+            logger.info("%s: all of its hosts vote", self.name)
+        self._warning = lasting
+
+    async def _ask_hosts(self) -> list[HostStatus]:
+        assert self._cluster is not None
+        return [self._with_advice(one) for one in await self._cluster.survey()]
+
+    def _with_advice(self, status: HostStatus) -> HostStatus:
+        is_own = status.host == self._peers.me
+        if is_own and status.state == "unreachable" and (advice := why_not_started(self._peers)):
+            return attrs.evolve(status, problem=f"{status.problem}: {advice}")
+        return status
+
+    def count_missing(self) -> int:
+        """Return how many of the listed hosts did not vote at the latest survey."""
+        return sum(not one.votes for one in self._hosts)
+
+    async def measure_space(self) -> Space:
+        """Compare the size of a member with its quota."""
+        return (await super().measure_space())._replace(setting="quota_bytes in the hosts' URL")
+
+    async def describe(self) -> Mapping[str, Any]:
+        """Add the state of each host, and a warning if one needs attention."""
+        described = {"log": "peers", **await super().describe()}
+        hosts = self._hosts or await self._ask_hosts()
+        described["hosts"] = {one.host: one.state for one in hosts}
+        described["missing_members"] = sum(not one.votes for one in hosts)
+        if warning := problems(hosts):
+            described["warning"] = warning
+        return described
