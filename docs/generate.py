@@ -39,6 +39,7 @@ from dengine_sm.conformance._log_store import suite as store_suite
 from dengine_sm.kv import KeyValueOptions
 from dengine_sm.log import store
 from dengine_sm.log._embedded.writer import FileLogOptions
+from dengine_sm.plugins import CliCommand, find
 from dengine_sm.server import _http, _metrics
 
 REFERENCE = Path(__file__).resolve().parent / "reference"
@@ -48,6 +49,7 @@ CODE_IN_HELP = re.compile(
     r"`[^`]*`|(?<![\w-])--[a-z][a-z-]*|<\w+>|\[[a-z_]+\](?: [a-z]+_\w+| (?!of|or)[a-z]+)?"
     r"|DENGINE_SM\w+(?:\.\.\.)?|\{scratch\}"
 )
+OF_THE_ETCD_PLUGIN = "With the plugin for etcd"
 COMMON_OPTIONS = ("--json", "--timeout", "--tls-ca", "--tls-cert", "--tls-key")
 
 
@@ -159,7 +161,7 @@ def _command_index() -> Iterator[str]:
         (task, ", ".join(f"[`{name}`](#{name})" for name in names))
         for task, names in _index.GROUPS.items()
     ]
-    yield _table(("Task", "Commands"), *rows)
+    yield _table(("Task", "Commands"), *rows, (OF_THE_ETCD_PLUGIN, "[`peers`](#peers)"))
 
 
 def _commands() -> Iterator[str]:
@@ -167,6 +169,9 @@ def _commands() -> Iterator[str]:
         yield f"## {purpose}"
         for name in names:
             yield from _command(name, main.commands[name])
+
+    yield f"## {OF_THE_ETCD_PLUGIN}"
+    yield from _command("peers", find(CliCommand, "peers").factory())
 
 
 def _toml(value: object) -> str:

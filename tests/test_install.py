@@ -184,7 +184,7 @@ def test_released_extras_need_no_index_and_the_wheel_has_every_file(user, tmp_pa
 @pytest.mark.slow
 def test_every_block_of_the_readme_runs_in_its_order(user, tmp_path):
     blocks = re.findall(r"```\w+\n(.*?)```", (ROOT / "README.md").read_text(), re.S)
-    shop, commands, seats, wallet, console = blocks
+    shop, commands, _tested_with_the_peers_guide, seats, wallet, console = blocks
     install, configure, kit, run, put = commands.splitlines()
     (tmp_path / "shop.py").write_text(shop)
     (tmp_path / "seats.py").write_text(seats + HOLD_A_SEAT)
