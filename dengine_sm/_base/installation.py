@@ -31,6 +31,20 @@ def bundled_plugins() -> tuple[str, ...]:
     return ("etcd", "lmdb", "nats", "postgres", "rocksdb", "s3", "sqlite")
 
 
+def missing_binding(plugin: str) -> str:
+    """Say why a bundled plugin does not install on this Python; empty if it does."""
+    is_free_threaded = "t" in sys.abiflags
+    if plugin != "rocksdb" or not (is_free_threaded or sys.version_info[:2] > (3, 14)):
+        return ""
+
+    version = "Python {}.{}".format(*sys.version_info)
+    python = "free-threaded Python" if is_free_threaded else version
+    return (
+        f"RocksDB's binding had no wheel for {python} at this release, so choose another backend, "
+        "such as 'sqlite', or use Python 3.11 to 3.14 with the GIL"
+    )
+
+
 def installed_entry_points(group: str) -> EntryPoints:
     """Return the entry points of a group; read them again only if an installation has changed.
 

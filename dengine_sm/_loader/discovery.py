@@ -24,6 +24,7 @@ from dengine_sm._base.installation import (
     install_command,
     installed_entry_points,
     metadata_path,
+    missing_binding,
 )
 from dengine_sm._base.signatures import signature_of
 from dengine_sm._base.source_lines import raised_at
@@ -246,6 +247,8 @@ def _not_found(kind: type[Plug], name: str, points: Sequence[EntryPoint]) -> Plu
         )
     elif misplaced := _misplaced(name):
         text += misplaced
+    elif obstacle := missing_binding(name):
+        text += f". {obstacle}. There, install it with: {install_command(plugin=name)}"
     elif name in bundled_plugins():
         text += f". Install it with: {install_command(plugin=name)}"
     elif near := difflib.get_close_matches(name, names, 1):

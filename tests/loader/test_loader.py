@@ -383,7 +383,7 @@ def test_a_call_that_hangs_is_named(monkeypatch) -> None:
 
     monkeypatch.setattr(trial_run, "threading", SimpleNamespace(Thread=Thread))
 
-    with pytest.raises(PluginError, match="starting: still busy(?!.*forked)"):
+    with pytest.raises(PluginError, match=r"starting: still busy(?!.*forked)"):
         check_machine("hanging", Hanging, Survives.NOTHING)
     released.set()
     for thread in threads:

@@ -2,6 +2,8 @@ from __future__ import annotations
 
 import random
 import shutil
+import subprocess
+import sys
 from contextlib import closing
 from pathlib import Path
 
@@ -116,3 +118,12 @@ def test_zstd_falls_back_with_a_warning(tmp_path: Path, caplog) -> None:
     module.Database(tmp_path, RocksDBOptions(compression=Compression.ZSTD)).close()
 
     assert "using 'lz4'" in caplog.text
+
+
+@pytest.mark.slow
+def test_a_missing_binding_is_named() -> None:
+    code = "import sys; sys.modules.update(rocksdb=None, rocksdict=None); import dengine_sm_rocksdb"
+
+    errors = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True).stderr
+
+    assert "ModuleNotFoundError: this Python has no binding of RocksDB" in errors

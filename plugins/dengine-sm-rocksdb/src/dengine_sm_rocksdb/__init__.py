@@ -19,10 +19,18 @@ from dengine_sm.plugin_support import old_names
 from dengine_sm.plugins import Backend, hookimpl
 from dengine_sm_rocksdb.options import Compression, RocksDBOptions
 
-if sys.version_info < (3, 13):
-    from dengine_sm_rocksdb.on_python_rocksdb import Cursor, Database
-else:
-    from dengine_sm_rocksdb.on_rocksdict import Cursor, Database
+try:
+    if sys.version_info < (3, 13):
+        from dengine_sm_rocksdb.on_python_rocksdb import Cursor, Database
+    else:
+        from dengine_sm_rocksdb.on_rocksdict import Cursor, Database
+except ModuleNotFoundError as exc:
+    raise ModuleNotFoundError(
+        f"this Python has no binding of RocksDB ({exc}). On Python 3.11 to 3.14 with the GIL, "
+        "install dengine-sm-rocksdb with its dependencies; otherwise choose another backend, such "
+        "as 'sqlite'",
+        name=exc.name,
+    ) from exc
 
 __all__ = ["Compression", "RocksDBEngine", "RocksDBOptions", "RocksDBView", "dengine_sm_backends"]
 
