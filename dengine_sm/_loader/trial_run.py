@@ -6,7 +6,7 @@ import inspect
 import logging
 import shutil
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, closing, suppress
 from contextvars import copy_context
 from hashlib import shake_128
@@ -70,6 +70,7 @@ _NO_DATA = (
     "; the entry had no data, like those that a node writes itself: if entry.data is empty, only "
     "advance last_applied() and return a result (APPLY-5)"
 )
+_BAD_COMMAND = "; return Outcome.REJECTED for a bad command instead of raising (APPLY-5)"
 _FORKED = (
     "; this process was forked, so it does not have the threads that the plugin or its database "
     "may have started in the parent: make no call before the fork"
@@ -146,6 +147,32 @@ def check_checksum(name: str, machine: StateMachine, checksum: bytes, snapshot: 
     if finding := _checksum_finding(machine, checksum, snapshot):
         text = f"the state machine {name!r} breaks the contract: {finding}"
         raise SnapshotCorruptionError(text, path=snapshot)
+
+
+def explain_apply_error(
+    name: str, machine: StateMachine, commands: Sequence[bytes], error: BaseException
+) -> str:
+    """Explain an error of `apply_chunk`, for a machine instance, which has had no trial run.
+
+    `commands` has the data of the entries that may have caused the error.
+    """
+    problem = f"{type(error).__name__}: {error}{raised_at(error)}"
+
+    if _sees_entries(machine):
+        advice = no_data_advice(machine, commands) or _BAD_COMMAND
+        problem = f"apply_chunk: {problem}{advice}"
+
+    return f"the state machine {name!r} breaks the contract: {problem}"
+
+
+def no_data_advice(machine: StateMachine, commands: Sequence[bytes]) -> str:
+    """Return the end of a finding about some entries; empty unless one of them had no data."""
+    return _NO_DATA if _sees_entries(machine) and not all(commands) else ""
+
+
+def _sees_entries(machine: StateMachine) -> bool:
+    """Tell whether the author wrote `apply_chunk`, and not four methods or an engine."""
+    return not (isinstance(machine, Adapter) or _engine_to_check(machine))
 
 
 def _checksum_finding(machine: StateMachine, checksum: Any, snapshot: Path) -> str:
@@ -506,8 +533,7 @@ class _MachineRun(_Run):
             return  # the machine ignores its directory, so its state may be real data
         self.empty_len = length_of(machine)
         self._begin("apply_chunk")
-        # Neither a class with four methods nor an engine gets to see an entry without data.
-        self._advice = "" if isinstance(machine, Adapter) or _engine_to_check(machine) else _NO_DATA
+        self._advice = no_data_advice(machine, [b""])
         format, indices = format_of(machine), []
         for index in (1, _LAST.index):
             entry = Entry(index, _LAST.term, 1000, 1000, b"", format=format)

@@ -60,7 +60,7 @@ from dengine_sm.node._snapshots.schedule import SnapshotSchedule
 from dengine_sm.node._snapshots.snapshotter import Snapshotter
 from dengine_sm.node._state.data_directory import DataDirectory
 from dengine_sm.node._state.defragment import Defragmenter
-from dengine_sm.node._state.failed_command import failed_command
+from dengine_sm.node._state.failed_command import failed_command, failure_text
 from dengine_sm.node._state.machine_manager import MachineManager
 from dengine_sm.node._upgrade import Upgrade
 from dengine_sm.snapshots import SnapshotStore
@@ -377,7 +377,8 @@ class NodeCore:
             self.begin_stop()
 
     def _end_waiting(self) -> None:
-        reason = f"the node stopped ({self.failure})" if self.failure else "the node stopped"
+        cause = f" ({failure_text(self.failure)})" if self.failure else ""
+        reason = f"the node stopped{cause}"
         self.proposer.fail(self.refusal(), reason)
         if self.committer is not None:
             self.committer.fail(self.refusal(), reason)
@@ -387,7 +388,8 @@ class NodeCore:
         """Return the error for a call that arrives while the node does not run."""
         name = self.config.node.name
         if self.failure is not None:
-            return NotRunningError(f"node {name!r} has failed: {self.failure}; nothing changed")
+            cause = failure_text(self.failure)
+            return NotRunningError(f"node {name!r} has failed: {cause}; nothing changed")
         return NotRunningError(f"node {name!r} is not running; nothing changed")
 
     def running(self) -> Capabilities:

@@ -37,6 +37,8 @@ class FailedCommand:
     suggests code for `apply` that rejects exactly this entry by these two values. So this is None
     if the entry is uncertain, or if the machine's `apply` has no access to them.
     """
+    explanation: str = ""
+    """The loader's words for the mistake, if the machine is an instance and had no trial run."""
 
     @classmethod
     def of(
@@ -58,6 +60,10 @@ class FailedCommand:
         """Attach this description to an error; wrapping would hide the type that callers catch."""
         vars(error)[_MARK] = self
 
+        # A start raises the error itself. `add_note` would fail on a frozen dataclass.
+        if self.explanation:
+            vars(error).setdefault("__notes__", []).append(self.explanation)
+
     def repeats(self, other: FailedCommand | None) -> bool:
         """Tell whether an earlier failure had the same cause and entry."""
         if other is None or other.cause != self.cause:
@@ -72,6 +78,12 @@ def failed_command(error: BaseException) -> FailedCommand | None:
     The node logs its own report of a failed command, so the caller need not log the error again.
     """
     return vars(error).get(_MARK)
+
+
+def failure_text(error: BaseException) -> str:
+    """Describe for callers the error that has stopped a node."""
+    failed = failed_command(error)
+    return failed.explanation if failed and failed.explanation else str(error)
 
 
 def locate(

@@ -23,6 +23,7 @@ from dengine_sm._base.threads import in_thread
 from dengine_sm._capabilities import Capabilities, Renewals, engine_of
 from dengine_sm._loader.source import MachineSource as MachineSource  # 0.4.0's plugins import it
 from dengine_sm._loader.source import format_of
+from dengine_sm._loader.trial_run import explain_apply_error, no_data_advice
 from dengine_sm._simple.adapter import apply_timed
 from dengine_sm.contract import ApplyResult, LogId, StateMachine, Survives
 from dengine_sm.entries import EntryBlock
@@ -63,6 +64,8 @@ from dengine_sm.storage._seal_and_scrub import unseal
 from dengine_sm.storage._store import directory_bytes
 
 OVERWRITTEN = "the start of a second machine has changed it, against START-2"
+_OF_THE_HOST = (StorageError, OSError, MemoryError)
+"""The errors of `apply_chunk` that need not be a mistake of the machine's author."""
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -632,6 +635,12 @@ class MachineManager:
             # The node reports the command if it still fails after the rebuild.
             failed.mark(damage := StateDamagedError(text))
             raise damage from error
+
+        if self.source.is_one_instance and not isinstance(error, _OF_THE_HOST):
+            commands = [entries.payloads[index - entries.first_index] for index in failed.suspects]
+            explanation = explain_apply_error(self.source.name, self.target(), commands, error)
+            failed = attrs.evolve(failed, explanation=explanation)
+
         # A full disk is not the command's fault; the node waits for room.
         if not (isinstance(error, StorageError) and is_full_disk(error)):
             failed.mark(error)
@@ -650,6 +659,8 @@ class MachineManager:
         finding = f"{clause}: expected {expected}, observed {observed}"
         text = f"the state machine {self.source.name!r} breaks the contract: {finding}"
         text += f"{defined_at(self.target(), 'apply_chunk')}, for {locate(chunk)[0]}"
+        if self.source.is_one_instance:
+            text += no_data_advice(self.target(), chunk.payloads)
         return ContractViolationError(text, name=self.source.name, findings=[finding])
 
     async def settings_command(self, node: str) -> bytes | None:
