@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 from dengine_sm.conformance._checks import hostile_commands, size_checks, small_methods
 from dengine_sm.conformance._engine import operations, past
 from dengine_sm.conformance._engine.operations import run_on_engine
-from dengine_sm.conformance._faults.full_disk import SIZES, FullDiskOutcome, fill_disk
-from dengine_sm.conformance._harness.skips import not_bound
+from dengine_sm.conformance._faults.full_disk import OWN_TEST, SIZES, FullDiskOutcome, fill_disk
+from dengine_sm.conformance._harness.skips import not_injected
 from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.observers import log_to_observe, matching_ends, observe
 from dengine_sm.conformance._subject.trial import Trial, check
@@ -56,7 +56,11 @@ class ApplyChecks:
 
     @check("APPLY-3", needs=Survives.KILL)
     def test_apply_3_a_failed_chunk_changes_nothing(self, trial: Trial) -> None:
-        """Let writes fail while a chunk is applied, and read the state after."""
+        """Let writes fail while a chunk is applied, and read the state after.
+
+        If the plugin buffers its writes, so that no chunk fails, the clause is not tested. The
+        verdict can still be `passed`.
+        """
         has_failed = False
         for size in SIZES:
             with trial.case(trial.sample(100)) as case:
@@ -70,7 +74,7 @@ class ApplyChecks:
                     for name, value in state_after.items():
                         case.expect_agreement(name, state[name], value)
         if not has_failed:
-            not_bound("apply_chunk() does not fail when no file can grow")
+            not_injected("apply_chunk() does not fail when no file can grow", OWN_TEST)
 
     @check("APPLY-4")
     def test_apply_4_chunks_do_not_matter(self, trial: Trial) -> None:

@@ -12,9 +12,10 @@ from dengine_sm.conformance._checks import size_checks
 from dengine_sm.conformance._engine import faults as engine_faults
 from dengine_sm.conformance._faults import kills
 from dengine_sm.conformance._faults.aimed_kills import aimed_kills
-from dengine_sm.conformance._faults.full_disk import SIZES, FullDiskOutcome, fill_disk
+from dengine_sm.conformance._faults.full_disk import OWN_TEST, SIZES, FullDiskOutcome, fill_disk
 from dengine_sm.conformance._faults.kills import Call, ReturnedCall, flush_beside, with_calls, work
 from dengine_sm.conformance._faults.power_loss import fail_power
+from dengine_sm.conformance._harness.fork_server import ProcessFailedError
 from dengine_sm.conformance._subject.case import Case, Chunks
 from dengine_sm.conformance._subject.driver import Driver, Reads
 from dengine_sm.conformance._subject.example_commands import at_once, in_chunks_of
@@ -223,20 +224,41 @@ def _fill_disks(trial: Trial) -> None:
     entries = [*chain.from_iterable(trial.large_sample(count))]
     large = [entries[: len(entries) // 2], entries[len(entries) // 2 :]]
     short = [(trial.sample(length), size) for length in (100, 8) for size in SIZES]
+
+    failed_calls: list[str] = []
     for chunks, size in [*short, (large, 1.5)]:
-        trial.attempt(partial(_fill_disk, size), chunks)
+        trial.attempt(partial(_fill_disk, size, failed_calls), chunks)
+
+    if not any(failed_calls):
+        trial.partly_tested("a full disk, because no call fails when no file can grow", OWN_TEST)
 
 
-def _fill_disk(size: float, case: Case) -> None:
+def _fill_disk(size: float, failed_calls: list[str], case: Case) -> None:
     process = case.trial.spawn(fill_disk, case.trial.directory(), case.chunks, size)
     failure: FullDiskOutcome = next(process)
+    failed_calls.append(failure.call)
+
     case.history = ["the disk is full", f"{failure.call or 'nothing'} fails"]
     if not failure.is_storage_error:
         case.expect(f"error of {failure.call}()", "StorageError", failure.error)
-    case.history += ["there is room again", "stop()", "start()"]
-    for last, state in process:
-        case.expect_state_at("the state with room again", last, state)
-        _expect_kept(case, failure.durable, last)
+
+    case.history += ["there is room again", next(process)]
+    try:
+        case.history.append(next(process))  # the line after `stop()` shows that it has returned
+    except ProcessFailedError as exc:
+        method = "close" if case.trial.has_engine else "stop"
+        expected = "that it releases everything and returns, even after a failed write"
+        case.add(f"{method}() after a full disk", expected, str(exc), error=exc.error)
+        return
+
+    for step in process:
+        if isinstance(step, str):
+            case.history.append(step)
+        else:
+            last, state = step
+            case.expect_state_at("the state with room again", last, state)
+            _expect_kept(case, failure.durable, last)
+
     case.expect("last_applied() after the rest", case.last_id, last)
 
 

@@ -21,6 +21,9 @@ SIZES = (0, 1.01)
 written, and with 1.01 that file can grow by only a part of a record.
 """
 
+OWN_TEST = "make a write fail in a test of your own"
+"""The remedy for a plugin that the limit does not reach, because it buffers or is on a server."""
+
 Look = tuple[LogId | None, Mapping[str, Any]]
 """A machine's `last_applied()` and the answers of its reads, without those that raise
 `StorageError`; see `Driver.look`.
@@ -54,7 +57,8 @@ def fill_disk(
 
     Yields:
         The `FullDiskOutcome`. Then, without the limit, a `Look` after a new start, and another
-        `Look` after the rest of the log and a restart.
+        `Look` after the rest of the log and a restart. Without the limit, each call of the machine
+        is preceded by its line for the history, so that an error is blamed on the right call.
     """
     driver = subject.open(directory)
     half = (len(chunks) + 1) // 2  # the log may begin with an extra chunk of settings
@@ -65,13 +69,23 @@ def fill_disk(
     resource.setrlimit(resource.RLIMIT_FSIZE, (int(largest * size), most))
     yield _fail(driver, chunks[half:])
     resource.setrlimit(resource.RLIMIT_FSIZE, (most, most))
+
+    yield "stop()"
     driver.stop()
+    yield "start()"
     driver = subject.open(directory)
     yield driver.look()
+
+    yield "apply_chunk(the rest of the log)"
     for chunk in chunks:
         if chunk.first_index > driver.last_applied().index:
             driver.apply(chunk)
-    driver.restart()  # records after a torn record may be unreadable at the next start
+
+    # Records after a torn record may be unreadable at the next start.
+    yield "stop()"
+    driver.stop()
+    yield "start()"
+    driver.start()
     yield driver.look()
 
 

@@ -8,6 +8,7 @@ import pytest
 
 NOT_BOUND = "not bound: "
 NOT_TESTED = "not tested: "
+NOT_INJECTED = "the kit could not inject the fault: "
 TO_TEST = "; to test it, "
 IS_BROKEN = " is broken"
 
@@ -25,3 +26,11 @@ def not_tested(reason: str, remedy: str) -> NoReturn:
         remedy: what the author must do, in the imperative: "install strace".
     """
     pytest.skip(NOT_TESTED + reason + TO_TEST + remedy)
+
+
+def not_injected(reason: str, remedy: str) -> NoReturn:
+    """Skip the running check as not tested, because the plugin never met the kit's fault.
+
+    The verdict can still be `passed`, since the author can supply nothing that would help the kit.
+    """
+    not_tested(NOT_INJECTED + reason, remedy)

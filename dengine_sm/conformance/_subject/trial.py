@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from hypothesis.errors import Flaky
 from hypothesis.strategies import SearchStrategy
 
-from dengine_sm._base.signatures import offered
+from dengine_sm._base.signatures import attribute, offered
 from dengine_sm._loader.load import survival_text
 from dengine_sm.conformance._commands.times import GAPS_MS
 from dengine_sm.conformance._commands.variations import varied
@@ -44,12 +44,22 @@ from dengine_sm.conformance._subject.source import clause_of_hang, source_of
 from dengine_sm.conformance._subject.subject import Subject, engine_of
 from dengine_sm.conformance.workload import Workload
 from dengine_sm.contract import SupportsEvaluation, SupportsSettings, Survives, destroy_method
-from dengine_sm.kv import Configure, KeyValueStateMachine, Limits, MemoryEngine, decode_command
+from dengine_sm.kv import (
+    Configure,
+    Engine,
+    KeyValueStateMachine,
+    Limits,
+    MemoryEngine,
+    decode_command,
+)
 
 T = TypeVar("T")
 _Run = Callable[[Case], None]
 
 LOAD_REMEDY = "put the class at module level, and let the fixture ask for no other fixtures"
+
+_NEED_A_FLUSH = ("CRASH-1", "CRASH-2", "CRASH-3")
+"""The clauses whose checks expect flushed writes to survive."""
 
 MOST_FINDINGS = 10
 _SMALL_BYTES = 4096
@@ -160,6 +170,22 @@ class Trial(BaseTrial):
         # The commands of a `Machine` may have any name.
         own = "" if "unstarted" in vars(self) and self.logs_effects else clause_of_hang(hang)
         return attrs.evolve(hang, history=self.cases[-1].lines() if self.cases else (), clause=own)
+
+    def _judge(self, clause: str) -> None:
+        has_wrong_state = any(not finding.error for finding in self.findings.values())
+        if has_wrong_state and (self.clause or clause) in _NEED_A_FLUSH:
+            self._warn_of_missing_flush()
+
+        super()._judge(clause)
+
+    def _warn_of_missing_flush(self) -> None:
+        engine = type(engine_of(vars(self).get("unstarted")))
+
+        if attribute(engine, "flush") is Engine.flush:
+            self.warn(
+                f"{engine.__name__} has no flush() of its own, so each flush() did nothing",
+                "if its database buffers writes, add one that makes them survive this crash",
+            )
 
     def _located(self, finding: Finding, clause: str) -> Finding:
         machine = vars(self).get("unstarted")  # its constructor may be the call that hangs

@@ -1,0 +1,68 @@
+"""The kit names the usual mistakes of an engine that buffers, and the faults that it escapes."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from conformance.buffering import Buffers, FlushesNothing, HasNoFlush, RepeatsItsErrorInClose
+from conformance.command_lines import run
+from conformance.engines import DictEngine, subject_of
+from conformance.trials import ShortTrial, after
+
+from dengine_sm.conformance._checks.crash import _fill_disks
+from dengine_sm.conformance._suite import CHECKS
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def failure_of(tmp_path, fork_server):
+    def check(engine, clause):
+        with pytest.raises(pytest.fail.Exception) as raised:
+            CHECKS[clause](None, ShortTrial(subject_of(engine), tmp_path, fork_server))
+
+        return str(raised.value)
+
+    return check
+
+
+@pytest.mark.parametrize("clause", ["CRASH-1", "CRASH-2"])
+def test_a_missing_flush_is_named(failure_of, clause):
+    assert "HasNoFlush has no flush() of its own" in failure_of(HasNoFlush, clause)
+
+
+def test_a_wrong_flush_is_not_called_missing(failure_of):
+    assert "has no flush()" not in failure_of(FlushesNothing, "CRASH-2")
+
+
+def test_a_close_that_raises_after_a_failed_write_is_named(failure_of):
+    text = failure_of(RepeatsItsErrorInClose, "CRASH-4")
+
+    assert "\n  close() after a full disk\n" in text
+    assert "buffering.py:" in text
+    assert "start" not in text.partition("\n\n")[2]
+
+
+@pytest.mark.parametrize(
+    ("engine", "expected"),
+    [(Buffers, []), (DictEngine, ["a full disk, because no call fails when no file can grow"])],
+)
+def test_a_full_disk_that_no_call_meets_is_not_tested(engine, expected, tmp_path, fork_server):
+    _, left_out = after(_fill_disks, subject_of(engine), tmp_path, server=fork_server)
+
+    assert expected == left_out
+
+
+def test_a_chunk_that_cannot_be_made_to_fail_is_not_tested_on_rocksdb(tmp_path):
+    options = "--profile quick --json report.json --report page.html -- -k apply_3"
+
+    output = run(f"dengine-sm conformance rocksdb {options}", tmp_path).stdout
+
+    assert "a failed chunk changes nothing ... not tested" in output
+    assert "not tested  APPLY-3: the kit could not inject the fault" in output
+    assert '<div class="outcome">not tested</div>' in (tmp_path / "page.html").read_text()
+
+    (clause,) = json.loads((tmp_path / "report.json").read_text())["clauses"]
+    assert clause["outcome"] == "not bound"  # with "skipped", the verdict would be `incomplete`
+    assert "apply_chunk() does not fail" in clause["not_tested"][0]["what"]
