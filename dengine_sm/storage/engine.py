@@ -35,13 +35,16 @@ class View(Reader, Protocol):
     while it is open. Its memory grows with those rows:
 
     1. Guard the database and a set of open views with one `threading.Lock`, also in `Engine.get`.
-       `Engine.view` adds a view with an empty dict, `old`, and `View.close` removes it.
+       `Engine.view` adds a view with an empty `sortedcontainers.SortedDict`, `old`, and
+       `View.close` removes it. With a plain dict, a scan would take quadratic time.
     2. `Engine.write` holds the lock throughout. Before it changes a key, it calls
        `old.setdefault(key, value)` for each open view, with the stored value or `None`.
     3. `View.get` looks in `old` first, and then in the database.
     4. `View.scan` reads one page under the lock, and overlays the keys of `old` in that page's
-       range; the last page reaches to `stop`. It releases the lock, and yields the rows in order,
-       except those with `None`.
+       range, which `old.irange` finds; the last page reaches to `stop`. It releases the lock, and
+       yields the rows in order, except those with `None`.
+
+    `examples/dengine-sm-sled` follows this recipe.
     """
 
     @abstractmethod
@@ -106,7 +109,8 @@ class Engine(Reader, Protocol):
     def close(self) -> None:
         """Release everything; nothing reads, and views are closed.
 
-        An engine that survives a power failure also does what `flush` does. `open` may follow.
+        It also does what `flush` does. After a failed write or flush it must still succeed, even if
+        the database repeats that error; the node replays what was not flushed. `open` may follow.
         """
         ...
 
@@ -126,18 +130,21 @@ class Engine(Reader, Protocol):
     def write(self, rows: Mapping[bytes, bytes | None]) -> None:
         """Set rows, or delete those with None: all or nothing, for readers and after a kill.
 
-        One thread at a time. Need not be durable before `flush`. If it raises, all reads still
-        agree with each other, also after `close` and `open`: fill a cache after the commit.
+        One thread at a time. The rows may wait in a buffer, if `flush` writes that out. If it
+        raises, all reads still agree with each other, also after `close` and `open`: fill a cache
+        after the commit.
         """
         ...
 
     def flush(self) -> None:
-        """Make everything written durable; may run beside a write.
+        """Make all earlier writes survive the declared crash; may run beside a write.
 
-        Only for engines that survive a power failure. The node syncs the files of the others
-        after `close`. A storage that syncs only with a write may delete the empty key for that.
-        Directory entries count too: LevelDB, for example, needs a sync of its directory after it
-        opens.
+        With `Survives.KILL`, it is needed if the database buffers writes in the process. It has to
+        pass them to the operating system, and the node syncs the files after `close`.
+
+        With `Survives.POWER_LOSS`, it has to sync them too. A storage that syncs only with a write
+        may delete the empty key for that. Directory entries count too: LevelDB, for example, needs
+        a sync of its directory after it opens.
         """
 
 
