@@ -20,11 +20,18 @@ from benchmarks.measure import command_line, in_new_process, peak_mib, report
 from dengine_sm import Node, NodeBuilder, NodeConfig
 from dengine_sm.config import NodeSection, StateMachineSection
 from dengine_sm.kv import Put, encode_command
+from dengine_sm.plugins import Backend, installed
 
 _KEYS, _BATCH, _VALUE_BYTES = 300_000, 1000, 256
-_BACKENDS = ("file", "rocksdb", "lmdb", "sqlite")
+_BACKENDS = ("file", "rocksdb", "lmdb", "sqlite", "sled")
 
 Cells = dict[str, str]
+
+
+def installed_backends() -> list[str]:
+    """Return those backends of the tables that are installed, since `sled` needs Rust."""
+    names = {one.name for one in installed(Backend)}
+    return [name for name in _BACKENDS if name in names]
 
 
 def _random_put(number: int) -> bytes:
@@ -71,9 +78,9 @@ def _measure(step: Callable[..., Coroutine[Any, Any, Cells]], *arguments: object
     return asyncio.run(step(*arguments))
 
 
-def run(directory: Path, keys: int = _KEYS, backends: Sequence[str] = _BACKENDS) -> None:
+def run(directory: Path, keys: int = _KEYS, backends: Sequence[str] = ()) -> None:
     """Print a row for each backend."""
-    for backend in backends:
+    for backend in backends or installed_backends():
         cells: Cells = {}
         with tempfile.TemporaryDirectory(dir=directory) as data:
             for step in _load, _start:
@@ -84,6 +91,6 @@ def run(directory: Path, keys: int = _KEYS, backends: Sequence[str] = _BACKENDS)
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(prog="python -m benchmarks.large", description=__doc__)
     parser.add_argument("--keys", type=int, default=_KEYS)
-    parser.add_argument("--backends", nargs="+", default=_BACKENDS)
+    parser.add_argument("--backends", nargs="+", default=())
     with command_line(parser) as (scratch, asked):
         run(scratch, asked.keys, asked.backends)
