@@ -68,6 +68,7 @@ nav:
       - plugins/change-a-state-machine.md
       - plugins/run-in-production.md
       - plugins/twenty-methods.md
+      - plugins/coming-from-d-engine.md
       - plugins/test-a-plugin.md
       - plugins/logs-and-backup-targets.md
   - Applications:

@@ -1,0 +1,64 @@
+"""The counterparts of d-engine's guide run, and the pages show all methods of their protocols."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import sys
+from pathlib import Path
+
+import pytest
+from support.shell import Shell
+
+from dengine_sm import BaseStateMachine, StateMachine
+from dengine_sm.kv import Engine, View
+
+ROOT = Path(__file__).parents[2]
+GUIDES = ROOT / "docs/plugins"
+PAGE = (GUIDES / "coming-from-d-engine.md").read_text()
+PROGRAMS = Path(sys.executable).parent
+
+
+def methods_of(cls: type) -> set[str]:
+    """Return the names of the public methods, with `async` before that of a coroutine."""
+    return {
+        f"async {name}" if inspect.iscoroutinefunction(method) else name
+        for name, method in inspect.getmembers(cls, inspect.isfunction)
+        if not name.startswith("_")
+    }
+
+
+@pytest.mark.slow
+def test_the_code_of_the_page_runs(tmp_path):
+    total = re.findall(r"```python\n(.*?)```", (GUIDES / "twenty-methods.md").read_text(), re.S)[0]
+    blocks = re.findall(r"```py\n(.*?)```", PAGE, re.S)
+    (tmp_path / "total.py").write_text("\n".join([total, *blocks]))
+    shell = Shell(tmp_path, PROGRAMS)
+
+    assert "2 passed" in shell.run("pytest -p no:asyncio -W error total.py")
+    assert shell.run("python -W error total.py") == "b'5'"
+
+
+def test_the_page_shows_who_writes_each_method():
+    table = PAGE.partition("## The methods")[2].partition("\n## ")[0]
+    columns = zip(*re.findall(r"(?m)^\|.*\|(.*)\|(.*)\|$", table), strict=True)
+
+    written, inherited = ({*re.findall("`(.*?)`", "".join(column))} for column in columns)
+
+    assert written == methods_of(StateMachine) - methods_of(BaseStateMachine)
+    assert written | inherited == methods_of(StateMachine)
+
+
+def test_the_guide_on_engines_shows_each_method():
+    expected = methods_of(Engine) | {f"View.{name}" for name in methods_of(View)}
+
+    shown = re.findall(r"(?m)^\| `([\w.]+)\(", (GUIDES / "write-an-engine.md").read_text())
+
+    assert expected == {*shown} - {"__init__"}
+
+
+@pytest.mark.slow
+def test_the_benchmark_prints_a_row_for_each_backend():
+    output = Shell(ROOT, PROGRAMS).run("python -m benchmarks.chunk --entries 10")
+
+    assert {"file", "sqlite"} <= {*re.findall(r"\[chunk\] `(\w+)` \| Entries: [\d,]+/s", output)}
