@@ -91,6 +91,7 @@ nav:
       - operate/back-up.md
       - operate/history.md
       - operate/cluster.md
+      - operate/peers.md
       - operate/partitions.md
   - Background:
       - guarantees.md
