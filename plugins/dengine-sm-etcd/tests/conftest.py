@@ -10,6 +10,7 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parent))  # pytest's importlib mode does not
 from etcd_machinery import members
+from support.peers import local_peers
 
 _PREFIXES = itertools.count()
 
@@ -25,3 +26,10 @@ def etcd(three_members):
     """Three members, with a prefix of its own for each test."""
     three_members.prefix = f"/log-{next(_PREFIXES)}/"
     return three_members
+
+
+@pytest.fixture
+def peers(tmp_path):
+    """Three hosts of the log `peers`, before their `init`."""
+    with local_peers(tmp_path) as hosts:
+        yield hosts

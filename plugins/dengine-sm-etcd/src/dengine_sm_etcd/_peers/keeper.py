@@ -15,7 +15,7 @@ import signal
 import socket
 import sys
 import time
-from contextlib import closing, suppress
+from contextlib import closing
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
 
@@ -47,7 +47,6 @@ class _Keeper:
     """
 
     def __init__(self, options: PeersLogOptions, digest: str | None) -> None:
-        os.umask(0o077)
         self.directory = owned_directory(options)
         self._options = on_this_host(options)
         self._digest = digest
@@ -81,6 +80,7 @@ class _Keeper:
 
     def run(self, handler: logging.Handler) -> None:
         """Run until it is time to stop, and log to `handler`."""
+        os.umask(0o077)
         logging.raiseExceptions = False  # a full disk must not flood standard error
         handler.setFormatter(logging.Formatter(_LOG_FORMAT))
         _log_to(logger, handler)
@@ -173,8 +173,7 @@ def _run_for_workers(options: PeersLogOptions, digest: str) -> None:
     try:
         keeper.run(_rotating(keeper.directory.path / "keeper.log"))
     except Exception:
-        with suppress(OSError):
-            logger.exception("the keeper has failed")
+        logger.exception("the keeper has failed")
 
 
 if __name__ == "__main__":

@@ -308,3 +308,4 @@ class OwnMember:
                 if voting := await cluster.voting(members, _HANDOVER_S / 3):
                     request = pb.MoveLeaderRequest(targetID=members[voting[0]].id)
                     await cluster.call(self._host, request)
+                    logger.info("%s has handed its leadership to %s", self._host, voting[0])

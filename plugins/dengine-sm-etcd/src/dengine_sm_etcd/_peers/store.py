@@ -51,8 +51,11 @@ class PeersStore(EtcdStore):
         """The result of the latest survey."""
         self._warning = ""
 
+    def _client_addresses(self) -> list[str]:
+        return [route_to(host, self._peers) for host in self._peers.hosts]
+
     def _new_endpoints(self) -> list[Endpoint]:
-        addresses = [route_to(host, self._peers) for host in self._peers.hosts]
+        addresses = self._client_addresses()
         return [_PeerEndpoint(one, self._options, self._secret.context) for one in addresses]
 
     async def open(self, identity: str) -> Identity:
