@@ -19,7 +19,7 @@ from dengine_sm import Machine, NodeBuilder, NodeConfig, command, connect
 from dengine_sm.config import LogSection
 from dengine_sm.errors import DEngineError
 from dengine_sm.etcd.messages import pb
-from dengine_sm.kv import Put
+from dengine_sm.kv import Put, encode_command
 from dengine_sm.plugin_support import log_options
 from dengine_sm.rpc import RpcError
 
@@ -269,7 +269,7 @@ async def fill(cluster, host, keys):
 
 async def outcome_of_put(node):
     try:
-        await node.propose(Put(b"key", bytes(1 << 20)))
+        await node.propose(encode_command(Put(b"key", b"value")))
     except DEngineError as exc:
         return str(exc)
     return "stored"
