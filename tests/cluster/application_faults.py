@@ -75,6 +75,8 @@ async def use_registers(node, target, seen, rng, told, kinds):
             except ClientError as exc:
                 may_have_happened &= not exc.outcome_known
                 seen.unknown += kind != "read" and not exc.outcome_known
+            except ProposalOutcomeUnknown:  # no session was opened, so the command was not sent
+                may_have_happened = False
             finally:  # also at the end: others may have read what this has written
                 if may_have_happened:
                     seen.history.append(attrs.evolve(operation, value=new))
@@ -197,4 +199,5 @@ async def run(cluster, wrong, figures):
 
 
 if __name__ == "__main__":
-    main(__doc__, run, ["file", "sqlite", "rocksdb" if find_spec("dengine_sm_rocksdb") else "file"])
+    backends = ["file", "sqlite", "rocksdb" if find_spec("dengine_sm_rocksdb") else "file"]
+    main(__doc__, run, backends, keepers="nodes")

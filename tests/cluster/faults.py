@@ -16,6 +16,7 @@ import tempfile
 import time
 from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 import attrs
@@ -49,7 +50,12 @@ NODES = range(3)
 _NO_SERVERS = re.compile("cannot (open|find|announce|read which|download) |no server delivers")
 
 
-def _servers_of(log):
+def _servers_of(given, nodes):
+    log = given.log
+    if log == "peers":
+        from peers_servers import PeersServers
+
+        return partial(PeersServers, nodes=nodes if given.keepers == "nodes" else None)
     if log == "etcd":
         from etcd_servers import EtcdServers
 
@@ -245,7 +251,7 @@ class Cluster:
     def __init__(self, directory, port, given):
         self.directory, self.given, self.rng = directory, given, random.Random(given.seed)
         self.network, self.nodes = Network(), Nodes(directory, port)
-        self.servers = _servers_of(given.log)(directory, port, self.network, self.new_rng())
+        self.servers = _servers_of(given, self.nodes)(directory, port, self.network, self.new_rng())
         self.seen, self.counts = Seen(given.pause), Counter()
         self.server_fault = asyncio.Lock()
         """Held while the servers are broken."""
@@ -262,8 +268,18 @@ class Cluster:
     def new_rng(self):
         return random.Random(self.rng.random())
 
-    def _log(self, ports):
-        return LogSection(self.given.log, self.servers.options(ports) | {"timeout_s": 15.0})
+    async def _log(self, node=None):
+        """Return the log of a node, whose links can be cut, or that of the observer."""
+        servers = self.servers
+        if self.given.log == "peers":  # all hosts need the same list, so they share their links
+            options = servers.options_of(node)
+        elif node is None:
+            options = servers.options(servers.ports)
+        else:
+            ends = zip(servers.names, servers.ports, strict=True)
+            ports = [await self.network.link(f"node-{node}", name, port) for name, port in ends]
+            options = servers.options(ports)
+        return LogSection(self.given.log, options | {"timeout_s": 15.0})
 
     @asynccontextmanager
     async def running(self):
@@ -274,11 +290,7 @@ class Cluster:
                 await stack.enter_async_context(self.servers.running())
             stack.callback(self.nodes.kill_all)
             for number, backend in enumerate(self.given.backends):
-                ports = [
-                    await self.network.link(f"node-{number}", name, port)
-                    for name, port in zip(self.servers.names, self.servers.ports, strict=True)
-                ]
-                self.nodes.configure(number, backend, self._log(ports))
+                self.nodes.configure(number, backend, await self._log(number))
                 self.nodes.start(number)
             self._group = await stack.enter_async_context(asyncio.TaskGroup())
             self.add_helper(self.nodes.restart_ended())
@@ -301,7 +313,8 @@ class Cluster:
         if unknown := {*self.given.faults} - kinds:
             raise ValueError(f"no faults named {sorted(unknown)}; expected {sorted(kinds)}")
         await self.seen.until_written()
-        plug, log = find(LogBackend, self.given.log), self._log(self.servers.ports)
+        plug = find(LogBackend, self.given.log)
+        log = await self._log()
         options = structure_options(plug, log.options)
         self._observer = Observer(plug.factory(self.directory / "observer", options).store)
         self.add_helper(self._observer.follow())
@@ -310,6 +323,8 @@ class Cluster:
             group.create_task(self._inject(self.servers.faults, self.server_fault, self.new_rng()))
             group.create_task(self._inject(self.node_faults, asyncio.Lock(), self.new_rng()))
         await self.seen.until_written(writes=5)
+        if self.given.log == "peers":
+            await self.servers.until_all_vote()
 
     async def _inject(self, faults, lock, rng):
         """Inject each kind once, in random order, and again until the time is over."""
@@ -410,12 +425,13 @@ class Cluster:
         }
 
 
-def _parse(description, backends):
+def _parse(description, backends, keepers):
     parser = argparse.ArgumentParser(
         description=description, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("--log", choices=["etcd", "nats", "postgres"], required=True)
+    add("--log", choices=["etcd", "nats", "peers", "postgres"], required=True)
+    add("--keepers", choices=["member", "nodes"], default=keepers, help="what starts them on peers")
     add("--seconds", type=float, default=900, help="for how long new faults begin")
     add("--seed", type=int, default=random.randrange(1000), help="of the faults and the clients")
     add("--json", action="store_true", help="print the report as JSON")
@@ -438,13 +454,16 @@ def _print(report):
         print(f"{name.replace('_', ' ')}: {value}")
 
 
-def main(description, run, backends):
+def main(description, run, backends, keepers):
     """Run a workload, report, and keep the directory if anything is wrong.
 
     Args:
         run: takes a `Cluster`, and two dicts to fill: what is wrong, and its own figures.
     """
-    given, wrong, figures = _parse(description, backends), {}, {}
+    given = _parse(description, backends, keepers)
+    wrong = {}
+    figures = {}
+
     directory = Path(tempfile.mkdtemp(prefix=f"faults-{given.log}-"))
     directory.chmod(0o711)  # root runs PostgreSQL as another user
     print(f"seed {given.seed}, in {directory}", file=sys.stderr, flush=True)

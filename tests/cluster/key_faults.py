@@ -99,4 +99,4 @@ async def run(cluster, wrong, figures):
 
 
 if __name__ == "__main__":
-    main(__doc__, run, ["file"] * 3)
+    main(__doc__, run, ["file"] * 3, keepers="member")
