@@ -71,7 +71,13 @@ def start_nats(directory):
     return f"nats://{servers.replace('nats://', '')}?monitoring={monitoring}"
 
 
-LOGS = {"postgres": start_postgres, "etcd": start_etcd, "nats": start_nats}
+def start_peers(directory):
+    from support.peers import Peers
+
+    return Peers(directory, _PORT, name=SERVERS).found().url()
+
+
+LOGS = {"postgres": start_postgres, "etcd": start_etcd, "nats": start_nats, "peers": start_peers}
 
 
 class Service:

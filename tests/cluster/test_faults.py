@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from cluster.linearizability import Operation, first_contradiction
+from cluster.small_disks import why_unavailable
 from support.effort import EFFORT
 from support.logs import skip_without_servers
 
@@ -18,19 +19,15 @@ FAULTS = {
     ("application", "nats"): "partition-servers kill-node-in-turn",
     ("key", "postgres"): "promote-beside-primary promote-after-kill freeze-node partition-node",
     ("application", "postgres"): "promote-after-kill kill-node partition-node wipe-node",
+    ("key", "peers"): "kill-etcd cut-to-host wipe-wal kill-node",
+    ("application", "peers"): "kill-leader freeze-etcd cut-from-host wipe-disk",
 }
-REPEATS = ("key", "nats"), ("application", "postgres")
-"""The other runs have each log, both workloads, and the faults of these."""
+REPEATS = ("key", "nats"), ("application", "postgres"), ("key", "peers")
+"""The other runs have each log, both workloads, and faults like those of these."""
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("workload", "log"),
-    [pytest.param(*one, marks=[pytest.mark.exhaustive] * (one in REPEATS)) for one in FAULTS],
-)
-def test_what_clients_are_told_holds_while_things_fail(workload, log):
+def run_faults(workload, log, kinds):
     skip_without_servers(log)
-    kinds = FAULTS[workload, log].split()
     command = [sys.executable, Path(__file__).with_name(f"{workload}_faults.py"), "--log", log]
     command += ["--seconds", "0", "--seed", "1", "--json", "--faults", *kinds]
     command += ["--pause", "0.2" if EFFORT == 1 else "0.05"]
@@ -39,6 +36,23 @@ def test_what_clients_are_told_holds_while_things_fail(workload, log):
 
     assert finished.returncode == 0, finished.stdout + finished.stderr
     assert dict.fromkeys(kinds, 1) == json.loads(finished.stdout)["faults"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("workload", "log"),
+    [pytest.param(*one, marks=[pytest.mark.exhaustive] * (one in REPEATS)) for one in FAULTS],
+)
+def test_what_clients_are_told_holds_while_things_fail(workload, log):
+    run_faults(workload, log, FAULTS[workload, log].split())
+
+
+@pytest.mark.slow
+def test_a_full_disk_of_a_peer_loses_nothing_and_heals_when_it_has_space():
+    if reason := why_unavailable():
+        pytest.skip(reason)
+
+    run_faults("key", "peers", ["fill-disk"])
 
 
 def write(value, call, *returned):

@@ -13,7 +13,7 @@ from cluster.namespaces import ISOLATED, why_unavailable
 from support.effort import EFFORT
 from support.logs import skip_without_servers
 
-LOGS = ["postgres"] if EFFORT == 1 else ["postgres", "etcd", "nats"]
+LOGS = ["postgres"] if EFFORT == 1 else ["postgres", "etcd", "nats", "peers"]
 """The kit's check of STORE-12 also cuts each log's connections, with a proxy."""
 RECOVERY_S = 30
 """Tells a node that reconnects from one that waits for TCP, also on a busy computer.

@@ -80,6 +80,10 @@ PLACES = [
 
 
 def skip_without_servers(log):
+    if log == "peers":
+        pytest.importorskip("cryptography")
+        log = "etcd"
+
     plugin = pytest.importorskip(f"dengine_sm_{log}._local")
     if log != "nats":
         try:
