@@ -11,9 +11,10 @@ A host is a process that calls the dict of `custom_machine.py` through `connect`
   It kills the leader's host, with its application. A rolling restart stops and starts the
   application and the keeper of one host after the other, and waits until all vote.
 - `idle` measures the keepers and their members while the applications make no calls.
-- `growth` overwrites 100 keys with values of 32 KiB, and compares the peaks of the first tenth
-  with those of the whole run. That tenth has to reach the steady state: nodes trim the log after
-  64 MiB, etcd's WAL has files of 64 MB, and a member keeps up to 6,000 entries in memory.
+- `growth` has one application, which overwrites 100 keys with values of 12 KiB. It compares the
+  peaks of the first tenth with those of the whole run. That tenth has to reach the steady state:
+  nodes trim the log after 64 MiB, etcd's WAL has files of 64 MB, and a member keeps up to 6,000
+  entries in memory.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ import signal
 import statistics
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from multiprocessing.connection import Connection as Pipe
@@ -59,7 +60,7 @@ _SETTLE_S = 3.0
 _IDLE_S = 20.0
 _BASE_WRITES = 6000
 _LARGE_KEYS = 100
-_LARGE_BYTES = 32 << 10
+_LARGE_BYTES = 12 << 10
 _MIB = 1 << 20
 
 _S = TypeVar("_S", bound=Servers)
@@ -77,11 +78,9 @@ def _running(side: type[_S], root: Path) -> Iterator[tuple[_S, Path]]:
 
 
 @contextmanager
-def _with_hosts(
-    side: type[_S], root: Path, serve: Callable[..., None], *arguments: object
-) -> Iterator[tuple[_S, list[Pipe]]]:
+def _with_hosts(side: type[_S], root: Path) -> Iterator[tuple[_S, list[Pipe]]]:
     with _running(side, root) as (servers, folder):
-        calls = [(folder / f"host-{at}", serve, servers.url(at), *arguments) for at in HOSTS]
+        calls = [(folder / f"host-{at}", serve_ours, servers.url(at), KEYS) for at in HOSTS]
         with processes(calls) as pipes:
             yield servers, pipes
 
@@ -89,7 +88,7 @@ def _with_hosts(
 def _compare_rates(root: Path, rounds: int) -> None:
     def turn(side: type[Servers]) -> dict[int, float]:
         rates = {}
-        with _with_hosts(side, root, serve_ours, KEYS) as (_, pipes):
+        with _with_hosts(side, root) as (_, pipes):
             for callers in _CALLERS:
                 ask(pipes, [(callers, _ROUND_S / 4)] * len(pipes))
                 rates[callers] = ask(pipes, [(callers, _ROUND_S)] * len(pipes))
@@ -222,7 +221,7 @@ def _report_idle(root: Path) -> None:
     def cpu_s(one: psutil.Process) -> float:
         return sum(one.cpu_times()[:2])
 
-    with _with_hosts(Keepers, root, serve_ours, KEYS) as (servers, _):
+    with _with_hosts(Keepers, root) as (servers, _):
         keepers = [psutil.Process(one.pid) for one in servers.processes.values()]
         members = [one.children()[0] for one in keepers]
 
@@ -271,12 +270,15 @@ def _report_growth(root: Path, base_writes: int) -> None:
     disk = []
     memory = []
     peaks = []
-    with _with_hosts(Keepers, root, _serve_large_writes) as (servers, [writer, *_]):
+    with (
+        _running(Keepers, root) as (servers, folder),
+        process(folder / "host", _serve_large_writes, servers.url(0)) as writer,
+    ):
         for writes in (base_writes, 9 * base_writes):
             writer.send(writes)
             is_done = False
             while not is_done:
-                is_done = writer.poll(0.5)
+                is_done = writer.poll(1)
                 disk += map(_disk_mib, servers.data)
                 memory += [_private_mib(one.pid) for one in servers.processes.values()]
             writer.recv()
