@@ -30,11 +30,13 @@ class _Handler:
     def __init__(self, number: signal.Signals) -> None:
         self.earlier = signal.getsignal(number)
         self.endings: list[BaseException] = []
+        self.has_raised = False
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         if callable(self.earlier):
             self.earlier(number, frame)
-        if self.endings:
+        if self.endings and not self.has_raised:  # a second signal must not interrupt the stop
+            self.has_raised = True
             raise self.endings[0]
 
 
@@ -50,6 +52,11 @@ def _raising(number: signal.Signals, ending: BaseException) -> Iterator[None]:
     handler.endings.append(ending)
     try:
         yield
+    except Exception:
+        # Under gevent, the handler may have raised in the node's greenlet, and so closed the node.
+        if handler.has_raised:
+            raise ending from None
+        raise
     finally:
         handler.endings.remove(ending)
         is_installed = signal.getsignal(number) is handler
