@@ -175,6 +175,33 @@ def test_damaged_files_are_refused_and_kept(peers):
     peers.remove(2)
 
 
+def test_a_directory_that_a_leader_has_found_outdated_stays_refused(peers):
+    peers.found()
+
+    def restore_a_follower():  # only a leader that has seen the later writes can notice
+        rows = peers.until_voting()
+        number = next(one for one in rows if rows[one]["state"] == "follower")
+        peers.kill(number)
+        shutil.copytree(peers.data(number), peers.root / "copy")
+        peers.start(number)
+        sell(peers.url())
+        peers.until_voting()
+
+        peers.kill(number)
+        shutil.rmtree(peers.data(number))
+        (peers.root / "copy").rename(peers.data(number))
+        peers.start(number)
+        until(lambda: any(one in peers.output(number) for one in ("an old copy", "member votes")))
+        return "an old copy" in peers.output(number) and [number]
+
+    [number] = until(restore_a_follower)
+    peers.kill(0, 1, 2)
+    peers.start(number)
+
+    peers.until_printed(number, "an old copy")
+    assert peers.etcd(number) is None
+
+
 def test_a_survivor_is_salvaged_into_a_new_cluster(peers):
     assert sell(peers.found().url()) == 1
     peers.until_voting()  # so the survivor has applied that
@@ -241,7 +268,7 @@ def test_three_rolling_restarts_change_the_secret(peers):
         assert sell(peers.url()) == count
 
     peers.secret.write_text(old)
-    with pytest.raises(DEngineError, match="it has another secret"):
+    with pytest.raises(DEngineError, match="with another secret"):
         sell(peers.url())
 
 
@@ -254,6 +281,14 @@ def test_rolling_restarts_upgrade_etcd(peers):
         minor = record_of(peers, 0).etcd_minor
         roll(peers, PATH=folder)
         assert (sell(peers.url()), record_of(peers, 0).etcd_minor) == (count, minor + 1)
+
+        if count == 2:
+            peers.stop(0)
+            peers.start(0)
+            peers.until_problem(0, f"install 3.{minor + 1} again")
+            peers.stop(0)
+            peers.start(0, PATH=folder)
+            peers.until_voting()
 
 
 async def fill(cluster, host, keys):

@@ -100,7 +100,7 @@ class World:
             case Store(changed):
                 self.store(changed)
             case Step.RENEW:
-                self.store(attrs.evolve(record, has_run=False, disk_id=next(self.ids)))
+                self.store(record.renewed())
             case Step.PREPARE:
                 self.wals[host] = Wal(f"founder {host}")
             case Step.JOIN if self.has_majority():
@@ -208,6 +208,12 @@ def test_learning_of_a_cluster_uses_up_the_init():
     view = view_of(greeting_of(record_of("c", founders=FOUNDERS), HOSTS), init=SECRET)
 
     assert decide(view) == Store(record_of("a", founders=FOUNDERS))
+
+
+def test_a_copy_from_before_the_founding_gets_a_new_id():
+    told = greeting_of(record_of("c", founders=FOUNDERS | {"a": "a"}), HOSTS)
+
+    assert decide(view_of(told, init=SECRET)) is Step.RENEW
 
 
 @pytest.mark.parametrize(

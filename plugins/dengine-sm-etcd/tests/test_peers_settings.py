@@ -1,6 +1,7 @@
 """The URL, the secret, `init`, the greeting, and what a host refuses before it starts a member."""
 
 import asyncio
+import fcntl
 import json
 import os
 import re
@@ -138,7 +139,7 @@ def test_init_writes_private_files_and_overwrites_nothing(peers):
     printed = peers.init().output
 
     secret = peers.secret.read_text()
-    assert f"Copy {peers.secret} to {peers.host(1)} and {peers.host(2)}" in printed
+    assert f"Copy {peers.secret} to 127.0.0.1 and 127.0.0.1" in printed
     assert secret.strip() not in printed
     modes = {stat.S_IMODE(one.stat().st_mode) for one in (peers.secret, peers.data(0) / "PEERS")}
     assert modes == {0o600}
@@ -159,7 +160,9 @@ def keep_member(url):
 def test_a_host_is_told_which_setting_is_wrong(peers):
     peers.init()
     client, data = peers.url(), peers.data(0)
+    (peers.data(1) / "etcd/notes").mkdir(parents=True)
     wrong = {
+        peers.url(1): "is not of this log",
         f"{client}&data={data}": "choose one in the URL, as with me=",
         f"{client}&data={data}&me={peers.host(1)}": f"is the directory of {peers.host(0)}",
         f"{client}&data={data}/typo": "is not an existing directory",
@@ -206,6 +209,26 @@ def test_a_loopback_address_is_refused_beside_other_computers():
 
     with pytest.raises(ConfigError, match="/etc/hosts"):
         host.listening_ip(host.on_this_host(options))
+
+
+def test_a_damaged_record_makes_a_client(peers, caplog):
+    peers.init()
+    (peers.data(0) / "PEERS").write_text("damaged")
+
+    keep_member(peers.url(0))
+
+    assert "only a client" in caplog.text
+
+
+def test_a_tool_beside_the_service_needs_no_etcd(peers, monkeypatch, caplog):
+    peers.init()
+    monkeypatch.setenv("PATH", str(peers.root))
+
+    with (peers.data(0) / "workers-of-the-service").open("w") as file:
+        fcntl.flock(file, fcntl.LOCK_SH)
+        keep_member(peers.url(0))
+
+    assert "needs the program etcd" in caplog.text
 
 
 def test_another_user_is_only_a_client(peers, monkeypatch):
@@ -270,7 +293,7 @@ async def greet(served=GREETING, lines=(LINE,), name="127.0.0.1"):
 
 async def test_a_greeting_needs_the_secret_on_both_sides():
     assert await greet() == await greet(lines=[LINE, new_line()]) == GREETING
-    assert (await greet(lines=[new_line()])).problem == "it has another secret"
+    assert (await greet(lines=[new_line()])).problem.endswith("with another secret")
     assert "does not trust" in (await greet(lines=[new_line(), LINE])).problem
     assert "under another name" in (await greet(name="web-1")).problem
 

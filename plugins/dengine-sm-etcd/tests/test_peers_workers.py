@@ -144,6 +144,8 @@ def test_a_busy_port_is_an_error_of_the_start(peers):
     peers.init()
 
     with socket.create_server(("127.0.0.1", peers.port + 1)):
+        peers.start(0)  # a failed `member` must not keep the application from trying
+        assert peers.processes[0].wait() == 3
         start_worker(peers, 0, peers.url(0)).wait()
 
     assert f"ConfigError: cannot listen on 127.0.0.1:{peers.port + 1}" in peers.output(0)
@@ -177,9 +179,9 @@ def test_a_start_outlasts_the_timeout_and_ends_at_a_signal(start, number, code, 
         process = start_worker(peers, 0, url, ONLY_THE_CLASS + WITH_A_HANDLER + start)
     else:
         process = peers.spawn(0, *CLI, "run", "--target", url, "--listen", "127.0.0.1:0")
-    peers.until_printed(0, f"[{peers.host(1)}] no keeper runs there")
+    peers.until_printed(0, f"{peers.host(1)}: no keeper runs there")
     peers.start(1)
-    peers.until_printed(0, f"[{peers.host(1)}] it has no data yet")
+    peers.until_printed(0, f"{peers.host(1)}: it has no data yet")
 
     process.send_signal(number)
 

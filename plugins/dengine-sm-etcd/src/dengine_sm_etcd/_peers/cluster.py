@@ -207,7 +207,7 @@ class Cluster:
 
 def problems(hosts: Iterable[HostStatus]) -> str:
     """Return the problems of all hosts as one text; empty if there is none."""
-    return "; ".join(f"[{one.host}] {one.problem}" for one in hosts if one.problem)
+    return " | ".join(f"{one.host}: {one.problem}" for one in hosts if one.problem)
 
 
 def _refusal(text: str) -> ClientError:

@@ -14,7 +14,7 @@ import attrs
 import click
 
 from dengine_sm.plugin_support import log_options
-from dengine_sm_etcd._peers.addresses import normalized
+from dengine_sm_etcd._peers.addresses import name_of, normalized
 from dengine_sm_etcd._peers.options import PeersLogOptions
 
 if TYPE_CHECKING:
@@ -27,8 +27,10 @@ _SALVAGE_STEPS = (
     "each log of the cluster.",
     "Choose a new URL, with a new secret_file and empty directories. Run 'dengine-sm peers init "
     "NEW_URL' on one host, and copy the secret to the others.",
-    "Run 'dengine-sm peers member NEW_URL' on each host.",
-    "Run 'dengine-sm cluster seed FILE --target NEW_URL', and then start the applications with it.",
+    "Run 'dengine-sm peers member NEW_URL' on each host, under a supervisor: applications start no "
+    "keeper there until you delete the file SUPERVISED.",
+    "Run 'dengine-sm cluster seed FILE --target NEW_URL', and then start the applications with it. "
+    "For a key-value store, add --bump-revision, so that no fencing token repeats.",
 )
 
 _url_argument = click.argument(
@@ -85,7 +87,7 @@ def init(options: PeersLogOptions, as_json: bool) -> None:
     from dengine_sm_etcd._peers.host import initialize
 
     host = initialize(options).host
-    others = " and ".join(one for one in options.hosts if one != host)
+    others = " and ".join(name_of(one) for one in options.hosts if one != host)
     steps = [
         f"Copy {options.secret_file} to {others}, and keep it private.",
         "Create the directory that data= names on each of them. Do not run init there.",
@@ -106,8 +108,8 @@ def member(options: PeersLogOptions) -> None:
     keeper that an application has started. From then on, applications start none in this directory,
     until you delete its file SUPERVISED.
 
-    It ends with an error if the settings are wrong. If the member has to wait or its data is
-    damaged, the keeper logs the remedy, and stays to show it in the status.
+    It ends with an error if the settings or the directory's file PEERS are wrong. If the member has
+    to wait or its data is damaged, the keeper logs the remedy, and stays to show it.
     """
     from dengine_sm_etcd._peers.keeper import run_supervised
 
@@ -194,6 +196,8 @@ def salvage(options: PeersLogOptions, file: str, machine: str | None, as_json: b
     try:
         position = work.salvage(options, arguments, lambda text: click.echo(text, err=True))
     except CalledProcessError as exc:
+        advice = "check the log's name in the URL, and add --machine for a custom state machine"
+        click.echo(f"error: the backup of the copy has failed; {advice}", err=True)
         sys.exit(exc.returncode)
 
     warning = "the newest writes may be missing, even if they were acknowledged"

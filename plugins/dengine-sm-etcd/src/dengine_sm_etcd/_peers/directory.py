@@ -48,6 +48,8 @@ class Record:
     """The disk id of each host at the founding; empty until this host learns of a cluster."""
     has_run: bool = False
     """Whether a member may have voted under this disk id."""
+    is_rolled_back: bool = False
+    """Whether a leader has found that the member lacks writes which it has acknowledged."""
     authorities: tuple[str, ...] = ()
     """The fingerprints of the secret file's lines, at the keeper's latest start."""
     etcd_minor: int | None = None
@@ -57,6 +59,15 @@ class Record:
     def may_found(self) -> bool:
         """Whether the `init` is unused, and no other host's secret was copied over its own."""
         return self.init in self.authorities
+
+    def renewed(self) -> Record:
+        """Return the record of an empty disk, which has neither a vote nor an `init`."""
+        return Record(
+            host=self.host,
+            disk_id=new_disk_id(),
+            founders=self.founders,
+            authorities=self.authorities,
+        )
 
 
 class Directory:
@@ -116,8 +127,8 @@ class Directory:
     def remedy(self, host: str) -> str:
         """Return how to replace a member whose files cannot be used."""
         return (
-            f"To replace this member, stop its keeper, move everything out of {self.path}, run "
-            f"'dengine-sm peers remove URL {host}', and start the keeper again"
+            f"To replace this member, stop its application and keeper, move everything out of "
+            f"{self.path}, run 'dengine-sm peers remove URL {host}', and start them again"
         )
 
     def workers_file(self, digest: str) -> Path:

@@ -85,7 +85,7 @@ async def ask(address: str, context: ssl.SSLContext, timeout_s: float) -> Greeti
     except ssl.SSLCertVerificationError as exc:
         if exc.verify_code in _WRONG_NAME:
             return Silence("its own URL lists it under another name or address", is_foreign=True)
-        return Silence("it has another secret", is_foreign=True)
+        return Silence("its keeper was started with another secret", is_foreign=True)
     except ConnectionRefusedError:
         return Silence("no keeper runs there")
     except TimeoutError:

@@ -90,6 +90,9 @@ def checked_record(directory: Directory, host: str, secret: Secret) -> Record | 
     """Return the directory's record, unless it is of another host or another cluster."""
     record = directory.read(host)
     if record is None:
+        member = directory.member
+        if member.is_file() or any(one.name != "member" for one in member.glob("*")):
+            raise ConfigError(f"data: {member} is not of this log; expected an empty directory")
         return None
 
     if record.host != host:

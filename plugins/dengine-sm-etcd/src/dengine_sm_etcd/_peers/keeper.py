@@ -13,6 +13,7 @@ import math
 import os
 import signal
 import socket
+import stat
 import sys
 import time
 from contextlib import closing
@@ -86,6 +87,9 @@ class _Keeper:
         _log_to(logger, handler)
         _log_to(program.output, _rotating(self.directory.path / "etcd.log"))
 
+        if (secret := self._options.secret_file) and secret.stat().st_mode & stat.S_IROTH:
+            logger.warning("all users may read %s; run 'chmod 600' on it", secret)
+
         asyncio.run(self._run())
         logger.info("%s: its keeper has stopped", self._options.me)
 
@@ -147,9 +151,15 @@ def run_supervised(options: PeersLogOptions) -> None:
     keeper = _Keeper(options, None)
     directory = keeper.directory
     with storage_errors(directory.path, "lock"):
+        was_supervised = directory.supervised.exists()
         is_only = lock(directory.supervised, _LOCK_S, creates=True) is not None
-        if not (is_only and keeper.open(_TAKEOVER_S)):
-            raise ConfigError(f"a keeper already runs in {directory.path}")
+        try:
+            if not (is_only and keeper.open(_TAKEOVER_S)):
+                raise ConfigError(f"a keeper already runs in {directory.path}")
+        except BaseException:
+            if is_only and not was_supervised:  # applications have to go on starting the keeper
+                directory.supervised.unlink()
+            raise
     keeper.run(logging.StreamHandler())
 
 

@@ -17,7 +17,7 @@ import time
 from pathlib import Path
 
 from dengine_sm import __version__
-from dengine_sm.errors import ConfigError, DEngineError, StorageError
+from dengine_sm.errors import ConfigError, CorruptionError, DEngineError, StorageError
 from dengine_sm_etcd._peers.directory import Directory, Record, is_locked, is_open_as, lock
 from dengine_sm_etcd._peers.host import checked_record, directory_of, on_this_host
 from dengine_sm_etcd._peers.options import PeersLogOptions
@@ -44,7 +44,12 @@ def keep_member(options: PeersLogOptions, secret: Secret) -> PeersLogOptions:
     if not directory.is_owned():
         return options
 
-    record = checked_record(directory, options.me, secret)
+    try:
+        record = checked_record(directory, options.me, secret)
+    except CorruptionError as exc:
+        logger.warning("this host is only a client, because %s", exc)
+        return options
+
     if not directory.supervised.exists():
         settings = _settings(options)
         launcher = _LAUNCHERS.setdefault((os.getpid(), settings), _Launcher(directory, settings))
@@ -99,9 +104,15 @@ class _Launcher:
                 return
 
             # A keeper that lingers must not make room for one that cannot start.
-            program = program_at(program_path())
-            if record is not None and self._directory.has_wal():
-                program.require_for(self._directory.path, record.etcd_minor)
+            try:
+                program = program_at(program_path())
+                if record is not None and self._directory.has_wal():
+                    program.require_for(self._directory.path, record.etcd_minor)
+            except ConfigError as exc:
+                if not self._directory.wanted_digests():
+                    raise
+                self._warn(exc)  # a tool beside the service may have another PATH
+                return
 
             identity = [self._settings, secret.authorities, __version__, program.version]
             self._digest = hashlib.sha256(json.dumps(identity).encode()).hexdigest()[:16]

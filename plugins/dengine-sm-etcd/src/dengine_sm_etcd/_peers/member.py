@@ -142,8 +142,7 @@ class OwnMember:
                 await asyncio.sleep(_IDLE_S if view.record.founders else _LOOK_S)
             case Step.RENEW:
                 self._directory.set_member_aside()
-                renewed = attrs.evolve(self._record, has_run=False, etcd_minor=None)
-                self._store(attrs.evolve(renewed, disk_id=new_disk_id()))
+                self._store(self._record.renewed())
             case Step.PREPARE:
                 await self._prepare()
             case Step.JOIN:
@@ -151,6 +150,11 @@ class OwnMember:
                 remove_directory(self._directory.member)  # of an earlier attempt; it has no WAL
                 await self._cluster.add_learner(self._host, quorum)
                 await self._run_etcd(program.joining(self._options.hosts))
+            case Step.RESUME if self._record.is_rolled_back:  # a later leader would not notice
+                raise _RefusedError(
+                    f"{self._directory.path} is damaged or an old copy: it lacks acknowledged "
+                    f"writes. {self._directory.remedy(self._host)}"
+                )
             case Step.RESUME:
                 await self._run_etcd(program.resuming(self._host))
 
@@ -248,16 +252,25 @@ class OwnMember:
         if etcd.is_removed:
             raise _RefusedError(
                 f"{directory.path} has the data of a member that was removed. To join again, stop "
-                "its keeper, move everything out of that directory, and start the keeper"
+                "its application and keeper, move everything out of there, and start them again"
             )
-        if etcd.is_rolled_back:  # a later leader would not notice, so there is no other attempt
-            text = f"{directory.path} is damaged or an old copy: it lacks acknowledged writes"
-            raise _RefusedError(f"{text}. {remedy}")
 
-        if -etcd.ended.result() in (signal.SIGKILL, signal.SIGTERM):
+        minor = self._record.etcd_minor or 0
+        if etcd.is_rolled_back:
+            self._store(attrs.evolve(self._record, is_rolled_back=True))
+        elif self._record.has_run and not directory.has_wal():
+            logger.warning("%s: the files of its member have vanished", self._host)
+        elif -etcd.ended.result() in (signal.SIGKILL, signal.SIGTERM):
             logger.warning("%s: its member was killed", self._host)
         elif etcd.blames_host or not directory.has_wal():
             raise _StartError(etcd.cause)
+        elif self._program.minor < minor:
+            raise _StartError(f"this etcd is too old for its data; install 3.{minor} again")
+        elif 0 < minor < self._program.minor:
+            raise _StartError(
+                f"{etcd.cause}. The upgrade has failed: run the newest patch of etcd 3.{minor} on "
+                "all hosts first"
+            )
         else:
             raise _StartError(f"{etcd.cause}. If this lasts, its files are damaged. {remedy}")
 

@@ -35,8 +35,8 @@ _LONGEST_CAUSE = 300
 _REMOVED = "permanently removed"
 _ROLLED_BACK = "Was the raft log corrupted, truncated, or lost?"
 _OF_THE_HOST = re.compile(
-    "no space left|quota exceeded|too many open files|allocate memory|out of memory|bind: "
-    "|permission denied|read-only file system|downgrade"
+    "quota exceeded|too many open files|allocate memory|out of memory|bind: "
+    "|permission denied|read-only file system"
 )
 
 output = logging.getLogger("dengine_sm_etcd.member")
@@ -195,6 +195,7 @@ class Etcd:
         self._process = process
         self._fatal = ""
         self._last = ""
+        self._is_disk_full = False
         self.is_removed = False
         """Whether the cluster has refused it as a removed member."""
         self.is_rolled_back = False
@@ -205,12 +206,14 @@ class Etcd:
     @property
     def cause(self) -> str:
         """The message with which it has ended."""
+        if self._is_disk_full:  # the last line may name only the torn record that it cannot repair
+            return "its disk is full: no space left on device"
         return " ".join((self._fatal or self._last).split())[:_LONGEST_CAUSE] or "no message"
 
     @property
     def blames_host(self) -> bool:
         """Whether the cause is outside the member's files, such as a full disk or a busy port."""
-        return bool(_OF_THE_HOST.search(self._fatal or self._last))
+        return self._is_disk_full or bool(_OF_THE_HOST.search(self._fatal or self._last))
 
     async def _follow(self) -> int:
         assert self._process.stdout is not None
@@ -222,6 +225,7 @@ class Etcd:
 
     def _note(self, line: str) -> None:
         output.info("%s", line)
+        self._is_disk_full |= "no space left" in line
         self.is_removed |= _REMOVED in line
         self.is_rolled_back |= _ROLLED_BACK in line
 

@@ -89,10 +89,12 @@ def _greetings(view: View) -> list[Greeting]:
     return [one for one in view.others.values() if isinstance(one, Greeting)]
 
 
-def _find_cluster(view: View) -> Store | Wait:
+def _find_cluster(view: View) -> Step | Store | Wait:
     record = view.record
     greetings = _greetings(view)
     for one in greetings:
+        if record.may_found and one.founders.get(record.host) == record.disk_id:
+            return Step.RENEW  # this `init` was used up, so the directory is an old copy
         if one.founders:
             return Store(attrs.evolve(record, founders=one.founders, init=""))
 

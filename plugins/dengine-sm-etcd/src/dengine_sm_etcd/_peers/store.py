@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
+from contextlib import aclosing
 from typing import Any
 
 import attrs
@@ -20,6 +21,8 @@ from dengine_sm_etcd._peers.quota import RAISE_QUOTA
 from dengine_sm_etcd._peers.secret import read_secret
 from dengine_sm_etcd._store import EtcdStore
 
+_CHUNK_BYTES = 128 << 10
+"""Of a snapshot. A member keeps its last few thousand writes in memory, whatever their size."""
 _WATCH_S = 5.0
 _ANSWER_S = 1.5
 """Less than a health check waits for the node's status."""
@@ -73,7 +76,7 @@ class PeersStore(EtcdStore):
             if 2 * sum(one.state == "foreign" for one in self._hosts) > len(self._hosts):
                 raise ConfigError(
                     f"{self.name}: {text}. Use the same list as these hosts, and a copy of their "
-                    "secret_file"
+                    "secret_file. A keeper reads that file only when it starts"
                 ) from exc
             raise StoreUnavailableError(text, is_in_doubt=False) from exc
 
@@ -93,6 +96,16 @@ class PeersStore(EtcdStore):
             await super().close()
             if self._cluster is not None:
                 await self._cluster.close()
+
+    async def write_blob(self, chunks: AsyncIterator[bytes]) -> Any:
+        """Store a snapshot in small chunks."""
+        pieces = (
+            chunk[start : start + _CHUNK_BYTES]
+            async for chunk in chunks
+            for start in range(0, len(chunk), _CHUNK_BYTES)
+        )
+        async with aclosing(pieces):
+            return await super().write_blob(pieces)
 
     async def announce(self, member: Member) -> None:
         """Announce this node, and from then on watch the hosts; a mere reader does neither."""
