@@ -1,27 +1,57 @@
 """Lets SIGTERM and Ctrl-C end a start that may wait minutes for other hosts.
 
-The handlers of gunicorn and uvicorn only set a flag, which they read after the start.
+The handlers of gunicorn and uvicorn only set a flag, which they read after the start. So after the
+program's own handler, SIGTERM raises `SystemExit`, and Ctrl-C `KeyboardInterrupt`. The handler does
+not raise these itself, because it may run in a finalizer, or under gevent in the node's greenlet.
+
+Nothing changes outside the main thread, or for a signal that the program ignores.
 """
 
 from __future__ import annotations
 
+import asyncio
 import signal
-from collections.abc import Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from types import FrameType
+from typing import Any, TypeAlias
+
+_TERMINATED = 128 + signal.SIGTERM
+_POLL_S = 0.1
+
+_Wait: TypeAlias = Coroutine[Any, Any, None]
+
+
+def wait_unless_signalled(run: Callable[[_Wait], None], wait: Callable[[], _Wait]) -> None:
+    """Block in `run`, which runs a coroutine in another thread, until `wait` ends or a signal."""
+    received: list[int] = []
+
+    async def watch() -> None:
+        waiting = asyncio.create_task(wait())
+        try:
+            while not (received or waiting.done()):
+                await asyncio.wait([waiting], timeout=_POLL_S)
+            if waiting.done():
+                waiting.result()
+        finally:
+            waiting.cancel()
+
+    with _listening(received.append):
+        run(watch())
+    if received:
+        _exit(received[0], _TERMINATED)
 
 
 @contextmanager
-def ended_by_signals(exit_code: int = 128 + signal.SIGTERM) -> Iterator[None]:
-    """Raise `SystemExit` at SIGTERM and `KeyboardInterrupt` at Ctrl-C, after the usual handlers.
-
-    This does nothing outside the main thread, or for a signal that the program ignores.
-    """
-    with ExitStack() as stack:
-        with suppress(ValueError):  # this is not the main thread
-            stack.enter_context(_raising(signal.SIGTERM, SystemExit(exit_code)))
-            stack.enter_context(_raising(signal.SIGINT, KeyboardInterrupt()))
+def loop_ended_by_signals(exit_code: int = _TERMINATED) -> Iterator[None]:
+    """End the running event loop at a signal; raising in a task would look like a failed start."""
+    loop = asyncio.get_running_loop()
+    with _listening(lambda number: loop.call_soon_threadsafe(_exit, number, exit_code)):
         yield
+
+
+def _exit(number: int, exit_code: int) -> None:
+    raise KeyboardInterrupt if number == signal.SIGINT else SystemExit(exit_code)
 
 
 class _Handler:
@@ -29,36 +59,40 @@ class _Handler:
 
     def __init__(self, number: signal.Signals) -> None:
         self.earlier = signal.getsignal(number)
-        self.endings: list[BaseException] = []
-        self.has_raised = False
+        self.listeners: list[Callable[[int], object]] = []
+        self._has_told = False
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         if callable(self.earlier):
             self.earlier(number, frame)
-        if self.endings and not self.has_raised:  # a second signal must not interrupt the stop
-            self.has_raised = True
-            raise self.endings[0]
+        if self.listeners and not self._has_told:  # a second exit would interrupt the first
+            self._has_told = True
+            self.listeners[-1](number)
 
 
 @contextmanager
-def _raising(number: signal.Signals, ending: BaseException) -> Iterator[None]:
+def _listening(listener: Callable[[int], object]) -> Iterator[None]:
+    with ExitStack() as stack:
+        with suppress(ValueError):  # this is not the main thread
+            stack.enter_context(_listening_to(signal.SIGTERM, listener))
+            stack.enter_context(_listening_to(signal.SIGINT, listener))
+        yield
+
+
+@contextmanager
+def _listening_to(number: signal.Signals, listener: Callable[[int], object]) -> Iterator[None]:
     current = signal.getsignal(number)
     if current in (signal.SIG_IGN, None):  # None is a handler in C, which cannot be put back
         yield
         return
 
     handler = current if isinstance(current, _Handler) else _Handler(number)
-    signal.signal(number, handler)
-    handler.endings.append(ending)
+    handler.listeners.append(listener)
     try:
+        signal.signal(number, handler)
         yield
-    except Exception:
-        # Under gevent, the handler may have raised in the node's greenlet, and so closed the node.
-        if handler.has_raised:
-            raise ending from None
-        raise
     finally:
-        handler.endings.remove(ending)
+        handler.listeners.remove(listener)
         is_installed = signal.getsignal(number) is handler
-        if not handler.endings and is_installed:
+        if not handler.listeners and is_installed:
             signal.signal(number, handler.earlier)

@@ -96,9 +96,7 @@ class BlockingBase(BaseConnection):
     def open(self) -> None:
         """Wait until there is a node to call; a client on a directory waits for the service."""
         self._opener.refuse_self_call("open")
-        dispatcher = self._dispatcher()
-        with self._opener.interruptible():
-            dispatcher.run(dispatcher.router.wait_ready(), None)
+        self._opener.wait_ready(self._dispatcher())
 
     def serve(self) -> Serving[Self]:
         """Make this process the service: deploy its code, run its jobs and write the backup.

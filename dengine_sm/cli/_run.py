@@ -21,7 +21,7 @@ import click
 from dengine_sm._base import inputs
 from dengine_sm._base.platform import raise_descriptor_limit
 from dengine_sm._base.short_traceback import one_line
-from dengine_sm._base.start_signals import ended_by_signals
+from dengine_sm._base.start_signals import loop_ended_by_signals
 from dengine_sm._loader.start_timeout import start_timeout_of
 from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import command, run_async
@@ -195,8 +195,9 @@ async def _serve(config: NodeConfig, machine: str | None, as_json: bool) -> None
     if machine is not None:
         builder.state_machine(import_machine(machine))
     node: Node = build_as(Role(is_service=True, check_server=lambda: _check_server(node)), builder)
+    awaits_other_hosts = start_timeout_of(config.log) is not None
     try:
-        with ended_by_signals(OK) if start_timeout_of(config.log) else contextlib.nullcontext():
+        with loop_ended_by_signals(OK) if awaits_other_hosts else contextlib.nullcontext():
             await node.start()
     except Exception as exc:
         # A `PluginError` is raised as it is, because it has its own exit code.

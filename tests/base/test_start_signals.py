@@ -1,11 +1,12 @@
 """A signal ends a start that waits for other hosts, whatever the program's own handler does."""
 
+import asyncio
 import signal
 from contextlib import suppress
 
 import pytest
 
-from dengine_sm._base.start_signals import ended_by_signals
+from dengine_sm._base.start_signals import loop_ended_by_signals, wait_unless_signalled
 
 
 @pytest.fixture
@@ -20,23 +21,30 @@ def handled():
     assert signal.signal(signal.SIGTERM, earlier) is own
 
 
-def test_the_signal_wins_over_the_error_that_it_has_caused_in_another_greenlet(handled):
-    with pytest.raises(SystemExit, match="143"), ended_by_signals():
-        with suppress(SystemExit):
+def test_a_signal_raises_in_the_caller_and_not_in_the_code_that_it_interrupts(handled):
+    async def wait():
+        with suppress(SystemExit):  # as a finalizer would
             signal.raise_signal(signal.SIGTERM)
-        raise ConnectionError
+        await asyncio.Future()
+
+    with pytest.raises(SystemExit, match="143"):
+        wait_unless_signalled(asyncio.run, wait)
 
     assert handled == [signal.SIGTERM]
 
 
-def test_starts_may_end_in_any_order_and_only_the_first_signal_raises(handled):
-    first = ended_by_signals()
-    first.__enter__()
-
-    with ended_by_signals():
-        first.__exit__(None, None, None)
-        with pytest.raises(SystemExit):
+def test_starts_may_end_in_any_order_and_only_the_first_signal_ends_the_loop(handled):
+    async def start():
+        first = loop_ended_by_signals()
+        first.__enter__()
+        with loop_ended_by_signals(), suppress(asyncio.CancelledError):
+            first.__exit__(None, None, None)
             signal.raise_signal(signal.SIGTERM)
-        signal.raise_signal(signal.SIGTERM)
+            signal.raise_signal(signal.SIGTERM)
+            await asyncio.Future()
+        handled.append("stopped cleanly")
 
-    assert len(handled) == 2
+    with pytest.raises(SystemExit):
+        asyncio.run(start())
+
+    assert handled == [signal.SIGTERM, signal.SIGTERM, "stopped cleanly"]
