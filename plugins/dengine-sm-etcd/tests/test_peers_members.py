@@ -1,11 +1,13 @@
 """Real keepers and members, through starts, kills, lost disks and repairs."""
 
 import asyncio
+import json
 import os
 import shutil
 import socket
 import ssl
-from contextlib import suppress
+from contextlib import closing, suppress
+from http.client import HTTPSConnection
 
 import pytest
 from dengine_sm_etcd._peers.cluster import Cluster
@@ -93,7 +95,7 @@ def test_a_lost_wal_makes_a_client_until_its_member_is_removed(peers, caplog):
     disk_id = record_of(peers, 2).disk_id
     assert "is running" in peers.remove(2, code=5).output
 
-    shutil.rmtree(peers.data(2) / "etcd/member/wal")
+    (peers.data(2) / "etcd/member/wal").rename(peers.root / "lost")
     remedy = f"dengine-sm peers remove URL {peers.host(2)}"
     assert peers.until_problem(2, "its directory has no data. Check")["state"] == "waiting"
     assert (peers.etcd(2), record_of(peers, 2).disk_id != disk_id) == (None, True)
@@ -272,6 +274,13 @@ def test_three_rolling_restarts_change_the_secret(peers):
         sell(peers.url())
 
 
+def cluster_version(peers):
+    context = read_secret(peers.secret).context()
+    with closing(HTTPSConnection("127.0.0.1", peers.port + 1, context=context)) as connection:
+        connection.request("GET", "/version")
+        return json.load(connection.getresponse())["etcdcluster"]
+
+
 def test_rolling_restarts_upgrade_etcd(peers):
     if not (folders := os.environ.get("NEWER_ETCDS")):
         pytest.skip("needs NEWER_ETCDS, the folders of the next minor releases, as in PATH")
@@ -281,6 +290,7 @@ def test_rolling_restarts_upgrade_etcd(peers):
         minor = record_of(peers, 0).etcd_minor
         roll(peers, PATH=folder)
         assert (sell(peers.url()), record_of(peers, 0).etcd_minor) == (count, minor + 1)
+        until(lambda old=minor: cluster_version(peers) == f"3.{old + 1}.0", interval_s=0.3)
 
         if count == 2:
             peers.stop(0)

@@ -1,7 +1,6 @@
 """The URL, the secret, `init`, the greeting, and what a host refuses before it starts a member."""
 
 import asyncio
-import fcntl
 import json
 import os
 import re
@@ -218,17 +217,6 @@ def test_a_damaged_record_makes_a_client(peers, caplog):
     keep_member(peers.url(0))
 
     assert "only a client" in caplog.text
-
-
-def test_a_tool_beside_the_service_needs_no_etcd(peers, monkeypatch, caplog):
-    peers.init()
-    monkeypatch.setenv("PATH", str(peers.root))
-
-    with (peers.data(0) / "workers-of-the-service").open("w") as file:
-        fcntl.flock(file, fcntl.LOCK_SH)
-        keep_member(peers.url(0))
-
-    assert "needs the program etcd" in caplog.text
 
 
 def test_another_user_is_only_a_client(peers, monkeypatch):

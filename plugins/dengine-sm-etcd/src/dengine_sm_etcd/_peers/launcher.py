@@ -104,15 +104,9 @@ class _Launcher:
                 return
 
             # A keeper that lingers must not make room for one that cannot start.
-            try:
-                program = program_at(program_path())
-                if record is not None and self._directory.has_wal():
-                    program.require_for(self._directory.path, record.etcd_minor)
-            except ConfigError as exc:
-                if not self._directory.wanted_digests():
-                    raise
-                self._warn(exc)  # a tool beside the service may have another PATH
-                return
+            program = program_at(program_path())
+            if record is not None and self._directory.has_wal():
+                program.require_for(self._directory.path, record.etcd_minor)
 
             identity = [self._settings, secret.authorities, __version__, program.version]
             self._digest = hashlib.sha256(json.dumps(identity).encode()).hexdigest()[:16]

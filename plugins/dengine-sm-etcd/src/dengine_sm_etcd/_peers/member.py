@@ -257,7 +257,8 @@ class OwnMember:
 
         minor = self._record.etcd_minor or 0
         if etcd.is_rolled_back:
-            self._store(attrs.evolve(self._record, is_rolled_back=True))
+            self._record = attrs.evolve(self._record, is_rolled_back=True)  # also on a full disk
+            directory.write(self._record)
         elif self._record.has_run and not directory.has_wal():
             logger.warning("%s: the files of its member have vanished", self._host)
         elif -etcd.ended.result() in (signal.SIGKILL, signal.SIGTERM):
