@@ -60,6 +60,8 @@ BUNDLED_SCHEMES: Mapping[type, Mapping[str, str]] = {
 """The plugin of this project for each scheme, so that an error can say what to install."""
 _EXTRA_OF_SCHEME = {"peers": "peers"}
 """For a plugin's second log: the name of both its entry point and the extra that it needs."""
+_GIVES_WAY = "dengine_sm_etcd.peers"
+"""An upgrade adds this entry point, so another plugin that has its name or scheme keeps them."""
 
 
 @keeps_defaults
@@ -102,6 +104,7 @@ def find(kind: type[Plug], name: str) -> Plug:
     points: list[EntryPoint] = list(installed_entry_points(GROUP).select(name=name))
     if len(points) > 1:  # a backend and a log may have one name
         points = [one for one in points if not _has_only_others(one, kind)] or points[:1]
+        points = [one for one in points if one.module != _GIVES_WAY] or points
     _refuse_conflict(name, [*map(_distribution, points)])
     if points:
         plugs = [plug for plug in _load(points[0], kind) if plug.name == name]
@@ -136,6 +139,8 @@ def find_by_scheme(kind: type[UrlPlug], scheme: str) -> UrlPlug:
     """
     plugin = BUNDLED_SCHEMES[kind].get(scheme)
     extra = _EXTRA_OF_SCHEME.get(scheme, "")
+    if extra and (earlier := _of_a_third_party(kind, scheme)):
+        return earlier
     with suppress(BackendNotFoundError):  # this imports no other plugin
         if scheme in (likely := find(kind, extra or plugin or scheme)).schemes:
             return likely
@@ -154,6 +159,16 @@ def find_by_scheme(kind: type[UrlPlug], scheme: str) -> UrlPlug:
     else:
         text += _misplaced()
     raise BackendNotFoundError(text, name=plugin or scheme, installed=[one.name for one in plugs])
+
+
+def _of_a_third_party(kind: type[UrlPlug], scheme: str) -> UrlPlug | None:
+    own = {GROUP, *(f"{GROUP}_{name}" for name in bundled_plugins())}
+    for point in installed_entry_points(GROUP):
+        with suppress(PluginError):
+            plugs = [] if point.module.partition(".")[0] in own else _load(point, kind)
+            if found := [one for one in plugs if scheme in one.schemes]:
+                return found[0]
+    return None
 
 
 def _has_only_others(point: EntryPoint, kind: type[Plug]) -> bool:
