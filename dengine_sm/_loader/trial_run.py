@@ -70,7 +70,7 @@ _NO_DATA = (
     "; the entry had no data, like those that a node writes itself: if entry.data is empty, only "
     "advance last_applied() and return a result (APPLY-5)"
 )
-_BAD_COMMAND = "; return Outcome.REJECTED for a bad command instead of raising (APPLY-5)"
+_BAD_COMMAND = "; if the command is bad, return Outcome.REJECTED instead of raising (APPLY-5)"
 _FORKED = (
     "; this process was forked, so it does not have the threads that the plugin or its database "
     "may have started in the parent: make no call before the fork"

@@ -364,6 +364,8 @@ class NodeCore:
         """Stop the node after a failure of the log or the machine; no entry is skipped (NODE-8)."""
         if self.failure is None:
             if (failed := failed_command(error)) is not None:
+                if failed.explanation:  # a start raises the machine's own error, unchanged
+                    logger.warning("%s", failed.explanation)
                 is_copy = self.role.is_copy or self.role.is_trial
                 self._remedy = Remedy(failed, error, self.config, self.manager, is_copy)
                 self._remedy.report(may_wait=self._stopping is None)

@@ -48,7 +48,7 @@ async def error_of(node, command):
     ("cls", "command", "expected", "failure"),
     [
         (Parses, b"", NO_DATA, json.JSONDecodeError),
-        (Parses, b"{", "for a bad command instead of raising (APPLY-5)", json.JSONDecodeError),
+        (Parses, b"{", "Outcome.REJECTED instead of raising (APPLY-5)", json.JSONDecodeError),
         (Skips, b"", NO_DATA, ContractViolationError),
     ],
     ids=["raises without data", "raises for a command", "skips an entry"],
@@ -65,7 +65,7 @@ async def test_the_caller_is_told_the_mistake(node_of, cls, command, expected, f
         await node.wait_stopped()
 
 
-async def test_later_callers_and_the_next_start_are_told_too(node_of):
+async def test_later_callers_and_the_next_start_are_told_too(node_of, caplog):
     node = node_of(Parses)
     line = inspect.getsourcelines(Parses.apply_chunk)[1] + 1
     await error_of(node, b"")
@@ -73,8 +73,10 @@ async def test_later_callers_and_the_next_start_are_told_too(node_of):
     with pytest.raises(NotRunningError, match=rf"JSONDecodeError: .*:{line}\); {NO_DATA}"):
         await node.propose(b"1")
 
-    with pytest.raises(json.JSONDecodeError, match=NO_DATA):
+    caplog.clear()
+    with pytest.raises(json.JSONDecodeError, match=r"\(char 0\)$"):
         await node_of(Parses).start()
+    assert NO_DATA in caplog.text
 
 
 async def test_a_failing_disk_is_no_mistake(node_of):

@@ -8,6 +8,7 @@ from traceback import walk_tb
 
 import attrs
 
+from dengine_sm._base.defaults import keeps_defaults
 from dengine_sm._base.signatures import class_of
 from dengine_sm._base.source_lines import raised_at
 from dengine_sm._simple.boundary import entry_that_raised
@@ -18,6 +19,7 @@ from dengine_sm.errors import StorageError
 _MARK = "_dengine_sm_failed_command"
 
 
+@keeps_defaults
 @attrs.frozen
 class FailedCommand:
     """Describes an exception from `apply_chunk`; it omits the command, which may be secret."""
@@ -59,10 +61,6 @@ class FailedCommand:
     def mark(self, error: BaseException) -> None:
         """Attach this description to an error; wrapping would hide the type that callers catch."""
         vars(error)[_MARK] = self
-
-        # A start raises the error itself. `add_note` would fail on a frozen dataclass.
-        if self.explanation:
-            vars(error).setdefault("__notes__", []).append(self.explanation)
 
     def repeats(self, other: FailedCommand | None) -> bool:
         """Tell whether an earlier failure had the same cause and entry."""
