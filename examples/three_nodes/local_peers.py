@@ -3,6 +3,7 @@
 As in production, each host runs a node, and beside it the keeper of its part of the log.
 """
 
+import signal
 import subprocess
 import sys
 import tempfile
@@ -85,6 +86,9 @@ def run(*words: str) -> None:
 
 def demonstrate(backend: str) -> None:
     """Write, kill a host, write more, and let that host catch up."""
+    for number in (signal.SIGINT, signal.SIGTERM):  # an exit also ends the hosts
+        signal.signal(number, lambda received, _: sys.exit(128 + received))
+
     run("check", backend)
 
     with tempfile.TemporaryDirectory() as root, ExitStack() as stack:

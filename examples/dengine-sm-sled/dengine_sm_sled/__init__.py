@@ -51,7 +51,7 @@ class SledEngine(Engine):
         if os.getpid() != _process_with_sleds_threads():
             raise StorageError(
                 "this process was forked after its parent had used sled, so it does not have "
-                "sled's threads; make no call before the fork"
+                "sled's threads; fork before the first use of sled"
             )
 
         self._database = Database(self._directory, self._options.cache_bytes)
