@@ -109,8 +109,9 @@ class Engine(Reader, Protocol):
     def close(self) -> None:
         """Release everything; nothing reads, and views are closed.
 
-        It also does what `flush` does. After a failed write or flush it must still succeed, even if
-        the database repeats that error; the node replays what was not flushed. `open` may follow.
+        It also does what `flush` does. After a failed write or flush it must still succeed, so
+        ignore that error if the database repeats it; the node replays what was not flushed. `open`
+        may follow.
         """
         ...
 
