@@ -38,11 +38,12 @@ def test_only_the_platform_modules_make_platform_calls():
 
     found = [path for path in sources if calls.search(path.read_text())]
 
-    # Plugins cannot import those modules; this one makes a single call, which macOS has too.
+    # Plugins cannot import those modules; each of these makes one call, which macOS has too.
     assert {f"{path.parent.name}/{path.name}" for path in found} == {
         "_base/platform.py",
         "_base/boot_time.py",  # the import hook needs it before `platform.py` refuses Windows
         "dengine_sm_nats/_local.py",
+        "_peers/directory.py",
     }
 
 
