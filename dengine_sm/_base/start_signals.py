@@ -36,8 +36,13 @@ def wait_unless_signalled(run: Callable[[_Wait], None], wait: Callable[[], _Wait
         finally:
             waiting.cancel()
 
-    with _listening(received.append):
-        run(watch())
+    try:
+        with _listening(received.append):
+            run(watch())
+    except Exception:
+        if not received:  # the program's handler may have closed the connection
+            raise
+
     if received:
         _exit(received[0], _TERMINATED)
 
@@ -46,7 +51,13 @@ def wait_unless_signalled(run: Callable[[_Wait], None], wait: Callable[[], _Wait
 def loop_ended_by_signals(exit_code: int = _TERMINATED) -> Iterator[None]:
     """End the running event loop at a signal; raising in a task would look like a failed start."""
     loop = asyncio.get_running_loop()
-    with _listening(lambda number: loop.call_soon_threadsafe(_exit, number, exit_code)):
+    task = asyncio.current_task()
+
+    def end_loop(number: int) -> None:
+        if not (task and task.cancelling()):  # as after Ctrl-C under `asyncio.run`
+            loop.call_soon_threadsafe(_exit, number, exit_code)
+
+    with _listening(end_loop):
         yield
 
 

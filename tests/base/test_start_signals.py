@@ -48,3 +48,23 @@ def test_starts_may_end_in_any_order_and_only_the_first_signal_ends_the_loop(han
         asyncio.run(start())
 
     assert handled == [signal.SIGTERM, signal.SIGTERM, "stopped cleanly"]
+
+
+def test_a_signal_wins_over_an_error_of_the_start(handled):
+    async def wait():
+        signal.raise_signal(signal.SIGTERM)
+        raise ConnectionError
+
+    with pytest.raises(SystemExit):
+        wait_unless_signalled(asyncio.run, wait)
+
+
+def test_a_start_that_the_programs_handler_has_cancelled_is_left_to_clean_up(handled):
+    async def start():
+        with loop_ended_by_signals(), suppress(asyncio.CancelledError):
+            asyncio.current_task().cancel()
+            signal.raise_signal(signal.SIGTERM)
+            await asyncio.Future()
+        return await asyncio.sleep(0, "cleaned up")
+
+    assert asyncio.run(start()) == "cleaned up"
