@@ -104,7 +104,8 @@ def find(kind: type[Plug], name: str) -> Plug:
     points: list[EntryPoint] = list(installed_entry_points(GROUP).select(name=name))
     if len(points) > 1:  # a backend and a log may have one name
         points = [one for one in points if not _has_only_others(one, kind)] or points[:1]
-        points = [one for one in points if one.module != _GIVES_WAY] or points
+    if len(points) > 1 or kind is Backend or (_gives_way(points) and _without_metadata(kind, name)):
+        points = [one for one in points if one.module != _GIVES_WAY]
     _refuse_conflict(name, [*map(_distribution, points)])
     if points:
         plugs = [plug for plug in _load(points[0], kind) if plug.name == name]
@@ -117,6 +118,10 @@ def find(kind: type[Plug], name: str) -> Plug:
     if not plugs:
         raise _not_found(kind, name, points)
     return plugs[0]
+
+
+def _gives_way(points: Sequence[EntryPoint]) -> bool:
+    return any(one.module == _GIVES_WAY for one in points)
 
 
 def _without_metadata(kind: type[Plug], name: str) -> list[Plug]:
@@ -144,6 +149,8 @@ def find_by_scheme(kind: type[UrlPlug], scheme: str) -> UrlPlug:
     with suppress(BackendNotFoundError):  # this imports no other plugin
         if scheme in (likely := find(kind, extra or plugin or scheme)).schemes:
             return likely
+        if extra:  # the configuration would name that other log
+            raise ConfigError(f"{scheme}:// needs the name {extra!r}, which another plugin has")
     what = _HOOKS[kind][1].removeprefix("commit ")
     plugs: list[UrlPlug] = [one.plug for one in installed(kind) if one.plug]
     found = [one for one in plugs if scheme in one.schemes]
@@ -225,7 +232,8 @@ def _load(point: EntryPoint, kind: type[Plug]) -> list[Plug]:
             text = f"{where}: {hook} returned {plug!r:.80}, expected {kind.__name__}"
             raise error(text)
     others = {plug.name for plug in plugs} - {point.name}
-    hidden: set[str] = others and others - installed_entry_points(GROUP).names
+    points = installed_entry_points(GROUP) if others else ()
+    hidden = others - {one.name for one in points if one.module != _GIVES_WAY}
     old = {plug.name for plug in plugs if hasattr(plug.factory, "durability_for")}
     if hidden - old and point.dist:
         names = ", ".join(map(repr, sorted(hidden - old)))
