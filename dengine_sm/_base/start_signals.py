@@ -44,7 +44,7 @@ def wait_unless_signalled(run: Callable[[_Wait], None], wait: Callable[[], _Wait
             raise
 
     if received:
-        _exit(received[0], _TERMINATED)
+        _raise_for(received[0], _TERMINATED)
 
 
 @contextmanager
@@ -55,13 +55,13 @@ def loop_ended_by_signals(exit_code: int = _TERMINATED) -> Iterator[None]:
 
     def end_loop(number: int) -> None:
         if not (task and task.cancelling()):  # as after Ctrl-C under `asyncio.run`
-            loop.call_soon_threadsafe(_exit, number, exit_code)
+            loop.call_soon_threadsafe(_raise_for, number, exit_code)
 
     with _listening(end_loop):
         yield
 
 
-def _exit(number: int, exit_code: int) -> None:
+def _raise_for(number: int, exit_code: int) -> None:
     raise KeyboardInterrupt if number == signal.SIGINT else SystemExit(exit_code)
 
 

@@ -233,7 +233,7 @@ def _load(point: EntryPoint, kind: type[Plug]) -> list[Plug]:
             raise error(text)
     others = {plug.name for plug in plugs} - {point.name}
     points = installed_entry_points(GROUP) if others else ()
-    hidden = others - {one.name for one in points if one.module != _GIVES_WAY}
+    hidden: set[str] = others - {one.name for one in points if one.module != _GIVES_WAY}
     old = {plug.name for plug in plugs if hasattr(plug.factory, "durability_for")}
     if hidden - old and point.dist:
         names = ", ".join(map(repr, sorted(hidden - old)))
