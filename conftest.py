@@ -109,6 +109,17 @@ def _own_log_level() -> Iterator[None]:
     logger.setLevel(level)
 
 
+@pytest.fixture(autouse=True)
+def _own_signals() -> Iterator[None]:
+    """Undo that `cluster up` has ignored signals in this process; later children inherit that."""
+    numbers = signal.SIGTERM, signal.SIGINT, signal.SIGHUP
+    handlers = {number: signal.getsignal(number) for number in numbers}
+    yield
+    for number, handler in handlers.items():
+        if signal.getsignal(number) is signal.SIG_IGN and handler not in (signal.SIG_IGN, None):
+            signal.signal(number, handler)
+
+
 @pytest.fixture(autouse=True, scope="session")
 def _private_caches(tmp_path_factory: pytest.TempPathFactory) -> None:
     """Keep the caches of URLs out of the user's home directory."""
