@@ -18,6 +18,7 @@ from typing import Any, TypeAlias
 
 _TERMINATED = 128 + signal.SIGTERM
 _POLL_S = 0.1
+_CANCEL_S = 0.2
 
 _Wait: TypeAlias = Coroutine[Any, Any, None]
 
@@ -51,14 +52,24 @@ def wait_unless_signalled(run: Callable[[_Wait], None], wait: Callable[[], _Wait
 def loop_ended_by_signals(exit_code: int = _TERMINATED) -> Iterator[None]:
     """End the running event loop at a signal; raising in a task would look like a failed start."""
     loop = asyncio.get_running_loop()
-    task = asyncio.current_task()
+    received: list[int] = []
 
-    def end_loop(number: int) -> None:
-        if not (task and task.cancelling()):  # as after Ctrl-C under `asyncio.run`
-            loop.call_soon_threadsafe(_raise_for, number, exit_code)
+    def end_loop() -> None:
+        if received:
+            _raise_for(received.pop(), exit_code)
 
-    with _listening(end_loop):
-        yield
+    def note(number: int) -> None:
+        # The program's handler may have cancelled the start, as that of `asyncio.run` does at
+        # Ctrl-C. Ending the loop would interrupt its clean-up, so the cancellation gets time.
+        received.append(number)
+        loop.call_soon_threadsafe(loop.call_later, _CANCEL_S, end_loop)
+
+    try:
+        with _listening(note):
+            yield
+    except asyncio.CancelledError:
+        received.clear()
+        raise
 
 
 def _raise_for(number: int, exit_code: int) -> None:

@@ -5,6 +5,7 @@ import signal
 from contextlib import suppress
 
 import pytest
+from support.polling import skip_time
 
 from dengine_sm._base.start_signals import loop_ended_by_signals, wait_unless_signalled
 
@@ -61,10 +62,27 @@ def test_a_signal_wins_over_an_error_of_the_start(handled):
 
 def test_a_start_that_the_programs_handler_has_cancelled_is_left_to_clean_up(handled):
     async def start():
-        with loop_ended_by_signals(), suppress(asyncio.CancelledError):
+        with suppress(asyncio.CancelledError), loop_ended_by_signals():
             asyncio.current_task().cancel()
             signal.raise_signal(signal.SIGTERM)
             await asyncio.Future()
-        return await asyncio.sleep(0, "cleaned up")
+        await asyncio.sleep(0)
+        skip_time(10)
+        return await asyncio.sleep(0.001, "cleaned up")
 
     assert asyncio.run(start()) == "cleaned up"
+
+
+def test_a_signal_is_not_lost_while_a_timeout_of_the_start_expires(handled):
+    async def start():
+        with loop_ended_by_signals():
+            with suppress(TimeoutError):
+                async with asyncio.timeout(0):
+                    try:
+                        await asyncio.Future()
+                    finally:
+                        signal.raise_signal(signal.SIGTERM)
+            await asyncio.sleep(5)
+
+    with pytest.raises(SystemExit):
+        asyncio.run(start())
