@@ -48,7 +48,7 @@ ELSEWHERE = "/srv/ledger"
 
 
 class Clock(ManualClock):
-    """Its date is set by hand, but time passes, which the leases of a shared log need."""
+    """A clock with a manual date and real elapsed time, so that a shared log's leases expire."""
 
     def boot_ms(self):
         return time.monotonic_ns() // 10**6
