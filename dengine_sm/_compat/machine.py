@@ -7,7 +7,7 @@ from copy import deepcopy
 from typing import Any
 
 from dengine_sm.application._containers.containers import copied
-from dengine_sm.application._model import migration
+from dengine_sm.application._model import schema_change
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.scope import BareScope, OwnRows
 from dengine_sm.storage._overlay import Overlay
@@ -56,8 +56,8 @@ def unpin(self: Any, view: Any) -> None:
 def upgraded(self: Any, target: Any) -> Any:
     """Return a copy of the machine, converted to `target`, a later version of its class."""
     rows = Overlay(OwnRows(self.__scope__.rows.scan(b"", None)))
-    migration.adopt(rows, target, target.version)
-    migration.build_indexes(rows, Binding(target, rows))
+    schema_change.adopt(rows, target, target.version)
+    schema_change.build_indexes(rows, Binding(target, rows))
     machine = object.__new__(target)
     BareScope(machine, dict(rows.scan(b"", None)))
     machine.__scope__.set_times(self.__scope__.time_ms, self.__scope__.elapsed_ms)

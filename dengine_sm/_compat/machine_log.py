@@ -23,7 +23,7 @@ from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.btree import GROWS_AS_RELEASED
 from dengine_sm.application._containers.containers import collect
 from dengine_sm.application._containers.layout import CONVERTING, NODES, SCHEMA
-from dengine_sm.application._model import migration, schema, schema_agreement
+from dengine_sm.application._model import schema, schema_agreement, schema_change
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.operations import Operation
@@ -139,10 +139,12 @@ class Replay(Evaluation):
         common = min(max(one[1]) for one in nodes.values())
         if common > self._version():
             self.create(common)
-            migration.adopt(self.rows, self.newest, schema.version_of(self.newest, common).version)
+            schema_change.adopt(
+                self.rows, self.newest, schema.version_of(self.newest, common).version
+            )
             self.follow_schema()
             while self.rows.get(CONVERTING):
-                migration.convert_some(self.rows, self.scope.binding, 10_000)
+                schema_change.convert_some(self.rows, self.scope.binding, 10_000)
             self.follow_schema()
 
     def run_call(self, call: Call, seed: tuple[int, ...]) -> Answer:

@@ -17,7 +17,7 @@ from dengine_sm._compat.machine_log import Replay, unreadable
 from dengine_sm._compat.machine_values import released_codec
 from dengine_sm.application._containers.btree import GROWS_AS_RELEASED
 from dengine_sm.application._containers.layout import NODES, SESSION_COUNT, TIMER_COUNT, USERS
-from dengine_sm.application._model import migration
+from dengine_sm.application._model import schema_change
 from dengine_sm.application._model.scope import Scope
 from dengine_sm.application._runtime import calls
 from dengine_sm.application._runtime.effects import Progress
@@ -45,7 +45,7 @@ def _install(state: ApplicationState, directory: Path) -> None:
     replay = Replay(state)
     rows = replay.rows
     if version:
-        migration.adopt(rows, state.newest, version)
+        schema_change.adopt(rows, state.newest, version)
     replay.set_times(time_ms, elapsed_ms)
     offers = {name: [at_ms, {known: b""}, first] for name, (known, at_ms, first) in nodes.items()}
     rows.update({NODES: encode(offers), USERS: users})

@@ -16,7 +16,7 @@ from typing import Literal, TypeAlias
 
 from dengine_sm._base.log_once import warn_once
 from dengine_sm.application._deploy.peers import Peers
-from dengine_sm.application._model.migration import Outline
+from dengine_sm.application._model.schema_change import Outline
 from dengine_sm.errors import NotRunningError
 
 LOOK_S = 0.5

@@ -20,7 +20,7 @@ from dengine_sm.application import SchemaError
 from dengine_sm.application._containers.btree import Tree
 from dengine_sm.application._containers.layout import CHECKS
 from dengine_sm.application._deploy import coordinator
-from dengine_sm.application._model.migration import Target
+from dengine_sm.application._model.schema_change import Target
 from dengine_sm.application._runtime.dry_run import Rehearsal
 
 DROP = ("(Machine)", "(Machine, dropped=['queue'])"), ("queue: list[User]", "")

@@ -31,7 +31,7 @@ from dengine_sm import (
 )
 from dengine_sm._base.codec import encode
 from dengine_sm.application import SchemaError, result_of
-from dengine_sm.application._model import migration, schema_agreement
+from dengine_sm.application._model import schema_agreement, schema_change
 from dengine_sm.application._model.scope import first_rows
 from dengine_sm.application.failures import ConversionFailed
 from dengine_sm.errors import (
@@ -208,7 +208,7 @@ async def test_a_converter_that_is_broken_after_the_deploy_pauses_until_it_is_fi
     wrong = program(KINDS + "    convert_values = staticmethod(lambda old: str(1 // (2 - old)))")
     await show(good.Old, tmp_path, fill=True)
     with monkeypatch.context() as patch:
-        patch.setattr(migration, "convert_some", lambda *_: None)
+        patch.setattr(schema_change, "convert_some", lambda *_: None)
         await show(good.New, tmp_path)
 
     with pytest.raises(CommandFailed, match=r"<lambda>\(2\): ZeroDivisionError"):

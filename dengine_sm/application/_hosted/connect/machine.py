@@ -16,8 +16,8 @@ from dengine_sm._connect.target import Directory
 from dengine_sm.application import Machine
 from dengine_sm.application._hosted.connect.connection import AsyncConnection, Connection
 from dengine_sm.application._model import periodic
-from dengine_sm.application._model.migration import declarations_of
 from dengine_sm.application._model.schema_agreement import offer_of
+from dengine_sm.application._model.schema_change import declarations_of
 from dengine_sm.application._model.tasks import CURRENT
 
 # Methods import the rest when a connection opens, so that a program's own import stays fast.
