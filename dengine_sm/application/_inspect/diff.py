@@ -38,11 +38,7 @@ class Side(NamedTuple):
 
 def prefix_of(field: StoredField | None) -> bytes:
     """Return the key prefix of the rows of a field's items; it is empty if there are none."""
-    if field is None or field.kind is None:
-        return b""
-    if field.kind == "list":
-        return (prefix := field.container._prefix()) and bytes(prefix + b"o")
-    return bytes(field.container._item_prefix())
+    return field.item_prefix() if field else b""
 
 
 def differences(
@@ -79,12 +75,12 @@ def _of_mapping(
 def _item(side: Side, prefix: bytes, name: bytes) -> tuple[bytes | None, bytes | None]:
     if side.field is None or not (row := prefix and side.rows.get(prefix + name)):
         return None, None
-    item: tuple[bytes, bytes] = side.field.container._item_in(row)
-    return item
+    item = side.field.stored_item(name, row)
+    return item.key, item.value
 
 
 def _span(side: Side) -> range:
-    return range(*side.field.container._header()[1:3]) if side.field else range(0)
+    return side.field.positions() if side.field else range(0)
 
 
 def _index(at: int) -> bytes:

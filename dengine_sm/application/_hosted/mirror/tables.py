@@ -7,12 +7,11 @@ from functools import partial
 from itertools import starmap, tee
 from typing import Any
 
-from dengine_sm._base.codec import decode_prefix
 from dengine_sm._base.log_once import warn_once
+from dengine_sm.application._containers.containers import StoredItem
 from dengine_sm.application._containers.layout import field_key
 from dengine_sm.application._hosted.mirror.database import Database, logger
 from dengine_sm.application._inspect import tabular
-from dengine_sm.application._inspect.diff import prefix_of
 from dengine_sm.application._model.schema_reader import StoredField, may_be_masked
 from dengine_sm.storage._rows import Rows
 
@@ -62,7 +61,7 @@ class MirroredField:
     def _origin(self) -> tuple[bytes, int]:
         """Return the prefix of the items' rows, and the place of a list's first item."""
         is_list = self.field.kind == "list"
-        return prefix_of(self.field), self.field.container._header()[1] if is_list else 0
+        return self.field.item_prefix(), self.field.positions().start if is_list else 0
 
     def own_keys(self, keys: Iterable[bytes]) -> list[bytes]:
         """Return those of some rows' keys that belong to the items of this field."""
@@ -78,7 +77,7 @@ class MirroredField:
 
     def ids(self, keys: Iterable[bytes]) -> list[bytes]:
         """Return the `_id` of each item that is stored under one of these keys."""
-        return [self._id(key, row) for key in keys if (row := self._rows.get(key))]
+        return [self._id(self._item(key, row)) for key in keys if (row := self._rows.get(key))]
 
     def all_rows(self) -> Iterator[list[Any]]:
         """Yield the rows of the whole table."""
@@ -90,28 +89,16 @@ class MirroredField:
 
     def rows(self, stored: Iterable[tuple[bytes, bytes]]) -> Iterator[list[Any]]:
         """Yield the table's row for each stored row, which is given with its key."""
-        for_ids, for_items = tee(stored)
-        rows = self._mapping.rows(starmap(self._item, for_items))
-        for id, row in zip(starmap(self._id, for_ids), rows, strict=True):
+        for_ids, for_items = tee(starmap(self._item, stored))
+        rows = self._mapping.rows(map(self.field.decoded, for_items))
+        for id, row in zip(map(self._id, for_ids), rows, strict=True):
             for at, adapt, warn in self._adapters:
                 if row[at] is not None:
                     row[at] = adapt(row[at], warn)
             yield [id, *row]
 
-    def _id(self, key: bytes, row: bytes) -> bytes:
-        if self.field.kind in ("dict", "set"):
-            return row[:8]
-        place = key[len(self._prefix) :]
-        return hmac.digest(self.salt, place, "sha256") if self.salt else place
+    def _item(self, key: bytes, row: bytes) -> StoredItem:
+        return self.field.stored_item(key[len(self._prefix) :], row)
 
-    def _item(self, key: bytes, row: bytes) -> tuple[Any, Any, Any]:
-        field, name = self.field, None
-        if field.kind == "list":
-            name = int.from_bytes(key[len(self._prefix) :], signed=True) - self._start
-        elif field.kind == "set":
-            row = field.container._item_in(row)[0]
-        elif field.kind:
-            packed, row = field.container._item_in(row)
-            name = decode_prefix(packed[1:])
-        _, shape, data = field.unpack(row)
-        return name, shape, data
+    def _id(self, item: StoredItem) -> bytes:
+        return hmac.digest(self.salt, item.place, "sha256") if self.salt else item.place
