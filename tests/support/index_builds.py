@@ -33,7 +33,7 @@ class Gate:
             dry_run._Scan, "_check", lambda *args: self.checked.append(args[1]) or check(*args)
         )
         for module in (
-            "application._deploy.coordinator",
+            "application._deploy.row_check",
             "application._hosted.connect.preparation",
         ):
             monkeypatch.setattr(f"dengine_sm.{module}.SHOW_S", 0.01)

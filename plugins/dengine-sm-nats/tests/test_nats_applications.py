@@ -18,7 +18,7 @@ from support.site import site
 
 from dengine_sm import Machine, NodeBuilder, Rejected, UniqueViolation, command, every, query
 from dengine_sm.application import SchemaError
-from dengine_sm.application._deploy import coordinator
+from dengine_sm.application._deploy import service_offer
 from dengine_sm.application._model import schema_agreement
 from dengine_sm.application._runtime import write_lease
 from dengine_sm.client import Client
@@ -297,7 +297,7 @@ async def test_a_new_version_takes_force_when_all_nodes_have_it(start):
 
 @pytest.mark.slow
 async def test_a_deploy_that_meets_a_late_duplicate_is_tried_again(start, monkeypatch):
-    monkeypatch.setattr(coordinator, "ANNOUNCE_MS", 50)
+    monkeypatch.setattr(service_offer, "ANNOUNCE_MS", 50)
     old = site(("    users:", "    coupons: int = 0\n    users:"))
     new = site(
         ("table()", "table(unique=['name'])"), ("Site(Machine", "Site(Machine, dropped=['coupons']")

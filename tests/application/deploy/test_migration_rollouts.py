@@ -36,7 +36,7 @@ from support.polling import until, until_async
 from support.variants import spread, usually
 
 from dengine_sm import DeployPending, connect, connect_async
-from dengine_sm.application._deploy import coordinator
+from dengine_sm.application._deploy import commit, row_check
 from dengine_sm.application._inspect.dump import without_code
 from dengine_sm.application.failures import ConversionFailed
 from dengine_sm.client import Client
@@ -223,7 +223,8 @@ async def test_calls_wait_for_a_host_of_an_earlier_release(tmp_path, host, log, 
 def test_the_status_and_the_log_show_the_progress(tmp_path, host, monkeypatch, caplog, is_cluster):
     monkeypatch.setattr("dengine_sm._base.progress._INTERVAL_S", 0)
     caplog.set_level("INFO", "dengine_sm.application")
-    monkeypatch.setattr(coordinator, "SHOW_S", 0.05)
+    monkeypatch.setattr(commit, "SHOW_S", 0.05)
+    monkeypatch.setattr(row_check, "SHOW_S", 0.05)
     old, new = edited(OLD), edited(NEW, (MOVE, f"{MOVE}; GO_ON.wait(60)"))
     new.GO_ON = threading.Event()
     with ExitStack() as stack:

@@ -1,0 +1,87 @@
+"""What the parts of a deploy use of their node."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any, Protocol, runtime_checkable
+
+from dengine_sm._base.signatures import offered
+from dengine_sm.application._deploy.inferred_deploy import DeployEvent
+from dengine_sm.application._deploy.inferred_role import LocalProcesses
+from dengine_sm.application._model.schema_change import Declarations
+from dengine_sm.application._runtime.state import ApplicationState, Maintenance
+from dengine_sm.contract import EvaluationContext
+
+
+class Processes(LocalProcesses, Protocol):
+    """The processes that share a node through `connect`, as far as a deploy depends on them.
+
+    The primary worker among them may be a script that only reads.
+    """
+
+    is_serving: bool
+    """Whether the primary worker has called `serve()`."""
+    is_closing: bool
+
+    def deploys_on(self, event: DeployEvent) -> bool:
+        """Report an event, such as a due timer, and tell whether to deploy now.
+
+        The election of the primary worker decides. It may make this process step down instead.
+        """
+        ...
+
+    def declarations(self) -> Declarations:
+        """Return the indexes that the live processes declare."""
+        ...
+
+    def kept_schedules(self, stored: dict[str, str]) -> set[str]:
+        """Return the commands whose stored schedules must stay for other live processes."""
+        ...
+
+    def give_up(self, error: Exception) -> None:
+        """Stop being the primary worker, because this code cannot be deployed."""
+        ...
+
+
+@runtime_checkable
+class SupportsProcesses(Protocol):
+    """An `EvaluationContext` whose node several processes may share."""
+
+    processes: Processes | None
+
+
+class SupportsProgress(Protocol):
+    """An `EvaluationContext` that can show how far a deploy has checked the rows.
+
+    The progress appears in the status of the node's data directory.
+    """
+
+    show_check: Callable[[dict[str, Any] | None], None]
+
+
+class NodeAccess:
+    """Reads and changes the state of the node that deploys.
+
+    Args:
+        context: gives access to the node and its machine.
+        commit: runs a maintenance function on the state, and commits the rows that it changes.
+    """
+
+    def __init__(
+        self, context: EvaluationContext, commit: Callable[[Maintenance], Awaitable[object]]
+    ) -> None:
+        self.context = context
+        self.commit = commit
+        self.name = context.node
+        """The name of the node in its cluster; empty for a lone node."""
+        self.processes = context.processes if isinstance(context, SupportsProcesses) else None
+        self.notes = offered(context, SupportsProgress)
+
+    def state(self) -> ApplicationState:
+        """Return the present state, which a rebuild replaces."""
+        state: ApplicationState = self.context.machine().state
+        return state
+
+    def local_indexes(self) -> Declarations:
+        """Return the indexes that the processes which share the node declare."""
+        return self.processes.declarations() if self.processes else frozenset()
