@@ -6,7 +6,7 @@ import pytest
 from support.applications import application_of, program
 from support.shared_nodes import Cluster
 
-from dengine_sm.application._model.tasks import Tasks
+from dengine_sm.application._model.task_tables import Tasks
 from dengine_sm.storage._overlay import Overlay
 
 

@@ -41,7 +41,7 @@ from dengine_sm.application import cancel_task, current_task, pending_tasks
 from dengine_sm.application._containers.layout import TASK_TRACE
 from dengine_sm.application._hosted.connect import query_metrics
 from dengine_sm.application._model import spans as own_spans
-from dengine_sm.application._model.tasks import Tasks
+from dengine_sm.application._model.task_tables import Tasks
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.config import NodeSection
 from dengine_sm.server import NodeServer

@@ -6,7 +6,9 @@ from typing import Any
 
 from dengine_sm.application._inspect.browse import PAGE_ITEMS, Json, _cut, _shown
 from dengine_sm.application._model.scope import Scope
-from dengine_sm.application._model.tasks import Tasks, state_of, stored_call
+from dengine_sm.application._model.task_lookup import stored_call
+from dengine_sm.application._model.task_records import state_of
+from dengine_sm.application._model.task_tables import Tasks
 from dengine_sm.application._types.secret import secret_parameters
 
 

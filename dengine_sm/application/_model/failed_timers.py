@@ -18,7 +18,7 @@ from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.layout import FAILED_TIMERS
 from dengine_sm.application._model.crashed_timers import Crashed
-from dengine_sm.application._model.tasks import EXAMPLES
+from dengine_sm.application._model.task_tables import EXAMPLES
 from dengine_sm.application._model.timers import Timers
 from dengine_sm.application.failures import CommandFailed
 from dengine_sm.storage._overlay import Overlay

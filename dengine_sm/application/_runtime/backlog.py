@@ -18,7 +18,8 @@ from typing import Any, TypeAlias
 
 import attrs
 
-from dengine_sm.application._model.tasks import FAILED, Tasks
+from dengine_sm.application._model.task_records import FAILED
+from dengine_sm.application._model.task_tables import Tasks
 from dengine_sm.application._runtime.brief_lock import BriefLock
 
 Lane: TypeAlias = tuple[str, str, bool]

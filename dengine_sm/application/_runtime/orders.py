@@ -9,7 +9,8 @@ from dengine_sm._base.codec import decode_prefix
 from dengine_sm.application._model import failed_timers, periodic
 from dengine_sm.application._model.failed_timers import Failure
 from dengine_sm.application._model.scope import Scope
-from dengine_sm.application._model.tasks import Tasks, state_of
+from dengine_sm.application._model.task_records import state_of
+from dengine_sm.application._model.task_tables import Tasks
 from dengine_sm.application._model.timers import (
     Timers,
     why_not_runnable,

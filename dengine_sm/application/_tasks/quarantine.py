@@ -8,7 +8,9 @@ from collections import Counter
 from collections.abc import Collection
 from typing import Any
 
-from dengine_sm.application._model.tasks import PARKED, Tasks, is_edited, state_of
+from dengine_sm.application._model.task_lookup import is_edited
+from dengine_sm.application._model.task_records import PARKED, state_of
+from dengine_sm.application._model.task_tables import Tasks
 from dengine_sm.application._runtime.backlog import Lane, due_ms, lane_of
 from dengine_sm.application._tasks.attempt import Outcome
 from dengine_sm.application._tasks.crash_loop import ALONE_AFTER, PARKED_AFTER, TaskNote
@@ -56,7 +58,7 @@ class Quarantine:
             if deaths >= PARKED_AFTER and key not in taken:
                 error = f"the process died {deaths} times while it ran"
                 parked[key] = Outcome(error, PARKED + code)
-                report_parked(stored)
+                _report_parked(stored)
         self.has_suspects = bool(suspects)
         self.front = {} if taken or parked else {lane_of(*one): one[0] for one in suspects[:1]}
         return parked
@@ -107,8 +109,16 @@ class Quarantine:
         return [k for k in keys[:left] if (k <= number if type(k) is int else due_ms(k) <= time_ms)]
 
 
-def report_parked(stored: list[Any]) -> None:
-    """Log that a task is parked."""
+def review_parked(tasks: Tasks, now_ms: int) -> None:
+    """Retry the quarantined tasks whose function was edited, and log the others."""
+    for key, stored in [*tasks.failing.range((PARKED,))]:
+        if is_edited(stored, key[0] - PARKED):
+            tasks.retry(key, now_ms)
+        else:
+            _report_parked(stored)
+
+
+def _report_parked(stored: list[Any]) -> None:
     logger.error(
         "the task %s %s is parked, because the process died whenever it ran. It is retried with a "
         "back-off of up to a day, and when a node starts with that function edited; or use "

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from dengine_sm.application._model.tasks import Tasks, state_of
+from dengine_sm.application._model.task_records import state_of
+from dengine_sm.application._model.task_tables import Tasks
 from dengine_sm.application._runtime.state import ApplicationState
 
 _MOST_STEPS = 40

@@ -21,7 +21,7 @@ from dengine_sm import (
     task,
 )
 from dengine_sm.application import pending_tasks
-from dengine_sm.application._model import tasks
+from dengine_sm.application._model import task_tables
 from dengine_sm.application._tasks import lease, scheduler
 
 attempts = []
@@ -71,7 +71,7 @@ def node_of(server, tmp_path):
 @pytest.mark.slow
 async def test_one_node_runs_a_task_and_another_takes_over(node_of, monkeypatch):
     monkeypatch.setattr(scheduler, "_FINISH_S", 0)
-    for module in (lease, tasks):
+    for module in (lease, task_tables):
         monkeypatch.setattr(module, "LEASE_MS", 2000)
     async with asyncio.timeout(60), node_of("a", Post) as first:
         id = await first.once("key").execute(Post.add, "Oslo")

@@ -21,8 +21,9 @@ from dengine_sm import DeployPending, ManualClock, Rejected
 from dengine_sm._base.codec import encode
 from dengine_sm.application._containers.layout import TASK_DEATHS
 from dengine_sm.application._internal import Limits, plan_of
-from dengine_sm.application._model import periodic, schema_agreement, tasks
+from dengine_sm.application._model import periodic, schema_agreement
 from dengine_sm.application._model.operations import result_of
+from dengine_sm.application._model.task_records import TASK_REPORT
 from dengine_sm.application._tasks import workers
 from dengine_sm.client import Client
 from dengine_sm.node._session import until_deployed
@@ -258,9 +259,7 @@ async def take_over(cluster, code):
     """Start a node, and end the last runner's lease instead of waiting until it runs out."""
     node = await cluster.start(code.Site)
     holder, deaths = tasks_of(node).runner()[0], tasks_of(node).deaths()
-    await node._core.commit_own(
-        tasks.TASK_REPORT + encode([holder, []]) + encode([deaths, True, 0])
-    )
+    await node._core.commit_own(TASK_REPORT + encode([holder, []]) + encode([deaths, True, 0]))
     return node
 
 

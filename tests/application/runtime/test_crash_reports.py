@@ -32,8 +32,9 @@ from dengine_sm import (
     task,
 )
 from dengine_sm.application._model.scope import OwnRows
+from dengine_sm.application._model.task_records import FAILED, PARKED
 from dengine_sm.application._model.task_retry_delay import backoff_ms
-from dengine_sm.application._model.tasks import FAILED, PARKED, Tasks
+from dengine_sm.application._model.task_tables import Tasks
 from dengine_sm.application._node_side.commit_loop import Evaluator
 from dengine_sm.application._runtime import failure_log
 from dengine_sm.application._tasks import admin, scheduler

@@ -26,7 +26,7 @@ from dengine_sm._admin.purge import purge
 from dengine_sm._base.codec import encode
 from dengine_sm.application._inspect import browse
 from dengine_sm.application._inspect import dump as dumping
-from dengine_sm.application._model.tasks import TASK_REPORT
+from dengine_sm.application._model.task_records import TASK_REPORT
 from dengine_sm.config import ServerSection
 from dengine_sm.errors import ProposalOutcomeUnknown
 from dengine_sm.server import NodeServer

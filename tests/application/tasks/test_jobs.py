@@ -26,7 +26,8 @@ from dengine_sm import (
 )
 from dengine_sm._base.codec import encode
 from dengine_sm.application import pending_tasks
-from dengine_sm.application._model.tasks import PARKED, TASK_REPORT, Tasks
+from dengine_sm.application._model.task_records import PARKED, TASK_REPORT
+from dengine_sm.application._model.task_tables import Tasks
 from dengine_sm.application._tasks import admin, scheduler
 from dengine_sm.application._tasks.crash_loop import TaskNote
 

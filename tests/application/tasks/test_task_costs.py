@@ -19,7 +19,9 @@ from support.applications import node_of
 from dengine_sm import Machine, after_commit, command, task
 from dengine_sm._base.codec import encode
 from dengine_sm.application import run_tasks
-from dengine_sm.application._model.tasks import FAILED, TASK_REPORT, Tasks, _uuid_of
+from dengine_sm.application._model.task_records import FAILED, TASK_REPORT
+from dengine_sm.application._model.task_tables import Tasks
+from dengine_sm.application._model.tasks import _uuid_of
 from dengine_sm.application._runtime import executor
 from dengine_sm.application._tasks.crash_loop import TaskNote
 from dengine_sm.application._tasks.turns import SHARED_SLOTS

@@ -13,7 +13,7 @@ from support.logs import PLACES, LogServer
 from support.polling import until_async
 
 from dengine_sm import NodeBuilder, NodeConfig
-from dengine_sm.application._model import tasks
+from dengine_sm.application._model import task_tables
 from dengine_sm.application._tasks import lease, scheduler
 from dengine_sm.config import LogSection, NodeSection
 from dengine_sm.log import _outage
@@ -50,7 +50,7 @@ def answers(monkeypatch):
 
 
 def outlast_lease(holder, other):
-    other._core.clock.observe(0, tasks_of(holder).runner()[1] + tasks.LEASE_MS)
+    other._core.clock.observe(0, tasks_of(holder).runner()[1] + task_tables.LEASE_MS)
 
 
 @pytest.mark.parametrize("holder_returns", [True, False])

@@ -25,7 +25,7 @@ from dengine_sm import (
 )
 from dengine_sm._base.codec import encode
 from dengine_sm.application import PendingTask, cancel_task, pending_tasks, run_tasks
-from dengine_sm.application._model.tasks import TASK_REPORT
+from dengine_sm.application._model.task_records import TASK_REPORT
 from dengine_sm.application._tasks import scheduler
 
 attempts = []

@@ -1,0 +1,101 @@
+"""Finds this program's function for a stored task, also after the function has moved."""
+
+from __future__ import annotations
+
+import dis
+import inspect
+from collections.abc import Iterator, Sequence
+from importlib import import_module
+from importlib.util import resolve_name
+from typing import Any
+
+from dengine_sm.application._model.tasks import Task
+
+
+class MissingTaskError(TypeError):
+    """This program lacks the function of a stored task, or has it with other parameters."""
+
+
+def defined_tasks() -> int:
+    """Return a number that changes when a task is defined."""
+    return sum(map(len, [*Task._known.values()]))
+
+
+def code_in(stored: Sequence[Any]) -> int:
+    """Return a digest of the code of a stored task's function; 0 if it is not imported."""
+    found = Task._known.get(stored[2], {}).get(stored[1])
+    return found._code if found else 0
+
+
+def is_edited(stored: Sequence[Any], code: int) -> bool:
+    """Tell whether a stored task's function was edited since `code_in` returned `code`.
+
+    The result is False if either digest is unknown.
+    """
+    return bool(code) and code_in(stored) not in (0, code)
+
+
+def stored_call(
+    stored: Sequence[Any], signatures: Sequence[list[Any]], machine: Any = None
+) -> tuple[Task[Any, Any], Any]:
+    """Return this program's function for a stored task, and the task's arguments by name.
+
+    Given the class of the machine, this imports the task's module if no command has yet.
+
+    Raises:
+        MissingTaskError: this program cannot run the task, but other code may be able to.
+    """
+    id, _, name, arguments = stored[:4]
+    found, earlier = function_of(stored, signatures, machine)
+    # The types are read outside the `try`, so a wrong annotation is a failure, not a missing task.
+    types = found._types
+    try:
+        if arguments.keys() != types.keys():
+            found._signature.bind(**arguments)
+        return found, {k: found._decode(k, data, id, earlier)[0] for k, data in arguments.items()}
+    except TypeError as exc:
+        raise MissingTaskError(f"{name}: {exc}") from None
+
+
+def function_of(
+    stored: Sequence[Any], signatures: Sequence[list[Any]], machine: Any = None
+) -> tuple[Task[Any, Any], list[dict[str, Any]]]:
+    """Return the function as `stored_call` does, and the shapes that it was ever scheduled with."""
+    module, name = stored[1:3]
+    own = [one[2:] for one in signatures if one[:2] == [module, name]]
+    if machine is not None and module not in Task._known.get(name, ()):
+        _import_if_present(module)
+        for other in () if module in Task._known.get(name, ()) else _imported_for(name, machine):
+            _import_if_present(other)
+    known = Task._known.get(name, {})
+    if (found := known.get(module)) is None:
+        # A function of the same name that already existed beside the stored task is another task,
+        # and not this task after a move.
+        moved = known.keys() - {other for others, _ in own for other in others}
+        if len(moved) != 1:
+            text = f"this program has no task {name}; it was in the module {module}"
+            raise MissingTaskError(text)
+        found = known[moved.pop()]
+    return found, [shapes for _, shapes in own]
+
+
+def _import_if_present(module: str) -> None:
+    try:
+        if module not in ("__main__", "__mp_main__"):
+            import_module(module)
+    except ModuleNotFoundError as exc:
+        if not f"{module}.".startswith(f"{exc.name}."):
+            raise  # The module exists, but one of its own imports is missing.
+
+
+def _imported_for(name: str, machine: Any) -> Iterator[str]:
+    """Yield the modules that a machine's methods import in their bodies, if they use `name`."""
+    for member in (one for base in machine.__mro__ for one in vars(base).values()):
+        function = inspect.unwrap(getattr(member, "function", member))
+        if inspect.isfunction(function) and name in function.__code__.co_names:
+            steps = [*dis.get_instructions(function)]
+            for level, names, step in zip(steps, steps[1:], steps[2:], strict=False):
+                if step.opname == "IMPORT_NAME":
+                    relative = "." * (level.argval or 0) + step.argval
+                    module = resolve_name(relative, function.__globals__.get("__package__"))
+                    yield from (module, *(f"{module}.{one}" for one in names.argval or ()))
