@@ -19,6 +19,7 @@ from dengine_sm.application._containers.btree import GROWS_AS_RELEASED
 from dengine_sm.application._containers.layout import NODES, SESSION_COUNT, TIMER_COUNT, USERS
 from dengine_sm.application._model import schema_change
 from dengine_sm.application._model.scope import Scope
+from dengine_sm.application._model.timer_records import Scheduled
 from dengine_sm.application._runtime import calls
 from dengine_sm.application._runtime.effects import Progress
 from dengine_sm.application._runtime.state import ApplicationState
@@ -72,7 +73,9 @@ def _fill(scope: Scope, name: str, items: Any) -> None:
             version, command, values = decode_prefix(data)
             caller = calls.caller_of(scope.binding.newest, version, command)
             args = caller.decode(values, released_codec)
-            scope.timers[number] = by_wall_clock, due_ms, scope.timers.call_of(caller, args)
+            scope.timers[number] = Scheduled(
+                by_wall_clock, due_ms, scope.timers.call_of(caller, args)
+            )
         return
     if name not in machine.fields:
         raise TypeError(f"it has the field {name!r}")

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from dengine_sm.application._inspect.browse import PAGE_ITEMS, Json, _cut, _shown
 from dengine_sm.application._model.scope import Scope
 from dengine_sm.application._model.task_lookup import stored_call
-from dengine_sm.application._model.task_records import state_of
+from dengine_sm.application._model.task_records import StoredTask, TaskSignature, state_of
 from dengine_sm.application._model.task_tables import Tasks
 from dengine_sm.application._types.secret import secret_parameters
 
@@ -26,13 +24,12 @@ def tasks(scope: Scope, after: str) -> Json:
     return counts | {"items": items, "cursor": cursor}
 
 
-def _task(stored: list[Any], signatures: list[list[Any]]) -> Json:
-    id, _, name, values, failures, error = stored
+def _task(stored: StoredTask, signatures: list[TaskSignature]) -> Json:
     try:
         task, given = stored_call(stored, signatures)
         secrets = secret_parameters(task.function, task._names)
         arguments = {k: _shown(task._types[k], one, k in secrets) for k, one in given.items()}
     except Exception:  # the function has changed or is gone, which its error will say
-        arguments = dict.fromkeys(values, "(unknown type)")
-    failed = {"failures": failures, "error": _cut(error)}
-    return {"id": id, "name": name, "arguments": arguments, **failed}
+        arguments = dict.fromkeys(stored.arguments, "(unknown type)")
+    failed = {"failures": stored.failures, "error": _cut(stored.error)}
+    return {"id": stored.id, "name": stored.name, "arguments": arguments, **failed}

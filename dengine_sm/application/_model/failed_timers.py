@@ -14,11 +14,12 @@ from collections.abc import Iterable
 from itertools import chain, islice
 from typing import Any, NamedTuple
 
-from dengine_sm._base.codec import decode_prefix, encode
+from dengine_sm._base.codec import encode
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.layout import FAILED_TIMERS
 from dengine_sm.application._model.crashed_timers import Crashed
 from dengine_sm.application._model.task_tables import EXAMPLES
+from dengine_sm.application._model.timer_records import TimerCall
 from dengine_sm.application._model.timers import Timers
 from dengine_sm.application.failures import CommandFailed
 from dengine_sm.storage._overlay import Overlay
@@ -47,14 +48,15 @@ def failures_in(rows: Overlay) -> dict[int, Failure]:
 
 def record(rows: Overlay, number: int, call: bytes, error: CommandFailed, time_ms: int) -> None:
     """Record that a timer's command has crashed; a one-off timer's call is kept for a retry."""
-    timers, (_, name, _, signature) = Timers(rows), decode_prefix(call)
+    timers = Timers(rows)
+    decoded = TimerCall.of(call)
     text = f"{error.error.partition(':')[0]}: at {error.file}:{error.line}"
     if number in timers.periodic():
         failures = failures_in(rows)
         count = failures[number].failures if number in failures else 0
-        _store(rows, failures | {number: Failure(name, count + 1, text, time_ms, True)})
+        _store(rows, failures | {number: Failure(decoded.name, count + 1, text, time_ms, True)})
     else:
-        timers.crashed.add(number, call, timers.signatures[signature], text, time_ms)
+        timers.crashed.add(number, call, timers.signatures[decoded.signature_id], text, time_ms)
 
 
 def dismiss(rows: Overlay, number: int) -> None:

@@ -9,6 +9,7 @@ from importlib import import_module
 from importlib.util import resolve_name
 from typing import Any
 
+from dengine_sm.application._model.task_records import StoredTask, TaskSignature
 from dengine_sm.application._model.tasks import Task
 
 
@@ -21,13 +22,13 @@ def defined_tasks() -> int:
     return sum(map(len, [*Task._known.values()]))
 
 
-def code_in(stored: Sequence[Any]) -> int:
+def code_in(stored: StoredTask) -> int:
     """Return a digest of the code of a stored task's function; 0 if it is not imported."""
-    found = Task._known.get(stored[2], {}).get(stored[1])
+    found = Task._known.get(stored.name, {}).get(stored.module)
     return found._code if found else 0
 
 
-def is_edited(stored: Sequence[Any], code: int) -> bool:
+def is_edited(stored: StoredTask, code: int) -> bool:
     """Tell whether a stored task's function was edited since `code_in` returned `code`.
 
     The result is False if either digest is unknown.
@@ -36,7 +37,7 @@ def is_edited(stored: Sequence[Any], code: int) -> bool:
 
 
 def stored_call(
-    stored: Sequence[Any], signatures: Sequence[list[Any]], machine: Any = None
+    stored: StoredTask, signatures: Sequence[TaskSignature], machine: Any = None
 ) -> tuple[Task[Any, Any], Any]:
     """Return this program's function for a stored task, and the task's arguments by name.
 
@@ -45,24 +46,27 @@ def stored_call(
     Raises:
         MissingTaskError: this program cannot run the task, but other code may be able to.
     """
-    id, _, name, arguments = stored[:4]
+    arguments = stored.arguments
     found, earlier = function_of(stored, signatures, machine)
     # The types are read outside the `try`, so a wrong annotation is a failure, not a missing task.
     types = found._types
     try:
         if arguments.keys() != types.keys():
             found._signature.bind(**arguments)
-        return found, {k: found._decode(k, data, id, earlier)[0] for k, data in arguments.items()}
+        return found, {
+            k: found._decode(k, data, stored.id, earlier)[0] for k, data in arguments.items()
+        }
     except TypeError as exc:
-        raise MissingTaskError(f"{name}: {exc}") from None
+        raise MissingTaskError(f"{stored.name}: {exc}") from None
 
 
 def function_of(
-    stored: Sequence[Any], signatures: Sequence[list[Any]], machine: Any = None
+    stored: StoredTask, signatures: Sequence[TaskSignature], machine: Any = None
 ) -> tuple[Task[Any, Any], list[dict[str, Any]]]:
     """Return the function as `stored_call` does, and the shapes that it was ever scheduled with."""
-    module, name = stored[1:3]
-    own = [one[2:] for one in signatures if one[:2] == [module, name]]
+    module = stored.module
+    name = stored.name
+    own = [one for one in signatures if one.module == module and one.name == name]
     if machine is not None and module not in Task._known.get(name, ()):
         _import_if_present(module)
         for other in () if module in Task._known.get(name, ()) else _imported_for(name, machine):
@@ -71,12 +75,12 @@ def function_of(
     if (found := known.get(module)) is None:
         # A function of the same name that already existed beside the stored task is another task,
         # and not this task after a move.
-        moved = known.keys() - {other for others, _ in own for other in others}
+        moved = known.keys() - {other for one in own for other in one.namesakes}
         if len(moved) != 1:
             text = f"this program has no task {name}; it was in the module {module}"
             raise MissingTaskError(text)
         found = known[moved.pop()]
-    return found, [shapes for _, shapes in own]
+    return found, [one.shapes for one in own]
 
 
 def _import_if_present(module: str) -> None:

@@ -5,15 +5,16 @@ from __future__ import annotations
 from typing import Any
 
 from dengine_sm.application._containers.table import Table
+from dengine_sm.application._model.task_records import StoredTask
 
 
 class TaskSearch:
     """Scans the tables of tasks only as far as needed, and remembers the keys on the way."""
 
-    def __init__(self, *tables: Table[Any, list[Any]]) -> None:
+    def __init__(self, *tables: Table[Any, StoredTask]) -> None:
         self.keys: dict[str, Any] = {}
         """The key of each task that the scan has passed or the command has added, by its id."""
-        self._unread: list[tuple[Table[Any, list[Any]], Any]] = [(one, None) for one in tables]
+        self._unread: list[tuple[Table[Any, StoredTask], Any]] = [(one, None) for one in tables]
         """Each unfinished table, with the key at which to resume. An iterator would not survive the
         rollback of an inner command.
         """
@@ -23,8 +24,8 @@ class TaskSearch:
         while id not in self.keys and self._unread:
             table, start = self._unread[0]
             for key, stored in table.range(start):
-                self.keys[stored[0]] = key
-                if stored[0] == id:
+                self.keys[stored.id] = key
+                if stored.id == id:
                     self._unread[0] = table, key
                     return key
             del self._unread[0]

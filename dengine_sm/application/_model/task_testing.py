@@ -8,9 +8,8 @@ from contextvars import copy_context
 from decimal import localcontext
 from typing import Any
 
-from dengine_sm.application._model.task_lookup import (
-    stored_call,
-)
+from dengine_sm.application._model.task_lookup import stored_call
+from dengine_sm.application._model.task_records import StoredTask
 from dengine_sm.application._model.task_tables import Tasks
 from dengine_sm.application._model.tasks import CURRENT, PendingTask
 
@@ -22,7 +21,7 @@ def run_tasks(machine: Any) -> None:
     """
     tasks = Tasks(machine.__scope__.rows)
 
-    def run(key: Any, stored: list[Any]) -> None:
+    def run(key: Any, stored: StoredTask) -> None:
         call, arguments = stored_call(stored, tasks.signatures())
         CURRENT.set(PendingTask._of(key, stored))
         with localcontext():

@@ -13,31 +13,31 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from itertools import count, islice
-from operator import itemgetter
-from typing import Any, TypeAlias
+from operator import attrgetter
+from typing import Any, NamedTuple
 
 import attrs
 
-from dengine_sm.application._model.task_records import FAILED
+from dengine_sm.application._model.task_records import FAILED, StoredTask, due_ms
 from dengine_sm.application._model.task_tables import Tasks
 from dengine_sm.application._runtime.brief_lock import BriefLock
-
-Lane: TypeAlias = tuple[str, str, bool]
-"""The tasks that wait in one line: a function's module and name, and whether they are retries."""
 
 _KEPT_KEYS = 512
 """How many keys of one lane are kept in memory."""
 _STEP_ROWS = 500
 
 
-def lane_of(key: Any, stored: list[Any]) -> Lane:
+class Lane(NamedTuple):
+    """The tasks that wait in one line: the first attempts of a function, or its retries."""
+
+    module: str
+    name: str
+    is_retry: bool
+
+
+def lane_of(key: Any, stored: StoredTask) -> Lane:
     """Return the lane of a stored task."""
-    return stored[1], stored[2], type(key) is not int
-
-
-def due_ms(key: Any) -> int:
-    """Return the elapsed time at which the task with a key is due."""
-    return 0 if type(key) is int else int(key[0])
+    return Lane(stored.module, stored.name, type(key) is not int)
 
 
 @attrs.define
@@ -121,7 +121,7 @@ class Backlog:
 
     def has_retries(self) -> bool:
         """Tell whether any task is failing."""
-        return True in map(itemgetter(2), self._lines.copy())
+        return True in map(attrgetter("is_retry"), self._lines.copy())
 
     def take(self, lane: Lane, key: Any) -> None:
         """Remove a key from its line. Reading on may bring it back while its task is stored."""
@@ -147,7 +147,7 @@ class Backlog:
                 for lane, key, by in changed:
                     if by < 0 and (line := self._lines.get(lane)):
                         line.discard(key)
-                    start, stop = uncounted.get(lane[2], (key, key))
+                    start, stop = uncounted.get(lane.is_retry, (key, key))
                     if not start <= key < stop:
                         self._count(lane, key, by)
 
@@ -197,7 +197,7 @@ class Backlog:
             # The rows serve every line that continues among them. Otherwise functions whose tasks
             # alternate would each read all rows.
             for lane, line in self._lines.items():
-                if line.rest is None or lane[2] != short[2]:
+                if line.rest is None or lane.is_retry != short.is_retry:
                     continue
                 first, last = line.rest
                 if start <= first and (resume is None or first < resume):

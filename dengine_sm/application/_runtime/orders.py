@@ -11,10 +11,8 @@ from dengine_sm.application._model.failed_timers import Failure
 from dengine_sm.application._model.scope import Scope
 from dengine_sm.application._model.task_records import state_of
 from dengine_sm.application._model.task_tables import Tasks
-from dengine_sm.application._model.timers import (
-    Timers,
-    why_not_runnable,
-)
+from dengine_sm.application._model.timer_records import ELAPSED, Scheduled, TimerCall
+from dengine_sm.application._model.timers import Timers, why_not_runnable
 from dengine_sm.application._runtime.calls import ORDER
 from dengine_sm.storage._overlay import Overlay
 
@@ -66,7 +64,7 @@ def change_timers(
     for id in ids:
         numbers.add(number := int(id) if id.isdecimal() and len(id) < 19 else 0)
         if one := crashed.get(number):
-            if action == "retry" and (problem := problem_of(decode_prefix(one.call)[3])):
+            if action == "retry" and (problem := problem_of(TimerCall.of(one.call).signature_id)):
                 problems.append(f"timer {id} {problem}")
         elif number in failed and number not in timers.parked:
             if action == "retry" and number not in timers:
@@ -88,7 +86,7 @@ def change_timers(
             timers.resume(number)
         else:
             # The periodic timer is due at once, and its run sets the next time.
-            timers[number] = 0, 0, timers[number][2]
+            timers[number] = Scheduled(ELAPSED, 0, timers[number].call)
     return problems
 
 

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import attrs
 
 from dengine_sm._base.unawaited import TaskCalls
+from dengine_sm.application._model.task_records import TaskSignature
 from dengine_sm.application._model.tasks import PendingTask, Task
 from dengine_sm.application._runtime.backlog import Lane
 
@@ -50,7 +51,7 @@ class Attempt:
     timeout_s: float = math.inf
     pending: PendingTask | None = None
     """What `current_task` returns, once the task's row is read."""
-    signatures: Sequence[list[Any]] = ()
+    signatures: Sequence[TaskSignature] = ()
     """The stored signatures of tasks, which are read after the row so that they cover it."""
     calls: TaskCalls | None = None
     """Watches the calls that the task makes, once its function is called."""
@@ -67,5 +68,5 @@ class Attempt:
 
 def code_of_lane(lane: Lane) -> int:
     """Return the digest of the code of a lane's function; 0 if that is not imported."""
-    found = Task._known.get(lane[1], {}).get(lane[0])
+    found = Task._known.get(lane.name, {}).get(lane.module)
     return found._code if found else 0

@@ -9,9 +9,15 @@ from collections.abc import Collection
 from typing import Any
 
 from dengine_sm.application._model.task_lookup import is_edited
-from dengine_sm.application._model.task_records import PARKED, state_of
+from dengine_sm.application._model.task_records import (
+    PARKED,
+    StoredTask,
+    TaskDeaths,
+    due_ms,
+    state_of,
+)
 from dengine_sm.application._model.task_tables import Tasks
-from dengine_sm.application._runtime.backlog import Lane, due_ms, lane_of
+from dengine_sm.application._runtime.backlog import Lane, lane_of
 from dengine_sm.application._tasks.attempt import Outcome
 from dengine_sm.application._tasks.crash_loop import ALONE_AFTER, PARKED_AFTER, TaskNote
 from dengine_sm.application._tasks.turns import SHARED_SLOTS
@@ -60,10 +66,12 @@ class Quarantine:
                 parked[key] = Outcome(error, PARKED + code)
                 _report_parked(stored)
         self.has_suspects = bool(suspects)
-        self.front = {} if taken or parked else {lane_of(*one): one[0] for one in suspects[:1]}
+        self.front = (
+            {} if taken or parked else {lane_of(key, one): key for key, one in suspects[:1]}
+        )
         return parked
 
-    def _suspects(self, tasks: Tasks) -> list[tuple[Any, list[Any]]]:
+    def _suspects(self, tasks: Tasks) -> list[tuple[Any, StoredTask]]:
         note, found = self.note, []
         for key, (deaths, code) in [*note.deaths.items()]:
             if (stored := tasks.table_of(key).get(key)) is None or is_edited(stored, code):
@@ -74,7 +82,7 @@ class Quarantine:
         if len(found) > SHARED_SLOTS:
             # So many would take too long one by one. Their last crash is not counted, and they run
             # in a group that is small enough for the next crash to leave few suspects.
-            note.load([key, 1, code] for key, (_, code) in note.deaths.items())
+            note.load(TaskDeaths(key, 1, one.code) for key, one in note.deaths.items())
             self.most_running = SHARED_SLOTS
             return []
         if not note.deaths:
@@ -112,16 +120,16 @@ class Quarantine:
 def review_parked(tasks: Tasks, now_ms: int) -> None:
     """Retry the quarantined tasks whose function was edited, and log the others."""
     for key, stored in [*tasks.failing.range((PARKED,))]:
-        if is_edited(stored, key[0] - PARKED):
+        if is_edited(stored, due_ms(key) - PARKED):
             tasks.retry(key, now_ms)
         else:
             _report_parked(stored)
 
 
-def _report_parked(stored: list[Any]) -> None:
+def _report_parked(stored: StoredTask) -> None:
     logger.error(
         "the task %s %s is parked, because the process died whenever it ran. It is retried with a "
         "back-off of up to a day, and when a node starts with that function edited; or use "
         "'dengine-sm tasks retry' or 'cancel'",
-        *(stored[2], stored[0]),
+        *(stored.name, stored.id),
     )

@@ -32,11 +32,11 @@ def describe_tasks(state: ApplicationState, tasks: Tasks) -> dict[str, Any]:
 def _by_function(state: ApplicationState, tasks: Tasks) -> dict[str, dict[str, int | None]]:
     """Return the running and waiting tasks by name; `running` is None if another node runs them."""
     waiting, taken = state.backlog.counts(), state.taken_tasks()
-    is_elsewhere = taken is None and tasks.runner()[1] > state.progress.elapsed_ms
+    is_elsewhere = taken is None and tasks.runner().until_ms > state.progress.elapsed_ms
     running = Counter(filter(None, (taken or {}).values()))
     for key in taken or ():
         if state_of(key) != "parked" and (stored := tasks.table_of(key).get(key)):
-            waiting[stored[2]] -= 1
+            waiting[stored.name] -= 1
     return {
         name: {"running": None if is_elsewhere else running[name], "waiting": max(0, waiting[name])}
         for name in sorted({*waiting, *running})

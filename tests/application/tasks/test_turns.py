@@ -12,10 +12,10 @@ from dengine_sm import RateLimit
 from dengine_sm._base.codec import encode
 from dengine_sm.application._containers.layout import TASK_COUNT
 from dengine_sm.application._model.scope import OwnRows
-from dengine_sm.application._model.task_records import FAILED
+from dengine_sm.application._model.task_records import FAILED, due_ms
 from dengine_sm.application._model.task_tables import Tasks
 from dengine_sm.application._runtime import backlog
-from dengine_sm.application._runtime.backlog import Backlog, due_ms, lane_of
+from dengine_sm.application._runtime.backlog import Backlog, lane_of
 from dengine_sm.application._tasks.crash_loop import TaskNote
 from dengine_sm.application._tasks.turns import Demand, choose, next_start_ms
 from dengine_sm.storage._overlay import Overlay
