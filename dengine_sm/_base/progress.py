@@ -35,8 +35,9 @@ class WaitLog:
         """Log a warning that names the awaited nodes, if such a warning is due."""
         if (waited_s := time.monotonic() - self._began_s) >= self._due_s:
             self._due_s = waited_s + _REMINDER_S
+            names = ", ".join(map(repr, sorted(nodes))) or "any node that is still reconnecting"
             self._logger.warning(
                 "this node has waited %.0f s for %s to %s. A slow command, save or load delays a "
                 "node; if one hangs, stop it",
-                *(waited_s, ", ".join(map(repr, sorted(nodes))), self._purpose),
+                *(waited_s, names, self._purpose),
             )

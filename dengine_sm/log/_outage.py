@@ -8,6 +8,12 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+RECONNECT_S = 10.0
+"""How long a node may need after an outage to reach the log again; see STORE-12."""
+REJOIN_S = RECONNECT_S + 3.0
+"""For how long after an outage the log's members may lack a live node. After it has reconnected,
+the node still has to give up a heartbeat that hangs, and send the next one.
+"""
 _OUTAGE_S = 3.0
 _ABSENT_S = 4.0
 """A node that has had no answer from the store for longer than this, as when its process was
@@ -67,6 +73,11 @@ class Outage:
             if self.reason:
                 logger.info("this node reaches the log again")
                 self.reason = ""
+
+    def connected(self, began_s: float) -> None:
+        """Note that the log has been opened. If that took seconds, it has sat out an outage."""
+        if time.monotonic() - began_s > _OUTAGE_S:
+            self.failed_s = time.monotonic()
 
     def _is_out_of_touch(self) -> bool:
         return bool(self._since_s) or time.monotonic() - self._answered_s > _ABSENT_S
