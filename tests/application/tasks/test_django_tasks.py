@@ -100,7 +100,7 @@ async def long() -> None:
 
 @task
 async def short(statement: str, alias: str) -> None:
-    results.append(await sql(statement, alias))
+    results.append(statement and await sql(statement, alias))
 
 @task
 def wrapped(statement: str, alias: str) -> None:
@@ -127,6 +127,12 @@ async def main():
         assert await run("SELECT * FROM stock", "memory") == 5, "tasks share the program's thread"
         for name in "short", "wrapped":
             assert await run(PID, name=name) != await run(PID, name=name), "a session expires"
+            own = await sql(PID)
+            await sql("SELECT nothing")
+            await run("", name=name)
+            await run("SELECT 1", "memory", name)
+            assert own == await sql(PID), "a task leaves a session alone that it does not use"
+            assert own != await run(PID, name=name), "a task begins on no expired session"
 
         await sync_to_async((atomic := transaction.atomic()).__enter__)()
         assert await sql(PID) == await run(PID), "a transaction keeps its session"
