@@ -7,6 +7,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.every_python, pytest.mark.full_exit]
 
 SERVICE = """
 import asyncio, atexit, sys, threading, time
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from dengine_sm import Machine, after_commit, command, connect, query, task
 from dengine_sm.application import pending_tasks
@@ -49,7 +50,9 @@ def output_of(ending, directory):
 
 
 def test_a_running_task_can_use_a_pool_and_no_backlog_begins(tmp_path):
-    assert output_of("order(), order()", tmp_path) == ["uploaded", "['pending 0']"]
+    idle_pool = "(pool := ThreadPoolExecutor()).submit(int)"  # its thread is no server
+
+    assert output_of(f"{idle_pool}, order(), order()", tmp_path) == ["uploaded", "['pending 0']"]
 
 
 def test_a_task_that_begins_after_the_shutdown_of_the_pools_keeps_its_attempt(tmp_path):
@@ -57,10 +60,68 @@ def test_a_task_that_begins_after_the_shutdown_of_the_pools_keeps_its_attempt(tm
 
 
 def test_tasks_run_and_fail_in_a_program_that_outlives_its_main_thread(tmp_path):
-    wait = "lambda: until(lambda: shop.query(Shop.tasks) == ['failed 1'])"
-    ending = f"order(), order(), threading.Thread(target={wait}).start()"
+    ending = """
+def serve():
+    threading.main_thread().join()
+    order()
+    until(lambda: shop.query(Shop.tasks) == ['failed 1'])
+order(), threading.Thread(target=serve).start()
+"""
 
     assert output_of(ending, tmp_path) == ["uploaded", "['failed 1']"]
+
+
+def test_tasks_begin_beside_a_long_one_while_a_server_thread_goes_on(tmp_path):
+    ending = """
+from dengine_sm.application._tasks.process_exit import exit_hook
+has_ended, has_mailed = threading.Event(), threading.Event()
+
+@task(shutdown_grace=timedelta(seconds=60))
+def upload() -> None:
+    if has_begun.is_set():
+        return has_mailed.set()
+    has_begun.set()
+    asyncio.run(asyncio.to_thread(print, has_mailed.wait(20)))
+
+async def note_end():
+    has_ended.set()
+
+order()
+[place] = exit_hook()._loops.values()
+exit_hook()._loops[note_end] = place  # it runs when the runner has heard of the exit
+threading.Thread(target=lambda: (has_ended.wait(), order(), threading.main_thread().join())).start()
+"""
+
+    assert output_of(ending, tmp_path) == ["True", "[]"]
+
+
+def test_a_task_that_an_atexit_handler_stops_has_time_to_end(tmp_path):
+    ending = """
+@task(shutdown_grace=timedelta(seconds=1.5))
+def upload() -> None:
+    has_begun.set()
+    must_stop.wait()
+    time.sleep(0.2)
+    print("saved")
+
+must_stop = threading.Event()
+order(), atexit.register(must_stop.set)
+"""
+
+    assert output_of(ending, tmp_path) == ["saved", "[]"]
+
+
+def test_a_runtime_error_of_the_task_itself_uses_up_its_attempt(tmp_path):
+    ending = """
+@task(attempts=1)
+def upload() -> None:
+    has_begun.set()
+    raise RuntimeError("the provider is in a shutdown")
+
+atexit.register(order)
+"""
+
+    assert output_of(ending, tmp_path) == ["['failed 1']"]
 
 
 BLOCKED_NODE = """
