@@ -54,7 +54,13 @@ def latest_run(expression: str, zone_name: str, time_ms: int) -> datetime:
         span_ms *= 2
     starts = range(time_ms - span_ms, time_ms, 1000)
     run_ms = after(starts[bisect_right(starts, time_ms, key=after) - 1])
-    return datetime.fromtimestamp(run_ms // 1000, _zone(zone_name))
+    return local_time(run_ms, zone_name)
+
+
+def local_time(time_ms: int, zone_name: str) -> datetime:
+    """Return a time in a zone."""
+    seconds, rest_ms = divmod(time_ms, 1000)
+    return datetime.fromtimestamp(seconds, _zone(zone_name)).replace(microsecond=1000 * rest_ms)
 
 
 def _first_run(expression: str, zone: tzinfo, start: datetime, time_ms: int) -> int:
