@@ -22,7 +22,7 @@ def mail(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def clock() -> Iterator[Sandbox]:
-    with sandbox(api.shop, start=datetime(2029, 12, 30, 12, tzinfo=UTC)) as clock:
+    with sandbox(api.shop, start=datetime(2029, 12, 30, 12, tzinfo=UTC), repeat=True) as clock:
         yield clock
 
 
@@ -112,7 +112,7 @@ async def test_pages_list_the_newest_tickets_first(client: httpx.AsyncClient) ->
 
 @pytest.fixture(params=[flask_app, django_app], ids=["flask", "django"])
 def wsgi_client(request: pytest.FixtureRequest) -> Iterator[httpx.Client]:
-    with sandbox(request.param.shop):
+    with sandbox(request.param.shop, repeat=True):
         yield httpx.Client(transport=httpx.WSGITransport(request.param.app), base_url=URL)
 
 

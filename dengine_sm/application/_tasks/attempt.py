@@ -57,6 +57,8 @@ class Attempt:
     """Watches the calls that the task makes, once its function is called."""
     waits_for_loop: bool = False
     """Whether the task's coroutine has yet to begin; another task may block the event loop."""
+    is_repeat: bool = False
+    """Whether the function has succeeded, and a `sandbox` runs it again in the same slot."""
     cancel: Callable[[], object] = lambda: None
     """Cancels the task's coroutine, from any thread."""
 
