@@ -1,182 +1,231 @@
-"""Runs a workload on three hosts, under the faults that a seed chooses."""
+"""The faults that a seed chooses from. Each is a coroutine that returns when the fault is over."""
 
 import asyncio
-from contextlib import ExitStack, asynccontextmanager, suppress
-from functools import partial
+from contextlib import ExitStack, suppress
 
 from simulation.promises import Promise
+from simulation.rough_store import DROP_S, REFUSALS
 from simulation.world import dice, now
 
-from dengine_sm import DEngineError
-from dengine_sm.errors import DataLossError
+from dengine_sm import CommitLogError, Node, NotRunningError
+from dengine_sm.errors import ProposalOutcomeUnknown, SnapshotError
 
-_FAULTY_S = 40
-
-
-class Workload:
-    """An application with its clients."""
-
-    releases: tuple
-    """The machine that the hosts start with, and the one that a rolling deploy brings."""
-
-    def __init__(self, cluster):
-        self.cluster = cluster
-
-    async def begin(self):
-        """Start what lasts for the whole run."""
-
-    async def step(self):
-        """Do one client's next piece of work, and retry until it has succeeded."""
-
-    async def write(self, host):
-        """Send a host one command that changes nothing, and is slow if the machine allows that."""
-
-    async def finish(self):
-        """Wait for the work in the background, and check the final state."""
-
-    async def damage(self):
-        """End the run with a fault that nodes must not outlast."""
-        del self.cluster.servers.records[len(self.cluster.servers.records) // 2 :]
-        await asyncio.sleep(3)
-        for service in (host.service for host in self.cluster.hosts if host.service.is_ready):
-            Promise.LOSS_STOPS.check(type(service.failure) is DataLossError, repr(service.failure))
+_RECONNECT_S = 10
+"""The time that STORE-12 gives a host to reconnect."""
+_READ_LIMIT_S = 30
+"""After this time, a node gives up the first read that hangs."""
+_DOCUMENTED_ERRORS = CommitLogError, NotRunningError, ProposalOutcomeUnknown, SnapshotError
+_MOMENTS = "start", "stop", "upload", "download", "large append"
 
 
-async def _a_while():
-    await asyncio.sleep(dice().choice([0.2, 2, 8, 20, 40]) * dice().uniform(0.5, 1))
+def _a_while():
+    return dice().choice([0.2, 2, 8, 15, 45]) * dice().uniform(0.6, 1)
 
 
-class Faults:
-    """Each method begins a fault, and returns when that is over. A host has one at a time."""
-
-    def __init__(self, workload):
-        self._workload, self._cluster = workload, workload.cluster
-        self._locks = {host: asyncio.Lock() for host in self._cluster.hosts}
-
-    @asynccontextmanager
-    async def _victim(self, host=None):
-        async with self._locks[host := host or dice().choice(self._cluster.hosts)]:
-            yield host
-            while host.service.is_gone:
-                with suppress(ConnectionError):  # a task may kill the process again
-                    await host.start()
-
-    async def supervise(self, host):
-        """Restart the processes that a task kills."""
-        while True:
-            await asyncio.sleep(2)
-            async with self._victim(host):
-                pass
-
-    async def _everywhere(self, fault):
-        await asyncio.gather(*map(fault, self._cluster.hosts))
-
-    async def lose_requests(self):
-        async with self._victim() as host:
-            with host.trouble("loses requests", loss=0.2):
-                await _a_while()
-
-    async def deafen(self):
-        async with self._victim() as host:
-            with host.trouble("cannot read", is_deaf=True):
-                await _a_while()
-
-    async def cut_off(self, host=None, until_s=0):
-        async with self._victim(host) as host:
-            with host.cut_off():
-                began_s = now()
-                await (asyncio.sleep(until_s - now() + dice().random()) if until_s else _a_while())
-                if now() > began_s + 10 and host.service.is_ready:
-                    Promise.CUT_OFF.check(host.service.node.outage, f"no outage on {host.name}")
-
-    async def outage(self):
-        await self._everywhere(partial(self.cut_off, until_s=now() + dice().uniform(2, 35)))
-
-    async def pause(self):
-        async with self._victim() as host:
-            with host.paused():
-                await _a_while()
-
-    async def restart(self):
-        async with self._victim() as host:
-            await host.stop()
-            await _a_while()
-
-    async def kill(self, host=None):
-        async with self._victim(host) as host:
-            host.kill()
-            if dice().random() < 0.5:
-                host.wipe()
-            await _a_while()
-
-    async def kill_all(self):
-        await self._everywhere(self.kill)
-
-    async def set_clock(self):
-        dice().choice(self._cluster.hosts).set_clock(dice().uniform(-25, 25))
-
-    async def set_servers_clock(self):
-        by_s = dice().uniform(-20, 20)
-        self._cluster.note(f"the clock of the log's servers jumps by {by_s:+.1f} s")
-        self._cluster.servers.skew_s += by_s
-        self._cluster.jumps.append((now(), max(0, by_s)))
-
-    async def burst(self):
-        async with self._victim() as host:
-            self._cluster.note(f"{host.name} gets a burst of commands")
-            writes = [self._workload.write(host) for _ in range(dice().choice([20, 50]))]
-            await asyncio.gather(*writes, return_exceptions=True)
-
-    async def deploy(self):
-        for host in self._cluster.hosts:
-            async with self._victim(host):
-                await host.stop()
-                # An old release cannot start on new data, so every later start has the new one.
-                for one in self._cluster.hosts:
-                    one.machine = self._workload.releases[-1]
-            await asyncio.sleep(dice().uniform(0, 5))
-
-    KINDS = lose_requests, deafen, cut_off, outage, pause, restart, kill, kill_all
-    KINDS += set_clock, set_servers_clock, burst, burst, deploy, deploy
+# Of a host's connection
 
 
-async def run_with_faults(workload_class, cluster):
-    async def repeat(step, pause_s):
-        while now() < _FAULTY_S:
-            await asyncio.sleep(dice().expovariate(1 / pause_s))
-            await step()
-
-    cluster.distance_s = dice().choice([0.001, 0.002, 0.01, 0.04])
-    workload = workload_class(cluster)
-    await cluster.start(workload.releases[0], 3)
-    await workload.begin()
-    # A run has only a few kinds of fault. With all kinds, no host would be healthy for long.
-    faults, kinds = Faults(workload), dice().sample(Faults.KINDS, dice().randint(1, 4))
-    with ExitStack() as stack:
-        for host in cluster.hosts:
-            stack.callback(asyncio.create_task(faults.supervise(host)).cancel)
-        async with asyncio.TaskGroup() as group:
-            for _ in range(3):
-                group.create_task(repeat(workload.step, 3))
-            await asyncio.gather(*(repeat(lambda: dice().choice(kinds)(faults), 6) for _ in "ab"))
-            for host in cluster.hosts:
-                group.create_task(_check_recovery(workload, host))
-        await workload.finish()
-    for host in cluster.hosts:
-        if host.service.is_ready:
-            host.check_node()
-    await workload.damage()
+async def _trouble(host, what, **of_store):
+    with host.trouble(what, **of_store):
+        await asyncio.sleep(_a_while())
 
 
-async def _check_recovery(workload, host):
+async def lose_requests(host):
+    await _trouble(host, "loses requests", loss=0.2)
+
+
+async def lose_answers(host):
+    await _trouble(host, "gets no answers", loses_answers=True)
+
+
+async def deafen(host):
+    await _trouble(host, "cannot read", is_deaf=True)
+
+
+async def silence(host):
+    await _trouble(host, "has calls that hang", is_silent=True)
+
+
+async def slow_down(host):
+    await _trouble(host, "has a slow link", delay_s=dice().choice([0.1, 0.5, 2]))
+
+
+async def refuse(host):
+    refusal = dice().choice([*REFUSALS])
+    await _trouble(host, f"is refused {refusal}", refusal=refusal)
+
+
+async def cut_off(host):
     service = host.service
-    with suppress(TimeoutError):
-        async with asyncio.timeout(10):
-            while True:
-                with suppress(DEngineError, ConnectionError):
-                    await workload.write(host)
-                    return
-                await asyncio.sleep(0.2)
-    if not service.is_gone:
-        host.check_node()
-        Promise.RECOVERS.check(False, f"no write on {host.name}")
+    was_ready = service.is_ready
+    seconds = _a_while()
+    with host.cut_off():
+        await asyncio.sleep(seconds)
+        if seconds > 10 and was_ready and service.is_serving and service.paused_s < now() - 10:
+            Promise.CUT_OFF.check(service.node.outage, f"no outage on {host.name}")
+
+
+async def hang_a_read(host):
+    if host.has_hung:  # each read that hangs doubles the node's patience
+        return
+    host.has_hung = True
+    with host.trouble("waits for a read"):
+        with host.trouble("begins a read that hangs", hangs_read=True):
+            await asyncio.sleep(1.5)
+        await asyncio.sleep(_READ_LIMIT_S)
+
+
+# Of the servers
+
+
+async def outage(host):
+    """Cut all hosts off, and let them reconnect one by one, each within the time of STORE-12."""
+
+    async def cut(one):
+        later_s = dice().choice([0.1, 1]) * dice().uniform(0.8, 1) * (_RECONNECT_S - DROP_S - 1)
+        with one.trouble("is in an outage", is_shared=True, **{kind: True}):
+            await asyncio.sleep(end_s - now() + later_s)
+
+    kind = dice().choice(["is_cut", "is_cut", "is_silent"])
+    end_s = now() + 3 + _a_while()
+    host.cluster.outage_ends.append(end_s)
+    await asyncio.gather(*map(cut, host.cluster.hosts))
+
+
+async def fill_the_disk(host):
+    with ExitStack() as stack:
+        for one in host.cluster.hosts:
+            stack.enter_context(one.trouble("finds the store full", is_full=True))
+        await asyncio.sleep(_a_while())
+
+
+async def set_servers_clock(host):
+    by_s = dice().uniform(-20, 20)
+    host.cluster.note(f"the clock of the log's servers jumps by {by_s:+.1f} s")
+    host.cluster.servers.skew_s += by_s
+    host.cluster.jumps.append((now(), max(0, by_s)))
+
+
+# Of a host's process
+
+
+async def pause(host):
+    if not host.service.is_frozen:
+        with host.paused():
+            await asyncio.sleep(_a_while())
+
+
+async def restart(host):
+    host.down_until_s = now() + _a_while() / 2
+    await host.stop()
+
+
+async def kill(host):
+    if not host.service.is_gone:
+        host.down_until_s = now() + _a_while() / 2
+        host.kill()
+        if dice().random() < 0.5:
+            host.wipe()
+
+
+async def kill_all(host):
+    for one in host.cluster.hosts:
+        await kill(one)
+
+
+async def set_clock(host):
+    host.set_clock(dice().uniform(-25, 25))
+
+
+# Of clients and operators
+
+
+async def burst(host):
+    count, seconds = dice().choice([(20, 0.2), (50, 0.2), (6, 1.7)])
+    host.cluster.note(f"{host.name} gets {count} commands of {seconds} s")
+    writes = [_try(host.cluster.workload.write(host, seconds)) for _ in range(count)]
+    await asyncio.gather(*writes)
+
+
+async def _try(call):
+    with suppress(*_DOCUMENTED_ERRORS, ConnectionError):
+        await call
+
+
+async def _take_snapshot(host, after_s=0):
+    async def back_up(node):
+        return [piece async for piece in node.backup()]
+
+    await asyncio.sleep(after_s)
+    await _try(host.cluster.workload.write(host))
+    host.cluster.note(f"{host.name} asks for a snapshot")
+    await _try(host.call(dice().choice([Node.take_snapshot, Node.defragment, back_up])))
+
+
+async def race_snapshots(host):
+    hosts = dice().choices(host.cluster.hosts, k=4)
+    await asyncio.gather(*(_take_snapshot(one, dice().uniform(0, 4)) for one in hosts))
+
+
+async def purge_past(host):
+    """Let a host lag while the others take so many snapshots that it has to download one."""
+    others = [one for one in host.cluster.hosts if one is not host]
+    kind = dice().choice(["is_cut", "is_deaf"])
+    with host.trouble("lags", **{kind: True}), suppress(TimeoutError):
+        async with asyncio.timeout(20):
+            for _ in range(3):
+                await _take_snapshot(dice().choice(others))
+
+
+async def _install(host, machine):
+    host.machine = machine
+    if host.service.machine != machine:
+        await host.stop()
+
+
+async def start_a_canary(host):
+    await _install(host, host.cluster.workload.releases[-1])
+
+
+async def roll_back(host):
+    await start_a_canary(host)
+    await asyncio.sleep(_a_while() / 2)
+    await _install(host, host.cluster.workload.releases[0])
+
+
+async def deploy(host):
+    for one in host.cluster.hosts:
+        await start_a_canary(one)
+        await asyncio.sleep(dice().uniform(0, 5))
+
+
+_OF_THE_LOG = (
+    *(lose_requests, lose_answers, deafen, silence, slow_down, refuse, cut_off, hang_a_read),
+    *(outage, outage, outage, fill_the_disk),
+)
+_OF_PROCESSES = pause, restart, restart, kill, kill, kill_all, set_clock, set_servers_clock
+_OF_USERS = burst, burst, race_snapshots, purge_past, roll_back, deploy
+
+
+def choose_faults():
+    """Return a few kinds of fault. With all kinds, no host would be healthy for long."""
+    kinds = dice().sample(_OF_THE_LOG, dice().choice([0, 1, 1, 2, 3]))
+    kinds += dice().sample(_OF_PROCESSES, dice().choice([0, 0, 1, 2]))
+    return kinds + dice().sample(_OF_USERS, dice().choice([1, 2]))
+
+
+async def strike_at_random(cluster, kinds):
+    await dice().choice(kinds)(dice().choice(cluster.hosts))
+
+
+async def strike_at_a_delicate_moment(cluster, kinds):
+    """Wait a while for a host to start, stop or transfer something, and give it a fault then."""
+    moments = _MOMENTS if dice().random() < 0.8 else ["append"]
+    try:
+        async with asyncio.timeout(8):
+            host = await cluster.next_moment(moments)
+    except TimeoutError:
+        return
+    await asyncio.sleep(cluster.distance_s * dice().choice([2, 10, 50]) * dice().random())
+    harmful = [one for one in kinds if one not in _OF_USERS]
+    await dice().choice(harmful or kinds)(host)

@@ -2,16 +2,19 @@
 
 import asyncio
 import json
-from collections import Counter
-from contextlib import suppress
 from itertools import count
 
 from simulation import world
-from simulation.faults import Workload
 from simulation.promises import Promise
-from simulation.world import dice
+from simulation.workload import Workload, in_session
+from simulation.world import current, dice
 
-from dengine_sm import DEngineError, SimpleStateMachine, StateDivergenceError
+from dengine_sm import SimpleStateMachine, StateDivergenceError
+
+
+def _compute():
+    if current():  # the loader tries the class outside the world
+        current().world.cluster.compute()
 
 
 class Lines(SimpleStateMachine, strict=True):
@@ -20,22 +23,28 @@ class Lines(SimpleStateMachine, strict=True):
     lines = ()
 
     def apply(self, command):
-        if command == b"compute":
-            world.sleep(0.05)
+        if command.startswith(b"compute "):
+            world.sleep(float(command.split()[1]))
         elif command == b"differ":
-            self.lines = [*self.lines, *[None] * (world.current().process.host.name == "c")]
+            self.lines = [*self.lines, *[None] * (current().process.host.name == "b")]
         else:
             entry = self.entry
-            self.lines = [*self.lines, [int(command), entry.time_ms, entry.elapsed_ms]]
+            self.lines = [*self.lines, [int(command), entry.time_ms, entry.elapsed_ms, self.fee()]]
+            return json.dumps([len(self.lines), self.lines[-1]]).encode()
         return b"%d" % len(self.lines)
+
+    def fee(self):
+        return 1
 
     def query(self, query):
         return json.dumps(self.lines).encode()
 
     def save(self, path):
+        _compute()
         path.write_text(json.dumps(self.lines))
 
     def load(self, path):
+        _compute()
         self.lines = json.loads(path.read_text())
 
 
@@ -44,57 +53,114 @@ class NextLines(Lines, strict=True):
     readable_formats = same_commands_as = ("lines/1",)
 
 
+class DearerLines(Lines, strict=True):
+    snapshot_format = "lines/2"
+    readable_formats = ("lines/1",)
+
+    def fee(self):
+        if self.entry.format == self.snapshot_format:
+            return 2
+
+        replaying = current().process
+        for old in replaying.host.cluster.services:
+            if old.is_replaced and old.is_serving and old.ready_s < replaying.began_s:
+                is_excused = old.may_seem_dead_since(replaying.began_s - 10)
+                Promise.HANDED_OVER.check(is_excused, f"a replay beside {old.host.name}")
+        return 1
+
+
+class UncomparedLines(Lines, strict=True):
+    has_reproducible_snapshots = False
+
+
+class DearerUncomparedLines(DearerLines, strict=True):
+    has_reproducible_snapshots = False
+
+
 async def _lines_on(host):
     return json.loads(await host.call(lambda node: node.query_bytes(b"")))
 
 
 class Journal(Workload):
     releases = Lines, NextLines
+    store_bytes = 60_000
 
     def __init__(self, cluster):
         super().__init__(cluster)
-        cluster.snapshot_bytes = 3000
-        self._numbers, self._positions, self._longest = count(1), {}, []
+        cluster.snapshot_bytes = 6000
+        self._numbers = count(1)
+        self._answers = {}
+        """The acknowledged lines, by their positions."""
+        self._longest = []
 
     async def step(self):
         async def propose(node):
-            sender = await node.open_session(timeout_s=90) if number % 2 else node
-            return await sender.propose(b"%d" % number)
+            if len(commands) > 1:
+                return await node.propose_many(commands)
+            if dice().random() < 0.5:
+                return [await node.propose(commands[0])]
+            return [await in_session(node, lambda session: session.propose(commands[0]))]
 
-        number = next(self._numbers)
-        with suppress(DEngineError, ConnectionError):
-            result = await dice().choice(self.cluster.hosts).call(propose)
-            self._positions[number] = int(result.value)
-        known = max(self._positions.values(), default=0)
-        seen = await self.cluster.ask(_lines_on)
-        Promise.FRESH_READ.check(len(seen) >= known, f"{len(seen)} of {known} lines")
-        shorter, self._longest = sorted([seen, self._longest], key=len)
-        Promise.SAME_STATE.check(shorter == self._longest[: len(shorter)], "different lines")
+        numbers = [next(self._numbers) for _ in range(dice().choice([1, 1, 1, 1, 3]))]
+        size = dice().choice([0] * 10 + [6000])  # three large commands need two records
+        commands = [(b"%d" % number).ljust(size) for number in numbers]
+        with self.sending(*numbers) as host:
+            for number, result in zip(numbers, await host.call(propose), strict=True):
+                position, line = json.loads(result.value)
+                is_own = line[0] == number and position not in self._answers
+                Promise.SAME_STATE.check(is_own, f"the answer {result.value} to {number}")
+                self._answers[position] = line
 
-    async def write(self, host):
-        await host.call(lambda node: node.propose(b"compute"))
+        known = max(self._answers, default=0)
+        with self.sending() as host:
+            seen = await _lines_on(host)
+            Promise.FRESH_READ.check(len(seen) >= known, f"{len(seen)} of {known} lines")
+            shorter, self._longest = sorted([seen, self._longest], key=len)
+            Promise.SAME_STATE.check(shorter == self._longest[: len(shorter)], "different lines")
+
+    async def write(self, host, seconds=0.0):
+        await host.call(lambda node: node.propose(b"compute %f" % (seconds / 4)))
 
     async def finish(self):
-        await asyncio.sleep(10)  # the last late requests arrive
+        await asyncio.sleep(8)  # the last late requests arrive
         lines, *others = [await _lines_on(host) for host in self.cluster.hosts]
         Promise.SAME_STATE.check(others == [lines] * len(others), "different lines")
-        counts = Counter(number for number, *_ in lines)
-        Promise.ONCE.check_equal(dict.fromkeys(counts, 1), counts)
-        stored = {one[0]: at for at, one in enumerate(lines, 1) if one[0] in self._positions}
-        Promise.DURABLE.check_equal(self._positions, stored)
+
+        self.check_applied(number for number, *_ in lines)
+        stored = {at: line for at, line in enumerate(lines, 1) if at in self._answers}
+        Promise.DURABLE.check_equal(self._answers, stored)
+
         for host in self.cluster.hosts:
-            alarm = host.service.node._core.shared.divergence
+            status = host.service.node.status()
+            alarm = status.divergence or status.replay_difference
             Promise.SAME_STATE.check(not alarm, alarm)
 
     async def damage(self):
         services = [host.service for host in self.cluster.hosts]
+        if len(services) < 3 or dice().random() < 0.5:
+            await super().damage()
+            return
+
         await services[0].call(lambda node: node.take_snapshot())  # so that none is due soon
         await asyncio.sleep(5)
         await services[0].call(lambda node: node.propose(b"differ"))
         await asyncio.sleep(15)
         for one in services:
             Promise.ANSWER_ALARM.check(one.node._core.shared.divergence and not one.failure)
-        await services[0].call(lambda node: node.take_snapshot())
-        await asyncio.sleep(5)
-        failures = [one.failure and type(one.failure) for one in services]
-        Promise.MINORITY_STOPS.check(failures == [None, None, StateDivergenceError], failures)
+
+        if self.releases[0].has_reproducible_snapshots:
+            await services[0].call(lambda node: node.take_snapshot())
+            await asyncio.sleep(5)
+            failures = [one.failure and type(one.failure) for one in services]
+            Promise.MINORITY_STOPS.check(failures == [None, StateDivergenceError, None], failures)
+
+
+class Upgrade(Journal):
+    """The new release changes a rule, so its first host takes the state over from the old ones."""
+
+    stops_old_hosts = True
+
+    def __init__(self, cluster):
+        super().__init__(cluster)
+        pairs = (Lines, DearerLines), (UncomparedLines, DearerUncomparedLines)
+        self.releases = dice().choice(pairs)

@@ -1,12 +1,11 @@
 """The key-value store with leases, TTLs and a watch on each host, and its clients."""
 
 import asyncio
-from collections import Counter
 from contextlib import aclosing, suppress
 from itertools import count
 
-from simulation.faults import Workload
 from simulation.promises import Promise
+from simulation.workload import Workload, in_session
 from simulation.world import dice, now
 
 from dengine_sm import DEngineError
@@ -21,6 +20,7 @@ async def send(host, command):
 
 class Keys(Workload):
     releases = ("file",)
+    store_bytes = 40_000
 
     def __init__(self, cluster):
         super().__init__(cluster)
@@ -58,10 +58,17 @@ class Keys(Workload):
     async def step(self):
         number = next(self._numbers)
         key, brief = b"kept/%d" % number, b"brief/%d" % number
-        if await self._send(Put(key, key)):
+        with self.sending(key) as host:
+            if number % 3:
+                await send(host, Put(key, key))
+            else:
+                await host.call(lambda n: in_session(n, lambda one: one.propose(Put(key, key))))
             self._stored[key] = key
-            seen = await self.cluster.ask(lambda host: host.call(lambda node: node.read(key)))
-            Promise.FRESH_READ.check(seen == key, f"{seen} for {key}")
+        if key in self._stored:
+            with self.sending() as host:
+                seen = await host.call(lambda node: node.read(key))
+                Promise.FRESH_READ.check(seen == key, f"{seen} for {key}")
+
         if number % 2:
             await self._send(Put(brief, b"", ttl_ms=TTL_S * 1000), renews=brief)
         elif await self._send(GrantLease(TTL_S * 1000, number), renews=brief):
@@ -69,7 +76,7 @@ class Keys(Workload):
             await asyncio.sleep(dice().uniform(0, 3))
             await self._send(KeepAlive(number), renews=brief)
 
-    async def write(self, host):
+    async def write(self, host, seconds=0.0):
         await send(host, KeepAlive(1))
 
     async def finish(self):
@@ -90,5 +97,4 @@ class Keys(Workload):
             latest, _ = await host.call(lambda node: node.revisions())
             is_whole = {*revisions} == {*range(2, latest + 1)} and len({*changes}) == len(changes)
             Promise.WATCH.check(is_whole and revisions == sorted(revisions), revisions)
-            puts = Counter(key for _, key, is_put in changes if is_put)
-            Promise.ONCE.check_equal(dict.fromkeys(puts, 1), puts)
+            self.check_applied(key for _, key, is_put in changes if is_put)

@@ -10,8 +10,8 @@ from datetime import timedelta
 from itertools import count, pairwise
 
 from simulation import world
-from simulation.faults import Workload
 from simulation.promises import Promise
+from simulation.workload import Workload
 from simulation.world import current, dice, now
 
 from dengine_sm import (
@@ -216,6 +216,7 @@ def tasks_on(host):
 
 class Shop(Workload):
     releases = InEuros, InCents
+    pause_s = 4
 
     def __init__(self, cluster):
         super().__init__(cluster)
@@ -234,7 +235,8 @@ class Shop(Workload):
             one.host.name
             for other, one, began_s in self.attempts
             if other == name and not one.is_gone
-            if one is service or max(one.host.troubled_s, service.host.troubled_s) < began_s - 10
+            if one is service
+            or not any(each.may_seem_dead_since(began_s - 10) for each in (one, service))
         ]
         Promise.CONCURRENCY.check(len(hosts) <= most, f"{name} on the hosts {hosts}")
         try:
@@ -282,8 +284,8 @@ class Shop(Workload):
         with suppress(Rejected):
             await host.execute("refuse", order)
 
-    async def write(self, host):
-        await host.execute("compute", 0.2)
+    async def write(self, host, seconds=0.0):
+        await host.execute("compute", seconds)
 
     async def finish(self):
         await asyncio.sleep(12)  # a former holder of the task lease waits before it reports

@@ -4,10 +4,12 @@ import asyncio
 
 import pytest
 from simulation.cluster import scenario
+from simulation.journal import Lines
 from simulation.keys import send
 
 from dengine_sm import CommitLogError
 from dengine_sm.kv import Put
+from dengine_sm.log.store import StoreUnavailableError
 
 
 @scenario
@@ -48,3 +50,74 @@ async def test_an_older_snapshot_whose_upload_begins_later_does_not_delete_a_new
 
     assert await empty.call(lambda node: node.read(b"key")) == b"new"
     assert len(empty.service.node._core.shared._follower.published) == 2
+
+
+async def purge(host):
+    for _ in range(3):
+        await send(host, Put(b"key", b"new"))
+        await host.call(lambda node: node.take_snapshot())
+
+
+@pytest.mark.parametrize("store", [{}, {"is_cut": True}, {"refusal": "a permission"}], ids=str)
+@scenario
+async def test_a_stop_during_the_download_of_a_snapshot_is_no_failure(cluster, store):
+    ahead, lagging = await cluster.start("file", 2)
+    with lagging.cut_off():
+        await purge(ahead)
+        lagging.store.distance_s = 0.2
+    await cluster.next_moment(["download"])
+
+    with lagging.trouble("downloads", **store):
+        await lagging.stop()
+
+    assert lagging.service.failure is None
+    await lagging.start()
+    assert await lagging.call(lambda node: node.read(b"key")) == b"new"
+
+
+@scenario
+async def test_a_stop_just_after_a_node_has_noticed_a_purge_is_no_failure(cluster):
+    async def read_manifest():
+        cluster.tell(lagging, "manifest")
+        raise StoreUnavailableError("unplugged", is_in_doubt=False)
+
+    ahead, lagging = await cluster.start("file", 2)
+    with lagging.cut_off():
+        await purge(ahead)
+        lagging.store.read_manifest = read_manifest
+    await cluster.next_moment(["manifest"])
+
+    await lagging.stop()
+
+    assert lagging.service.failure is None
+
+
+@scenario
+async def test_a_snapshot_is_taken_although_its_mark_was_purged_unread(cluster):
+    ahead, lagging = await cluster.start("file", 2)
+    with lagging.trouble("cannot read", is_deaf=True):
+        taking = asyncio.create_task(lagging.call(lambda node: node.take_snapshot()))
+        await asyncio.sleep(1)
+        with lagging.cut_off():
+            await purge(ahead)
+
+    taken = await asyncio.wait_for(taking, 10)
+
+    assert taken.last_included == ahead.service.node.last_applied
+
+
+@scenario
+async def test_a_node_that_a_purge_has_overtaken_refuses_with_an_error_of_the_log(cluster):
+    async def propose_in_session(node):
+        await (await node.open_session()).propose(b"1")
+
+    ahead, lagging = await cluster.start(Lines, 2)
+    with lagging.trouble("cannot read", is_deaf=True):
+        with lagging.cut_off():
+            for _ in range(3):
+                await ahead.call(lambda node: node.propose(b"1"))
+                await ahead.call(lambda node: node.take_snapshot())
+
+        for work in propose_in_session, lambda node: node.take_snapshot():
+            with pytest.raises(CommitLogError, match="this node has to catch up"):
+                await lagging.call(work)

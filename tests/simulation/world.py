@@ -268,7 +268,7 @@ class Loop(asyncio.BaseEventLoop):
 
 
 def _monotonic():
-    return _BOOT_S + now()
+    return _BOOT_S + greenlet.getcurrent().simulated.world.now_s
 
 
 _STAND_INS = {
@@ -304,12 +304,20 @@ class _Module:
     """Stands for a module in simulated threads; the real threads of other tests see no change."""
 
     def __init__(self, real):
-        self._real, self._stand_ins = real, _STAND_INS[real]
+        self._real = real
 
     def __getattr__(self, name):
-        if name in self._stand_ins and current():
-            return self._stand_ins[name]
         return getattr(self._real, name)
+
+
+def _stand_in_for(real):
+    """Return a `_Module` with a property for each stand-in, which is faster than `__getattr__`."""
+
+    def choose(name, stand_in):
+        return property(lambda _: stand_in if current() else getattr(real, name))
+
+    properties = {name: choose(name, one) for name, one in _STAND_INS[real].items()}
+    return type(real.__name__, (_Module,), properties)(real)
 
 
 @cache
@@ -317,7 +325,7 @@ def _replacements():
     """Return each global of the package that has a stand-in, as (module, name, stand-in)."""
     by_id = {}
     for real, names in _STAND_INS.items():
-        by_id[id(real)] = module = _Module(real)
+        by_id[id(real)] = module = _stand_in_for(real)
         for name in names:
             by_id[id(getattr(real, name))] = lambda *a, m=module, n=name: getattr(m, n)(*a)
     names = ["dengine_sm.files", "dengine_sm.snapshots", "dengine_sm._identity"]
