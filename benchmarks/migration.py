@@ -86,7 +86,7 @@ class Migrating(Visits, Machine, data_name="Shop", strict=True, needs_serve=True
     customers: Table[int, Customer]
     addresses: Table[int, str]
 
-    @migration("customers.street")
+    @migration("customers.street", fills="addresses")
     def split_addresses(self, key: int, old: OldAddress) -> None:
         self.addresses[key] = old.street
         if not key:

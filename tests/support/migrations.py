@@ -1,6 +1,13 @@
 """Two releases of a shop; the second moves the street of each customer to a table of its own."""
 
-from dengine_sm import connect
+from dataclasses import dataclass
+
+from dengine_sm import Machine, connect
+from dengine_sm.application._deploy.plan import plan_of
+from dengine_sm.application._model.binding import Limits
+from dengine_sm.application._model.schema_change import Target
+from dengine_sm.application._model.scope import BareScope
+from dengine_sm.application._runtime.dry_run import Rehearsal
 from support.applications import program
 from support.cli import cli_json
 
@@ -67,13 +74,13 @@ def edited(text, *edits):
     return program(text)
 
 
-def shop(body, records=""):
+def shop(body, records="", strict=True):
     """Return a program with another `Shop`, whose `do` and `ask` run any code."""
     return program(
         HEAD,
         records,
         f"class Calls(Part):{_CALLS}",
-        f"class Shop(Calls, Machine, strict=True, needs_serve=True):\n        {body}",
+        f"class Shop(Calls, Machine, strict={strict}, needs_serve=True):\n        {body}",
     )
 
 
@@ -82,6 +89,36 @@ def served(code, where, do="", ask="0", **options):
     with connect(code.Shop, where, **options) as db, db.serve():
         db.execute(code.Shop.do, do)
         return db.query(code.Shop.ask, ask)
+
+
+def rows_of(code, do):
+    """Return the rows of a new state in memory, after running a statement as a command."""
+    machine = code.Shop()
+    machine.do(do)
+    return machine.__scope__.commit()
+
+
+@dataclass
+class Deployed:
+    """A state in memory after a deploy, and the warnings of its plan."""
+
+    machine: Machine
+    warnings: list[str]
+
+    @property
+    def rows(self):
+        return self.machine.__scope__.commit()
+
+    def ask(self, code):
+        return eval(self.machine.ask(code))
+
+
+def deployed(code, rows):
+    """Deploy a program or class on a copy of some rows, as a node does, but without a log."""
+    cls = getattr(code, "Shop", code)
+    changes = Rehearsal(cls, Limits()).changes(rows, Target(cls.version))
+    machine = BareScope(cls(), rows | changes).machine
+    return Deployed(machine, plan_of(cls, rows, Limits(), lambda *_: None).warnings)
 
 
 def plan_words(release, where):

@@ -34,3 +34,11 @@ def names_of(type_: Structure) -> dict[str, str]:
         if not rules.has_overlaps:
             names |= {p[0]: name for name, field in fields for p in field.paths if len(p) == 1}
     return names
+
+
+def input_keys_of(type_: Structure, name: str) -> set[str]:
+    """Return all keys from which a field may be read, also the first key of an alias path."""
+    keys = {key for key, field in names_of(type_).items() if field == name}
+    if (rules := rules_of(type_.cls)) and name in rules.fields:
+        keys.update(path[0] for path in rules.fields[name].paths)
+    return keys

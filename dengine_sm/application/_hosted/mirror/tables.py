@@ -81,11 +81,7 @@ class MirroredField:
 
     def all_rows(self) -> Iterator[list[Any]]:
         """Yield the rows of the whole table."""
-        if self.field.kind is None:
-            return self.rows([(key := field_key(self.field.name), self._rows.get(key) or b"")])
-        if not (prefix := self._prefix):
-            return iter(())
-        return self.rows(self._rows.scan(prefix, prefix[:-1] + bytes([prefix[-1] + 1])))
+        return self.rows(self.field.item_rows())
 
     def rows(self, stored: Iterable[tuple[bytes, bytes]]) -> Iterator[list[Any]]:
         """Yield the table's row for each stored row, which is given with its key."""

@@ -1,0 +1,149 @@
+"""Tells `plan` whether a migration with `fills` moves a secret to a place that is not marked."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from functools import cache
+from typing import Any, NamedTuple
+
+from dengine_sm.application._model.definition import MachineClass
+from dengine_sm.application._model.migration_methods import Migration
+from dengine_sm.application._model.schema_reader import StoredField, fields_in, filled, is_marked
+from dengine_sm.application._model.stored_schema import schema_in
+from dengine_sm.application._runtime.commit_metadata import marks_of
+from dengine_sm.application._types.pydantic_support import is_secret
+from dengine_sm.application._types.record_fields import fields_at, types_at
+from dengine_sm.application._types.shapes import RecordShape, ScalarShape, Shape
+from dengine_sm.storage._rows import Rows
+
+_LONG_NUMBER = 10**7
+"""A smaller number would often contain the digits of some short secret by chance."""
+
+
+class _Leaf(NamedTuple):
+    """A scalar within an item of a field."""
+
+    field: str
+    is_in_key: bool
+    path: tuple[str, ...]
+    is_marked: bool = False
+    kind: str = ""
+    data: object = None
+
+    @property
+    def place(self) -> str:
+        return f"the keys of {self.field}" if self.is_in_key else ".".join([self.field, *self.path])
+
+
+class SecretLeaks:
+    """Compares the state before and after a deploy, to see where the secrets have gone."""
+
+    def __init__(self, cls: MachineClass, before: Rows, after: Rows) -> None:
+        marks = {*marks_of(cls)}
+        self._before = fields_in(before, marks)
+
+        # The rows still have the marks of the old code, which end with the deploy.
+        schema = schema_in(after)
+        self._after = {
+            name: StoredField(after, name, entry, schema["version"], marks)
+            for name, entry in schema["fields"].items()
+        }
+
+        types = [one for field in cls.fields.values() for one in field.types]
+        types += [one for method in cls.__migration_methods__ for one in method.types]
+        parts = [part for one in types for part in one.reachable()]
+        self._secret_kinds = {
+            one.kind for one in parts if not one.parts and any(map(is_secret, one.classes))
+        }
+
+    def warnings(self, method: Migration, written: Collection[str]) -> list[str]:
+        """Return the warnings for a migration that reads secrets, and has written some fields."""
+        secrets = {*self._secrets_read_by(method)}
+        if any(one.kind not in ("str", *self._secret_kinds) for one in secrets):
+            return [general_warning(method)]
+
+        texts = {str(one.data) for one in secrets} - {""}
+        if not texts:  # The data shows nothing, so only the declaration is left.
+            names = {place.partition(".")[0] for place in method.fills or ()} & self._after.keys()
+            return [] if any(map(self._has_mark, names)) else [general_warning(method)]
+
+        names = {method.source, *written} & self._before.keys()
+        old = {leaf for name in names for leaf in self._leaves(self._before[name])}
+        public = {one.data for one in old - secrets if not one.is_marked} - texts
+        lengths = {*map(len, texts)}
+
+        has_marked = False
+        leaks = set[str]()
+        for leaf in (one for name in written for one in self._leaves(self._after[name])):
+            if leaf in old:
+                continue
+            if leaf.is_marked:
+                has_marked = True
+            elif leaf.data not in public and _contains(leaf.data, texts, lengths):
+                leaks.add(leaf.place)
+
+        if leaks:
+            return [f"{general_warning(method)}, such as {' and '.join(sorted(leaks))}"]
+        return [] if has_marked else [f"{general_warning(method)}, or leave it out of `old`"]
+
+    def _has_mark(self, name: str) -> bool:
+        field = self._after[name]
+        shapes = [*field.shape.reachable(), *(field.key_shape or field.shape).reachable()]
+        return any(is_marked(one) or one.kind in self._secret_kinds for one in shapes)
+
+    def _secrets_read_by(self, method: Migration) -> Iterator[_Leaf]:
+        @cache
+        def is_secret_input(is_in_key: bool, path: tuple[str, ...], is_marked: bool) -> bool:
+            parameter = 0 if is_in_key else -1
+            type_ = method.types[parameter]
+            fields = [one for end in range(len(path)) for one in fields_at(type_, path[: end + 1])]
+            is_marked |= method.are_secret[parameter]
+            is_marked |= any(one.key in one.record.secrets for one in fields)
+            return is_marked and bool(types_at(type_, path))
+
+        for leaf in self._leaves(self._before[method.source]):
+            if is_secret_input(leaf.is_in_key, leaf.path, leaf.is_marked):
+                yield leaf
+
+    def _leaves(self, field: StoredField) -> Iterator[_Leaf]:
+        for key, packed in field._packed_items():
+            if field.key_shape and field.kind != "list":
+                yield from self._within(_Leaf(field.name, True, ()), field.key_shape, key)
+            _, shape, data = field.unpack(packed)
+            yield from self._within(_Leaf(field.name, False, ()), shape, data)
+
+    def _within(self, at: _Leaf, shape: Shape, data: Any) -> Iterator[_Leaf]:
+        if data is None:
+            return
+        if is_marked(shape) or shape.kind in self._secret_kinds:
+            at = at._replace(is_marked=True)
+
+        if isinstance(shape, RecordShape):
+            for key, part, inner in shape.children(filled(shape, data)):
+                yield from self._within(at._replace(path=(*at.path, str(key))), part, inner)
+        elif not isinstance(shape, ScalarShape):
+            for _, part, inner in shape.children(data):
+                yield from self._within(at, part, inner)
+        elif type(data) in (dict, list):  # A JSON document has no shapes for its parts.
+            for inner in [*data, *data.values()] if type(data) is dict else data:
+                yield from self._within(at, shape, inner)
+        else:
+            yield at._replace(kind=shape.value_kind, data=data)
+
+
+def general_warning(method: Migration) -> str:
+    """Return the warning for a migration whose secrets cannot be followed."""
+    return f"{method.name} reads a Secret of {method.source}; mark each field that gets its values"
+
+
+def _contains(data: object, texts: set[str], lengths: set[int]) -> bool:
+    """Tell whether a scalar contains one of some texts, whatever their number."""
+    if type(data) is bytes:
+        data = data.decode(errors="replace")
+    elif type(data) is int and data >= _LONG_NUMBER:
+        data = str(data)
+    return type(data) is str and any(
+        data[start : start + length] in texts
+        for length in lengths
+        for start in range(len(data) - length + 1)
+    )

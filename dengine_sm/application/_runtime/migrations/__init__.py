@@ -1,0 +1,1 @@
+"""Runs the `@migration` methods of a deploy, and checks them against their `fills`."""

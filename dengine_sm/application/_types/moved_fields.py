@@ -1,0 +1,59 @@
+"""Records which fields of a record's class the migrations with `fills` have removed or filled.
+
+Each annotation has a `Type` of its own, and a task belongs to no machine. So these facts are kept
+by the record's class, from the definition of the machine on.
+"""
+
+from __future__ import annotations
+
+from weakref import WeakKeyDictionary
+
+import attrs
+
+TOMBSTONE_TEXT = "a migration has moved this field: use the new code"
+TOMBSTONES = (TOMBSTONE_TEXT.encode(), [TOMBSTONE_TEXT.encode()], {"|": TOMBSTONE_TEXT.encode()})
+"""An answer has one of these in place of a removed field, whichever the field's type refuses.
+
+A caller that still has the field then fails instead of using its default, and any other ignores it.
+"""
+
+
+class MovedFieldError(TypeError):
+    """A record and its reader are on different sides of a migration."""
+
+
+@attrs.frozen
+class RemovedField:
+    """A field that a migration has taken from a record."""
+
+    migration: str
+    tombstone: object
+    json_keys: frozenset[str]
+    is_of_replaced_record: bool
+    """Whether the migration replaces whole records, so that `fills` names none of their fields."""
+
+
+@attrs.frozen
+class MovedFields:
+    """What migrations have done to one class of records, by the stored names of its fields."""
+
+    removed: dict[str, RemovedField] = attrs.field(factory=dict)
+    filled: dict[str, str] = attrs.field(factory=dict)
+    """The name of the migration that fills each field."""
+
+
+MOVED: WeakKeyDictionary[type, MovedFields] = WeakKeyDictionary()
+_NOTHING = MovedFields()
+
+
+def moved_in(cls: type) -> MovedFields:
+    """Return the moved fields of a record's class, which the caller must not change."""
+    return MOVED.get(cls, _NOTHING)
+
+
+def from_before(record: str, field: str, migration: str) -> MovedFieldError:
+    """Return the error for a record that has no value for a filled field."""
+    return MovedFieldError(
+        f"this {record} is from before the migration {migration}, and has no value for {field}; "
+        "read it again with the new code, or receive it as a class that has the old fields"
+    )

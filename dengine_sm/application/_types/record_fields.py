@@ -1,0 +1,70 @@
+"""Finds the fields of records within a `Type`, as `field_paths.py` does within a shape."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from dengine_sm.application._types.base import Type
+from dengine_sm.application._types.shapes import closure
+from dengine_sm.application._types.structures import Structure
+
+
+class RecordField(NamedTuple):
+    """One field of a record, given by its name in the class."""
+
+    record: Structure
+    name: str
+
+    @property
+    def key(self) -> str:
+        """The stored name of the field."""
+        return self.record.keys[self.name]
+
+    @property
+    def type(self) -> Type:
+        """The type of the field's values."""
+        return self.record.attributes[self.name]
+
+
+def types_at(type_: Type, path: Sequence[str]) -> list[Type]:
+    """Return the types at a path of stored names; a path through a union may have several."""
+    return [one.type for one in fields_at(type_, path)] if path else [type_]
+
+
+def records_in(type_: Type, path: Sequence[str] = ()) -> list[Structure]:
+    """Return the outermost records within the field at a path; without a path, within the type."""
+    return [
+        part
+        for start in types_at(type_, path)
+        for part in closure(start, lambda one: () if isinstance(one, Structure) else one.parts)
+        if isinstance(part, Structure)
+    ]
+
+
+def fields_at(type_: Type, path: Sequence[str]) -> list[RecordField]:
+    """Return the fields at a path, which must not be empty."""
+    return [
+        RecordField(record, name)
+        for record in records_in(type_, path[:-1])
+        for name, key in record.keys.items()
+        if key == path[-1]
+    ]
+
+
+def lost_fields(
+    old: Type, new: Type, within: Sequence[Structure] = ()
+) -> Iterator[tuple[RecordField, Structure]]:
+    """Yield each field in `old`, with the record at its place in `new` if that has lost it.
+
+    A field in `__dropped__` does not count.
+    """
+    for before in records_in(old):
+        successors = [] if before in within else records_in(new)
+        for after in [one for one in successors if one.name == before.name] or successors:
+            for name in before.fields:
+                field = RecordField(before, name)
+                if kept := fields_at(after, [field.key]):
+                    yield from lost_fields(field.type, kept[0].type, [*within, before])
+                elif field.key not in after.dropped:
+                    yield field, after

@@ -1,0 +1,58 @@
+"""A host that serves during a rollout keeps what needs no migration, even if that then fails."""
+
+from contextlib import ExitStack
+
+import pytest
+from support.logs import location
+from support.migrations import ADD_BAD, FILL, MOVE, NEW, OLD, edited, rows_of
+from support.polling import until
+
+from dengine_sm import DeployPending, Rejected, connect
+from dengine_sm.application._inspect import browse
+from dengine_sm.application._model.scope import BareScope
+from dengine_sm.application.failures import ConversionFailed
+
+FILLS = (
+    ('"customers.street"', '"customers.street", fills="customers.road"'),
+    ("name: str", "name: str; road: str"),
+    (MOVE, "self.customers[key].road = old.street"),
+)
+ROAD = "self.customers[1].road"
+
+
+@pytest.mark.slow
+def test_the_other_fields_and_the_status_outlast_a_late_bad_row(tmp_path, monkeypatch):
+    def host(code, name, **options):
+        monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / name))
+        return connect(code, url, **options)
+
+    old = edited(OLD).Shop
+    new = edited(NEW, *FILLS).Shop
+    with location("postgres", tmp_path) as url, ExitStack() as stack:
+        with host(old, "a") as behind, behind.serve():
+            behind.execute(old.do, FILL)
+            workers = [stack.enter_context(host(new, "b")) for _ in range(2)]
+            for one in workers:
+                stack.enter_context(one.serve())
+            behind.execute(old.do, ADD_BAD)
+        until(lambda: workers[0].status()["machine"].get("deploy_error"))
+
+        for visits, one in enumerate(workers, 1):
+            with pytest.raises((DeployPending, ConversionFailed)):
+                one.query(new.ask, ROAD)
+            one.execute(new.do, "self.visits += 1")
+            assert one.query(new.ask, "self.visits") == str(visits)
+
+        with host(old, "a") as behind, behind.serve():
+            behind.execute(old.do, "del self.customers[3]")
+            workers[0].execute(new.do, "")
+        until(lambda: not workers[0].status()["machine"].get("deploy_error"))
+        assert workers[1].query(new.ask, ROAD) == "'1 Elm'"
+
+
+def test_the_status_page_says_which_field_waits():
+    scope = BareScope(edited(NEW, *FILLS).Shop(), rows_of(edited(OLD), FILL))
+
+    assert [one.get("size") for one in browse.fields(scope)] == [2, 0, None]
+    with pytest.raises(Rejected, match="customers waits for a migration"):
+        browse.page(scope, "customers", "")
