@@ -1,0 +1,191 @@
+"""Reads and writes records while a deploy has added fields to them that have no value yet.
+
+Such a field is a *hole*. In a record it holds an `Unfilled`, which refuses every operation. In a
+row it is missing, or holds `MARKER`. Only the overlay of a deploy's dry run ever has that marker.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from enum import Enum, auto
+from types import NoneType
+from typing import Any
+
+import attrs
+
+from dengine_sm.application._types import records
+from dengine_sm.application._types.base import Codecs, Type
+from dengine_sm.application._types.field_paths import records_at
+from dengine_sm.application._types.record_fields import RecordField
+from dengine_sm.application._types.scalars import Codec
+from dengine_sm.application._types.shapes import RecordShape, Shape
+from dengine_sm.application._types.structures import DERIVES, Record
+from dengine_sm.application._types.unfilled import Unfilled, UnfilledError
+
+MARKER = {"|?": None}
+"""This has the form of a union's value, but no member can have that name."""
+
+
+class Access(Enum):
+    """What the running migration may do with a hole."""
+
+    CLOSED = auto()
+    """A later migration fills the field, so this one may only carry it along."""
+    OPEN = auto()
+    """The migration may set the field. Until then, the field has its default, if there is one."""
+    READ_ONLY = auto()
+    """No migration declares the field, so it has to keep its default."""
+
+
+class Hole:
+    """An added field of the records at one place, such as `invoices.cents`, in one migration."""
+
+    def __init__(self, place: str, field: RecordField, access: Access) -> None:
+        self.place = place
+        self.source, *self.path = place.split(".")
+        self.field = field
+        self.access = access
+
+        # A function in C, such as `Decimal`, calls no method, but its error names the class.
+        self.class_name = f"<unfilled {place}>"
+        self.value: object = type(self.class_name, (Unfilled,), {"__slots__": ()})(self._note_read)
+        """What a decoded record has in place of the missing value."""
+
+        self.was_loaded = False
+        """Whether a decoded record has got `value`."""
+        self.was_read = False
+        self.was_written = False
+        """Whether the field has got a value although it is not open."""
+
+        self.is_optional = field.name in field.record.optional
+        self.default: object = MARKER
+        """The encoded default, if the field has one."""
+        with suppress(Exception):  # The field has no default, or its factory raises.
+            self.default = field.record.encoded_default(field.name)
+
+    def _note_read(self) -> None:
+        self.was_read = True
+
+    def singletons(self) -> list[object]:
+        """Return the field's values that code may test for with `is`, which calls no method."""
+        classes = self.field.type.classes
+        if int in classes:  # A number accepts a `bool`, but nobody tests it for one.
+            classes -= {bool}
+        members = [one for cls in classes if issubclass(cls, Enum) for one in cls]
+        return [*[None] * (NoneType in classes), *[True, False] * (bool in classes), *members]
+
+    @contextmanager
+    def standing_in(self, value: object) -> Iterator[None]:
+        """Give the records that a block decodes another value than `Unfilled`."""
+        unfilled = self.value
+        self.value = value
+        try:
+            yield
+        finally:
+            self.value = unfilled
+
+    def field_codec(self, plain: Codec) -> Codec:
+        """Return the codec of the field, given that of its real values."""
+        is_open = self.access is Access.OPEN
+        default = MARKER if self.access is Access.CLOSED else self.default
+
+        def encode(value: object) -> object:
+            if value is self.value:
+                return MARKER
+            data = plain.encode(value)
+            if not is_open and data != default:
+                self.was_written = True
+                raise UnfilledError
+            return data
+
+        def decode(data: object) -> object:
+            if data != MARKER:
+                return plain.decode(data)
+            if default is not MARKER:
+                return plain.decode(default)
+            self.was_loaded = True
+            return self.value
+
+        return Codec(encode, decode, plain.identify)
+
+
+def codec_with(holes: Sequence[Hole], type_: Type, shape: Shape) -> Codec:
+    """Return the codec for the values of a machine's field; `shape` must be newly parsed."""
+    # The codec of a record includes those of its parts, so the innermost records come first.
+    nodes = [
+        (hole, node)
+        for hole in sorted(holes, key=lambda one: -len(one.path))
+        for node in records_at(shape, hole.path[:-1])
+        if node.name == hole.field.record.name and hole.field.key in node.fields
+    ]
+
+    made: Codecs = {}
+    for node in dict.fromkeys(node for _, node in nodes):
+        own = [hole for hole, other in nodes if other is node]
+        for hole in own:
+            _add_hole(hole, node, made)
+
+        record = own[0].field.record
+        codec = record.graph_codec(node, made)
+        if absent := {one.field.key for one in own if _is_absent(one)}:
+            codec = _without_markers(codec, absent)
+        if isinstance(record, Record) and records.post_init_of(record.cls):
+            codec = _deriving(codec, holes)
+        made[record, node] = codec
+
+    return type_.codec_for(shape, made)
+
+
+def _is_absent(hole: Hole) -> bool:
+    """Tell whether a hole is an optional key, which is simply missing while it has no value."""
+    return hole.is_optional and hole.access is not Access.CLOSED
+
+
+def _add_hole(hole: Hole, node: RecordShape, made: Codecs) -> None:
+    key = hole.field.key
+    plain = hole.field.type.graph_codec(node.fields[key], {**made})
+
+    own_shape = attrs.evolve(node.fields[key])  # A recursive type shares its node among fields.
+    made[hole.field.type, own_shape] = hole.field_codec(plain)
+    fills = node.fills if _is_absent(hole) else {**node.fills, key: MARKER}
+    node.become(attrs.evolve(node, fields={**node.fields, key: own_shape}, fills=fills))
+
+
+def _without_markers(codec: Codec, keys: set[str]) -> Codec:
+    def decode(data: dict[str, object]) -> object:
+        return codec.decode({k: one for k, one in data.items() if k not in keys or one != MARKER})
+
+    return attrs.evolve(codec, decode=decode)
+
+
+def _deriving(codec: Codec, holes: Sequence[Hole]) -> Codec:
+    """Adapt the codec of a record whose post-init method may derive attributes from a hole.
+
+    The codec runs that method by itself and ignores its errors, so the migration has read nothing.
+    """
+
+    @contextmanager
+    def unnoticed() -> Iterator[None]:
+        unread = [one for one in holes if not one.was_read]
+        yield
+        for hole in unread:
+            hole.was_read = False
+
+    def encode(value: object) -> object:
+        with unnoticed():
+            data = codec.encode(value) | {DERIVES: 1}
+            # Only a complete record shows whether the method sets attributes.
+            return data if _has_marker(data) else codec.encode(codec.decode(data))
+
+    def decode(data: object) -> object:
+        with unnoticed():
+            return codec.decode(data)
+
+    return Codec(encode, decode, codec.identify)
+
+
+def _has_marker(data: Any) -> bool:
+    if type(data) is dict:
+        return data == MARKER or any(map(_has_marker, data.values()))
+    return type(data) is list and any(map(_has_marker, data))
