@@ -104,6 +104,10 @@ class SnapshotChecks:
         (`standard`: 2,600). The files may have any names in UTF-8, except the node's own:
         `SNAPSHOT` and `SNAPSHOT.tmp`.
 
+        **Limits.** Each collection also grows beyond the integer constants in your code, up to
+        20,000 (`standard`: 120,000), with unsorted names. After a reload, it gets as many items
+        again. A slow machine gets fewer, and a pass names each size limit that was not reached.
+
         **Reloads.** A custom machine is loaded into a second one in 120 states (`standard`: 960),
         and a machine on disk is restarted as often. The check compares the Python objects of both,
         including their types and the order of dicts and sets. A difference is no failure, because a

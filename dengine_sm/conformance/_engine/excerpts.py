@@ -4,23 +4,48 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import groupby
+from pathlib import Path
 
+from dengine_sm.conformance._faults.file_changes import effect_on, files_in, shown_effect, upkeep_in
 from dengine_sm.conformance._harness.findings import MOST_LINES
 from dengine_sm.storage._model import WriteCall, brief
 
 _MOST_WRITES, _MOST_REMARKS = 2, 4
+_MOST_UPKEEP = 3
 _COUNTED = "write", "flush", "open", "view"
 _REMARK = re.compile(r" |[^(]*($|\([a-z]+ )")
 """Matches a line in words, such as `View.scan(continued after later writes)`."""
 
 
+class Upkeep(str):
+    """The line after a call that has compacted the engine's files, or has begun a new one."""
+
+
+def noting_upkeep(note: Callable[[str], None], directory: Path) -> Callable[[str], None]:
+    """Return a slower `note` for an open engine, which adds the lines of class `Upkeep`."""
+    files = files_in(directory)
+    previous = ""
+
+    def note_with_upkeep(line: str) -> None:
+        nonlocal files, previous
+        if method_of(previous) in ("write", "flush", "open", "close"):
+            effect = effect_on(files, files := files_in(directory))
+            if upkeep := upkeep_in(effect):
+                note(Upkeep(f"  which {shown_effect(upkeep)}"))
+
+        previous = line
+        note(line)
+
+    return note_with_upkeep
+
+
 def calls_about(key: bytes | None, opening: str | None, calls: Sequence[str]) -> list[str]:
     """Return the calls that concern a failure, and count the others in their places.
 
-    These are the nearest writes of the key, the latest flush, restart and remarks, and the failed
-    call. A short history stays whole.
+    These are the nearest writes of the key, the compactions and rollovers that may have lost it,
+    the latest flush, restart and remarks, and the failed call. A short history stays whole.
 
     Args:
         key: the key of the wrong row. With None, every write counts.
@@ -33,13 +58,15 @@ def calls_about(key: bytes | None, opening: str | None, calls: Sequence[str]) ->
     viewed = next((at for at, call in enumerate(calls) if call is opening), len(calls))
     earlier = sum(at < viewed for at in writes)
     writes = writes[max(earlier - _MOST_WRITES, 0) : earlier + _MOST_WRITES]
-    remarks = {call[:20]: at for at, call in enumerate(calls) if _REMARK.match(call)}
-    latest = {_method(call): at for at, call in enumerate(calls) if call[0] != " "}
+    remarks = {call[:20]: at for at, call in enumerate(calls) if _is_remark(call)}
+    latest = {method_of(call): at for at, call in enumerate(calls) if call[0] != " "}
     kept = {0, viewed, max(latest.values()), *writes, *sorted(remarks.values())[-_MOST_REMARKS:]}
     if latest.get("flush", 0) > min(writes, default=0):
         kept.add(latest["flush"])
     if restart := latest.get("open"):
-        kept |= {restart - 1, restart}
+        kept |= {restart - 1 - isinstance(calls[restart - 1], Upkeep), restart - 1, restart}
+    for at in _suspect_upkeep(calls, max(writes, default=0)):
+        kept |= {at - 1, at}
     lines: list[str] = []
     for is_kept, run in groupby(range(len(calls)), kept.__contains__):
         part = [calls[at] for at in run]
@@ -50,7 +77,20 @@ def calls_about(key: bytes | None, opening: str | None, calls: Sequence[str]) ->
     return lines
 
 
-def _method(call: str) -> str:
+def _suspect_upkeep(calls: Sequence[str], written: int) -> list[int]:
+    """Return the places of the first `Upkeep` after a write, and of the latest of a few kinds."""
+    places = [at for at, call in enumerate(calls) if isinstance(call, Upkeep)]
+    latest = {calls[at]: at for at in places}
+    following = [at for at in places if at > written]
+    return following[:1] + sorted(latest.values())[-_MOST_UPKEEP:]
+
+
+def _is_remark(call: str) -> bool:
+    return bool(_REMARK.match(call)) and not isinstance(call, Upkeep)
+
+
+def method_of(call: str) -> str:
+    """Return the name of the method in a line of a history."""
     return call.partition("(")[0].rpartition(".")[2]
 
 
@@ -65,7 +105,7 @@ def _with_key(call: str, key: bytes | None) -> str:
 
 def _left_out(calls: Iterable[str]) -> str:
     """Describe some calls in one line. Reads have no count, since a history omits many of them."""
-    counts = Counter(map(_method, calls))
+    counts = Counter(map(method_of, calls))
     parts = [f"{counts[name]} of {name}()" for name in _COUNTED if counts[name]]
     parts += ["reads"] * any(counts[name] for name in ("get", "get_many", "scan"))
     return f"  (calls left out: {', '.join(parts) or counts.total()})"

@@ -8,14 +8,14 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from functools import partial
-from itertools import chain
+from itertools import chain, pairwise
 from random import Random
 from typing import Any
 
 import attrs
 
 from dengine_sm._base.source_lines import defined_at, raised_at
-from dengine_sm.conformance._engine.excerpts import calls_about
+from dengine_sm.conformance._engine.excerpts import Upkeep, calls_about, method_of, noting_upkeep
 from dengine_sm.conformance._engine.long_views import held_views
 from dengine_sm.conformance._engine.writes import (
     FEW_KEYS,
@@ -24,6 +24,7 @@ from dengine_sm.conformance._engine.writes import (
     small_writes,
     writes_of_every_size,
 )
+from dengine_sm.conformance._faults.file_changes import files_in
 from dengine_sm.conformance._harness.findings import Finding, require
 from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.observers import (
@@ -35,6 +36,7 @@ from dengine_sm.conformance._subject.observers import (
     without_threads,
 )
 from dengine_sm.conformance._subject.shapes import OF_ENGINES
+from dengine_sm.conformance._subject.size_limits import size_limits
 from dengine_sm.conformance._subject.source import lines_at
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.kv._state import ROW_OVERHEAD_BYTES, USER
@@ -119,17 +121,20 @@ def _attempt(
     trial: Trial,
     run: Scenario,
     shorten: Callable[[list[str]], list[str]] = list,
-    suspects: Sequence[bytes] = (),
+    suspects: Sequence[bytes] | None = None,
 ) -> list[Finding]:
     """Run a scenario on a new engine, and return its finding in a list, if there is one.
 
-    If a read is wrong after a restart, the scenario is repeated with that key in `suspects`, to
-    see whether the restart has changed the answer.
+    A failed scenario is repeated with `suspects`, which has the key of a wrong row, if any. That
+    slower run shows which calls have replaced a file, and whether a restart has changed the answer.
     """
     random_state, key = trial.rng.getstate(), None
+    directory = trial.directory()
     with Case(trial) as case:
-        engine = case.open_engine()
-        engine.suspects = suspects
+        engine = case.open_engine(directory)
+        if suspects is not None:
+            engine.suspects = suspects
+            engine.note = noting_upkeep(engine.note, directory)
         try:
             run(engine)
             engine.close()
@@ -151,12 +156,25 @@ def _attempt(
                 case.add(f"what {call}() returns", advice, observed)
             else:
                 case.add(f"{call} fails", "no exception", observed)
-    if suspects:
-        return []
-    if key is None or not engine.restarts:
+    if suspects is not None:
+        return [_of_upkeep(one, engine) for one in case.findings if _upkeep_calls(one)]
+
+    suspects = [key] if key is not None and engine.restarts else []
+    if not (case.findings and (suspects or files_in(directory))):
         return case.findings
+
     trial.rng.setstate(random_state)
-    return _attempt(trial, run, shorten, [key]) or case.findings
+    return _attempt(trial, run, shorten, suspects) or case.findings
+
+
+def _upkeep_calls(finding: Finding) -> list[str]:
+    return [call for call, line in pairwise(finding.history) if isinstance(line, Upkeep)]
+
+
+def _of_upkeep(finding: Finding, engine: ModelledEngine) -> Finding:
+    """Add the methods that have compacted or rolled over to the source of a finding."""
+    places = [defined_at(engine.engine, method_of(call)) for call in _upkeep_calls(finding)]
+    return attrs.evolve(finding, source=lines_at([finding.observed, *places]))
 
 
 def _of_restart(error: MismatchError, engine: ModelledEngine, history: Sequence[str]) -> Finding:
@@ -240,6 +258,10 @@ def large_writes(trial: Trial, engine: ModelledEngine) -> None:
     """Write more rows at once than an SQL statement has parameters; then delete most at once."""
     rng = trial.rng
     rows = numbered(rng, trial.if_fast(trial.effort(34_000, 110_000, 1_100_000)))
+    for limit in size_limits(trial.probes.code) if trial.is_only_an_engine else ():
+        if limit.items >= len(rows):
+            trial.partly_tested(str(limit), "lower it in a subclass")
+
     keys = list(rows)
     some = [keys[0], keys[-1], *rng.sample(keys, 20)]
     _write_watched(engine, rows)

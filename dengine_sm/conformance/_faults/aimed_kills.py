@@ -3,6 +3,9 @@
 A compaction happens in one call among thousands, so a random kill seldom meets it. A first run
 notes how each call changes the files. Then the history is repeated up to a chosen call, and the
 process dies after the first change within that call, the next time after the second, and so on.
+
+Compactions and rollovers are a plugin's *upkeep*. What an interrupted one leaves often does no harm
+until the next one finds it. So after further kills, the plugin goes on until its upkeep recurs.
 """
 
 from __future__ import annotations
@@ -12,60 +15,175 @@ import re
 import sys
 import threading
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from time import monotonic, process_time
 from typing import Any
 
+import attrs
+
+from dengine_sm.conformance._faults.file_changes import (
+    Effect,
+    Files,
+    effect_on,
+    files_in,
+    losses_in,
+    shown_effect,
+    upkeep_in,
+)
 from dengine_sm.conformance._faults.kills import METHODS, Call, make
 from dengine_sm.conformance._harness.fork_server import ProcessDiedError
+from dengine_sm.conformance._subject.driver import Driver
 from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.conformance._subject.trial import Trial
 
 _Opener = Callable[[Subject, Path], Any]
-_Files = dict[str, tuple[int, int, int]]
-"""The inode, the size and the time of each file."""
-_Effect = frozenset[tuple[str, str]]
-"""What has happened to which files. Their names lack the numbers, so that effects recur."""
+_CatchUp = Callable[[Any, Sequence[Call]], Call]
 
-_NUMBER = re.compile(r"[0-9a-f-]*[0-9][0-9a-f-]*")
-_LOSSES = {"deleted", "replaced", "shortened"}
 _RESTARTS = {"stop", "start", "reopen"}
 _PURE = re.compile("builtins|zlib|binascii|re|time|select|_(struct|json|heapq|thread|asyncio)")
 """The modules of native functions that change no file, and that are called too often to look."""
 _MOST_FILES, _MOST_LOOKS, _MOST_REPEATS, _LONG = 300, 500, 3, 100
 
 
-def aimed_kills(
-    trial: Trial, opener: _Opener, calls: Sequence[Call]
-) -> Iterator[tuple[Path, Sequence[Call], list[str]]]:
-    """Kill processes that make the calls on what `opener` returns.
+@attrs.frozen
+class _Aim:
+    """A call of the history that is worth a kill."""
 
-    Yields:
-        The directory that a kill has left, the calls that had begun, and lines for a history.
-    """
-    # A slow plugin gets a shorter history and fewer kills.
-    kills, budget_s = trial.effort(12, 80, 1000), trial.effort(6, 36, 1000)
-    until_s = _work_s() + budget_s  # the comparisons in this process count too
-    (aims,) = trial.spawn(_survey, trial.directory(), opener, calls, budget_s / 5)
-    for at, cost_s in aims:
-        for changes in range(1, 1 + trial.effort(8, 20, 100)):
-            if (kills := kills - 1) < 0 or (until_s := until_s - cost_s) < _work_s():
-                return
-            directory, has_returned = trial.directory(), False
-            process = trial.spawn(_die, directory, opener, calls[: at + 1], changes)
-            with suppress(ProcessDiedError):
-                (has_returned,) = process
-            trial.kill(process)
-            when = (
-                "as that call returns" if has_returned else f"after change {changes} of its files"
-            )
-            call = f"{METHODS.get(calls[at][0], calls[at][0])}(), as call number {at + 1}"
-            yield directory, calls[: at + 1], [call, f"  the process is killed {when}"]
-            trial.retire_copy(directory)
-            if has_returned:
-                break
+    at: int
+    cost_s: float
+    """The work up to the end of the call."""
+    upkeep: Effect
+
+
+@attrs.frozen
+class Kill:
+    """A kill within one call of a history."""
+
+    directory: Path
+    """The files that the kill has left."""
+    calls: Sequence[Call]
+    """The calls that had begun."""
+    history: Sequence[str]
+    upkeep: Effect
+    """What the last call does to the files, if it is a compaction or a rollover."""
+
+
+class AimedKills:
+    """Kills processes that make the calls on what `opener` returns."""
+
+    def __init__(self, trial: Trial, opener: _Opener, calls: Sequence[Call]) -> None:
+        self._trial = trial
+        self._opener = opener
+        self._calls = calls
+
+        # A slow plugin gets a shorter history and fewer kills.
+        self._budget_s = trial.effort(6, 36, 1000)
+        self._until_s = 0.0
+        self._aims: list[_Aim]
+        (self._aims,) = trial.spawn(_survey, trial.directory(), opener, calls, self._budget_s / 5)
+
+    def in_any_call(self) -> Iterator[Kill]:
+        """Yield kills within the calls that change files, the most destructive calls first."""
+        return self._kills(self._aims, self._trial.effort(12, 80, 1000))
+
+    def in_upkeep(self) -> Iterator[Kill]:
+        """Yield kills within each kind of compaction and rollover, to be passed to `go_on`."""
+        firsts: dict[Effect, _Aim] = {}
+        others = []
+        for aim in self._aims:
+            name = self._calls[aim.at][0]
+            is_first_call = all(call[0] != name for call in self._calls[: aim.at])
+            is_set_up = is_first_call and not losses_in(aim.upkeep)
+
+            # A set-up never recurs, and a restart follows every kill anyway.
+            if aim.upkeep and not is_set_up and name not in _RESTARTS:
+                if aim.upkeep in firsts:
+                    others.append(aim)
+                firsts.setdefault(aim.upkeep, aim)
+
+        aims = [*firsts.values(), *others[: self._trial.effort(0, 8, 100)]]
+        return self._kills(aims, self._trial.effort(20, 80, 1000))
+
+    def go_on(
+        self, kill: Kill, catch_up: _CatchUp, later: Sequence[Call], history: list[str]
+    ) -> Sequence[Call]:
+        """Make calls in a new process until the interrupted upkeep recurs; flush, and kill it too.
+
+        A second compaction, or the checkpoint of a clean stop, could repair the damage unseen.
+
+        Args:
+            kill: a result of `in_upkeep`.
+            catch_up: given the plugin and the calls so far, returns one write that does the work of
+                all calls that the plugin lacks. That write may already repeat the upkeep.
+            later: the calls to make. The first is a write, which counts as one of the calls so far.
+            history: gets the lines for a finding.
+
+        Returns:
+            Those of `later` that were made.
+        """
+        later = [call for call in later if call[0] not in _RESTARTS]
+        process = self._trial.spawn(_go_on, self._opener, kill, catch_up, later, self._budget_s / 3)
+
+        history += [*kill.history, "a start in a new process"]
+        next(process)
+
+        goal = f"until it again {shown_effect(kill.upkeep)}"
+        history.append(f"{_method(kill.calls[-1])}(), with further changes, {goal}")
+        count, cost_s = next(process)
+        self._until_s -= cost_s
+
+        history += [f"  (calls since the start: {count})", "flush()"]
+        next(process)
+
+        self._trial.kill(process)
+        history.append("  the process is killed as that call returns")
+        return later[:count]
+
+    def _kills(self, aims: Iterable[_Aim], most: int) -> Iterator[Kill]:
+        trial = self._trial
+        self._until_s = _work_s() + self._budget_s  # the comparisons in this process count too
+
+        for aim in aims:
+            calls = self._calls[: aim.at + 1]
+            for changes in range(1, 1 + trial.effort(8, 20, 100)):
+                most -= 1
+                self._until_s -= aim.cost_s
+                if most < 0 or self._until_s < _work_s():
+                    return
+
+                directory = trial.directory()
+                process = trial.spawn(_die, directory, self._opener, calls, changes)
+                has_returned = False
+                with suppress(ProcessDiedError):
+                    (has_returned,) = process
+                trial.kill(process)
+
+                history = [*_lines(calls, aim.upkeep, None if has_returned else changes)]
+                yield Kill(directory, calls, history, aim.upkeep)
+
+                trial.retire_copy(directory)
+                if has_returned:
+                    break
+
+
+def _lines(calls: Sequence[Call], upkeep: Effect, changes: int | None) -> Iterator[str]:
+    """Describe the last flush, and the call that was killed after `changes` or at its end."""
+    flushes = [at for at, call in enumerate(calls[:-1]) if call[0] in Driver.FLUSHES]
+    for at in *flushes[-1:], len(calls) - 1:
+        yield f"{_method(calls[at])}(), as call number {at + 1}"
+
+    if upkeep:
+        yield f"  which {shown_effect(upkeep)}"
+
+    when = f"after change {changes} of its files" if changes else "as that call returns"
+    yield f"  the process is killed {when}"
+
+
+def _method(call: Call) -> str:
+    name: str = call[0]
+    return METHODS.get(name, name)
 
 
 def _work_s() -> float:
@@ -73,61 +191,38 @@ def _work_s() -> float:
     return process_time() + monotonic() / 6
 
 
-def files_in(directory: Path | str) -> _Files:
-    """Return the present state of the files below a directory."""
-    files: _Files = {}
-    with suppress(OSError):  # another thread has removed a file
-        for one in [*os.scandir(directory)]:
-            stat = one.stat(follow_symlinks=False)
-            own = {one.path: (stat.st_ino, stat.st_size, stat.st_mtime_ns)}
-            files |= files_in(one.path) if one.is_dir(follow_symlinks=False) else own
-    return files
-
-
-def effect_on(before: _Files, after: _Files) -> _Effect:
-    """Return what has happened between two results of `files_in`."""
-
-    def change(path: str) -> str:
-        if not ((old := before.get(path)) and (new := after.get(path))):
-            return "deleted" if old else "created"
-        return "replaced" if old[0] != new[0] else "shortened" if new[1] < old[1] else "written"
-
-    paths = {path for path, _ in before.items() ^ after.items()}
-    return frozenset((change(path), _NUMBER.sub("", Path(path).name)) for path in paths)
-
-
 def _survey(
     subject: Subject, directory: Path, opener: _Opener, calls: Sequence[Call], most_s: float
-) -> Iterator[list[tuple[int, float]]]:
-    """Make the calls, and yield those to aim at, each with the work up to its end.
+) -> Iterator[list[_Aim]]:
+    """Make the calls, and yield those to aim at.
 
     These are the first, the third and the last call with each effect. Effects that destroy
     something come first, except those of a restart, whose many steps would use up the kills.
     """
     owner, files, spent_s = opener(subject, directory), files_in(directory), 0.0
-    by_effect: dict[_Effect, list[tuple[int, float]]] = defaultdict(list)
+    by_effect: dict[Effect, list[_Aim]] = defaultdict(list)
     for at, call in enumerate(calls):
         began_s = _work_s()
         make(owner, directory, *call)
         spent_s += _work_s() - began_s
         if effect := effect_on(files, files := files_in(directory)):
-            by_effect[effect].append((at, spent_s))
+            by_effect[effect].append(_Aim(at, spent_s, upkeep_in(effect)))
         if spent_s > most_s or len(files) > _MOST_FILES:
             break
     ranked = [
-        (turn + _LOSSES.isdisjoint(dict(effect)) + 2 * (calls[aim[0]][0] in _RESTARTS), aim)
+        (turn + (not losses_in(effect)) + 2 * (calls[aim.at][0] in _RESTARTS), aim.at, aim)
         for effect, same in by_effect.items()
         for turn, aim in enumerate([same[0], same[:3][-1], same[-1]])
     ]
-    yield [*dict.fromkeys(aim for _, aim in sorted(ranked))]
+    yield [*dict.fromkeys(aim for *_, aim in sorted(ranked))]
 
 
 def _die(
     subject: Subject, directory: Path, opener: _Opener, calls: Sequence[Call], changes: int
 ) -> Iterator[bool]:
     """Make the calls, and exit without any cleanup at a change of the files in the last call."""
-    files: _Files | None = None
-    effects, looks, lock = Counter[_Effect](), Counter[str](), threading.Lock()
+    files: Files | None = None
+    effects, looks, lock = Counter[Effect](), Counter[str](), threading.Lock()
 
     def watch(_frame: object, event: str, function: Any) -> None:
         nonlocal files
@@ -158,3 +253,36 @@ def _die(
     make(owner, directory, *calls[-1])
     sys.setprofile(None)
     yield True
+
+
+def _go_on(
+    subject: Subject,
+    opener: _Opener,
+    kill: Kill,
+    catch_up: _CatchUp,
+    later: Sequence[Call],
+    most_s: float,
+) -> Iterator[tuple[int, float] | None]:
+    """Yield after a start; after the upkeep, with the calls and work so far; and after a flush."""
+    owner = opener(subject, kill.directory)
+    first = catch_up(owner, [*kill.calls, later[0]])
+    yield None
+
+    files = files_in(kill.directory)
+    awaited = kill.upkeep
+    began_s = _work_s()
+    count = 0
+    for call in first, *later[1:]:
+        make(owner, kill.directory, *call)
+        count += 1
+
+        effect = effect_on(files, files := files_in(kill.directory))
+        # The killed call may already have created the file, which is then replaced.
+        awaited -= effect | {("creates", name) for change, name in effect if change == "replaces"}
+        if not awaited or _work_s() - began_s > most_s:
+            break
+    yield count, _work_s() - began_s
+
+    if call[0] not in Driver.FLUSHES:
+        owner.flush()
+    yield None

@@ -1,0 +1,170 @@
+"""Grows collections beyond the limits in the author's code, reloads them, and adds more (SNAP-2).
+
+A full cache or history drops items in an order that a snapshot may not keep. That shows only if the
+names are not sorted already, and if a reloaded replica has to drop some.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import count
+from time import process_time
+
+import attrs
+
+from dengine_sm._simple.attributes import attributes_of
+from dengine_sm._simple.boundary import authors_object
+from dengine_sm.conformance._commands.messages import Field, fields_of
+from dengine_sm.conformance._subject.case import Case
+from dengine_sm.conformance._subject.divergence import run_on_replicas
+from dengine_sm.conformance._subject.driver import Reads
+from dengine_sm.conformance._subject.example_commands import at_once
+from dengine_sm.conformance._subject.large_states import PROBES, Growth, measure
+from dengine_sm.conformance._subject.replicas import Replicas
+from dengine_sm.conformance._subject.size_limits import size_limits
+from dengine_sm.conformance._subject.subject import key_reads, query_reads
+from dengine_sm.conformance._subject.trial import Trial
+
+_Lengths = dict[str, int]
+"""The greatest length that each collection among the machine's attributes was seen to have."""
+
+_LEAST_ITEMS = 300
+"""The search that follows the author's code reaches the limits up to this one."""
+_MOST_ITEMS = {"quick": 20_000, "standard": 120_000, "deep": 1_200_000}
+_MOST_FIELDS = 3
+_MARGIN = 100
+_CHUNK = 500
+_SAMPLES = 200
+
+
+def grow_beyond_limits(trial: Trial, growths: Sequence[Growth]) -> None:
+    """Test each collection beyond the code's integers, and name the limits that stay untested."""
+    code = trial.probes.code
+    limits = size_limits(code)
+
+    numbers = [_LEAST_ITEMS, *code.constants(), *(limit.items for limit in limits)]
+    most = trial.if_fast(_MOST_ITEMS[trial.profile])
+    size = _MARGIN + max(one for one in numbers if type(one) is int and one <= most)
+
+    lengths: _Lengths = {}
+    reached = [_grow(trial, _unsorted(trial, one, size), size, lengths) for one in growths]
+    if trial.findings:
+        return
+
+    for limit in (one for one in limits if one.items > _LEAST_ITEMS):
+        # A full collection may drop most of its items at once, so a fraction shows that it grew.
+        has_grown = lengths.get(limit.attribute, size) >= min([limit.items, *reached]) // 8
+        if not (growths and has_grown):
+            trial.partly_tested(str(limit), "give Workload.grow or an example that adds such items")
+        elif limit.items >= min(reached):
+            trial.partly_tested(str(limit), _remedy(trial, limit.items))
+
+
+def _remedy(trial: Trial, items: int) -> str:
+    least = max(items, _MOST_ITEMS[trial.profile] + 1)
+    profiles = [f"use the profile {name}" for name, most in _MOST_ITEMS.items() if most >= least]
+    return ", or ".join([*profiles[:1], "lower it in a subclass"])
+
+
+def _unsorted(trial: Trial, growth: Growth, size: int) -> Growth:
+    """Return a growth whose names come in random order, unless the machine rejects that."""
+    order = trial.rng.sample(range(size), size)
+
+    def command(number: int, text: str) -> bytes:
+        turn, at = divmod(number, size)
+        return growth.command(turn * size + order[at], text)
+
+    shuffled = attrs.evolve(growth, command=command)
+    return shuffled if max(measure(trial, shuffled)) >= PROBES else growth
+
+
+def _grow(trial: Trial, growth: Growth, size: int, lengths: _Lengths) -> int:
+    """Add `size` items, reload, and add as many again. Return the number before the reload.
+
+    A slow machine gets fewer, since each of its commands may rewrite the whole collection.
+    """
+    commands: list[bytes] = []
+    with suppress(Exception):  # the format of a command may not hold such large numbers
+        commands.extend(growth.command(number, "") for number in range(2 * size))
+
+    size = len(commands) // 2
+    budget_s = trial.effort(3, 20, 600)
+
+    def run(case: Case, replicas: Replicas) -> None:
+        nonlocal size
+        for chunk in case.chunks:
+            replicas.apply(chunk)
+
+        size = _add(replicas, commands[:size], process_time() + budget_s)
+        replicas.renew()
+
+        until_s = process_time() + budget_s
+        added = size
+        for batch in _batches(size):
+            added += _add(replicas, commands[added : added + batch], until_s)
+            replicas.compare()
+            _note_lengths(replicas.steady.machine, lengths)
+
+            # A repeated command shows whether its item is known, even if no read does. Among
+            # these items, the few that only one replica has dropped are frequent enough.
+            recent = commands[:added][-20 * (added - size) :]
+            replicas.propose(*recent[:: -len(recent) // _SAMPLES])
+
+            is_late = process_time() > until_s and added > size * 1.05
+            if case.findings or added >= 2 * size or is_late:
+                break
+        replicas.compare()
+
+    if size:
+        history = at_once([*growth.earlier, b""])  # later entries take the time of the last one
+        run_on_replicas(trial, history, run, _item_reads(trial, growth, size))
+    return size
+
+
+def _note_lengths(machine: object, lengths: _Lengths) -> None:
+    for name, value in attributes_of(authors_object(machine)).items():
+        if isinstance(value, dict | list | set | deque):
+            lengths[name] = max(lengths.get(name, 0), len(value))
+
+
+def _batches(size: int) -> Iterator[int]:
+    """Yield rising numbers of items, since too many at once would renew a small cache entirely."""
+    return (min(10 * 3**turn, 1 + size // 4) for turn in count())
+
+
+def _add(replicas: Replicas, commands: Sequence[bytes], until_s: float) -> int:
+    """Apply commands until the process has used `until_s` of CPU time; return their number."""
+    for at in range(0, len(commands), _CHUNK):
+        if at and process_time() > until_s:
+            return at
+        replicas.propose(*commands[at : at + _CHUNK])
+    return len(commands)
+
+
+def _item_reads(trial: Trial, growth: Growth, size: int) -> Reads:
+    """Return reads of a few items, old and new, with their names in the workload's queries."""
+    ages = {*range(1, size, 1 + size // 20), *(int(size ** (step / 20)) for step in range(20))}
+    names = [name for age in sorted(ages) for name in growth.names(size - age)[:1]]
+
+    queries = [field.holding(name) for field in _naming_fields(trial, growth) for name in names]
+    keys = [name.encode() for name in names] if growth.key else []
+    return {**query_reads(queries), **key_reads(keys)}
+
+
+def _naming_fields(trial: Trial, growth: Growth) -> list[Field]:
+    """Return a few fields of queries whose answer tells an added item from an absent one."""
+    fields = [field for query in trial.workload.queries for field in fields_of(query)]
+    history = trial.with_settings(at_once([*growth.earlier, *growth.commands(1)]))
+    found = []
+
+    with Case(trial, history) as case:  # other checks report a query that raises
+        machine = case.open(applied=case.chunks).machine
+        names = growth.names(0)[0], growth.names(1)[0]
+
+        for field in (one for one in fields if one.form != "raw"):
+            added, absent = query_reads(map(field.holding, names)).values()
+            if added(machine) != absent(machine):
+                found.append(field)
+    return found[:_MOST_FIELDS]

@@ -1,0 +1,56 @@
+"""Tells how a call has changed a plugin's files, which reveals a compaction or a rollover."""
+
+from __future__ import annotations
+
+import os
+import re
+from contextlib import suppress
+from pathlib import Path
+
+Files = dict[str, tuple[int, int, int]]
+"""The inode, the size and the time of each file."""
+Effect = frozenset[tuple[str, str]]
+"""What a call does to which files. Their names lack the numbers, so that effects recur."""
+
+_NUMBER = re.compile(r"[0-9a-f-]*[0-9][0-9a-f-]*")
+_LOSSES = {"deletes", "replaces", "shortens"}
+_MOST_SHOWN = 4
+
+
+def files_in(directory: Path | str) -> Files:
+    """Return the present state of the files below a directory."""
+    files: Files = {}
+    with suppress(OSError):  # another thread has removed a file
+        for one in [*os.scandir(directory)]:
+            stat = one.stat(follow_symlinks=False)
+            own = {one.path: (stat.st_ino, stat.st_size, stat.st_mtime_ns)}
+            files |= files_in(one.path) if one.is_dir(follow_symlinks=False) else own
+    return files
+
+
+def effect_on(before: Files, after: Files) -> Effect:
+    """Return what has happened between two results of `files_in`."""
+
+    def change(path: str) -> str:
+        if not ((old := before.get(path)) and (new := after.get(path))):
+            return "deletes" if old else "creates"
+        return "replaces" if old[0] != new[0] else "shortens" if new[1] < old[1] else "writes"
+
+    paths = {path for path, _ in before.items() ^ after.items()}
+    return frozenset((change(path), _NUMBER.sub("*", Path(path).name)) for path in paths)
+
+
+def losses_in(effect: Effect) -> Effect:
+    """Return the changes that destroy data, as those of a compaction do."""
+    return frozenset((change, name) for change, name in effect if change in _LOSSES)
+
+
+def upkeep_in(effect: Effect) -> Effect:
+    """Return the changes that mark a compaction, or else a rollover; none for a plain write."""
+    created = frozenset((change, name) for change, name in effect if change == "creates")
+    return losses_in(effect) or created
+
+
+def shown_effect(effect: Effect) -> str:
+    """Return words such as "replaces checkpoint and shortens journal"."""
+    return " and ".join(f"{change} {name}" for change, name in sorted(effect)[:_MOST_SHOWN])
