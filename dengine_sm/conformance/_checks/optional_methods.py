@@ -14,6 +14,7 @@ from dengine_sm.conformance._subject.observers import observe
 from dengine_sm.conformance._subject.shapes import read
 from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.conformance._subject.unequal_snapshots import Snapshot, differences
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import QueryError
 
@@ -22,15 +23,13 @@ _MOST_KEYS = 50
 
 def reproducible_snapshots(trial: Trial) -> None:
     """Compare the snapshots of replicas that have reached one state in different ways."""
-    checksums: list[str] = []
 
     def run(case: Case) -> None:
         def expect_checksum(how: str, driver: Driver) -> None:
-            observed = case.snapshot(driver)[0].checksum.hex()
-            case.expect_agreement(f"checksum of a snapshot {how}", expected, observed)
+            _expect_identical(case, how, first, expected, case.snapshot(driver))
 
         first, half = case.open(applied=case.chunks), len(case.chunks) // 2
-        expected: str = case.snapshot(first)[0].checksum.hex()
+        expected = case.snapshot(first)
         expect_checksum("that is repeated", first)
         other = case.open(home := trial.directory(), name="another machine")
         other.apply_all([entry] for chunk in case.chunks[:half] for entry in chunk)
@@ -44,24 +43,36 @@ def reproducible_snapshots(trial: Trial) -> None:
         installed.install(*middle)
         installed.apply_all(case.chunks[half:])
         expect_checksum("after an install", installed)
-        checksums.append(expected)
 
     trial.explore(run)
     trial.attempt(run, chunks := trial.sample(trial.effort(400, 2000, 20_000)))
     if trial.findings:
         return
     with trial.case(chunks) as case:
+        first = case.open(applied=case.chunks)
+        expected = case.snapshot(first)
+
         # Wait for the next second, because gzip and tar store the time in whole seconds.
         time.sleep(1 - time.time() % 1)
-        (observed,) = trial.spawn(_checksum, trial.directory(), case.chunks)
-        what = "checksum of a snapshot in another process, a second later"
-        case.expect_agreement(what, checksums[-1], observed)
+        (observed,) = trial.spawn(_snapshot, trial.directory(), case.chunks)
+        _expect_identical(case, "in another process, a second later", first, expected, observed)
 
 
-def _checksum(subject: Subject, directory: Path, chunks: Sequence[EntryBlock]) -> Iterator[str]:
+def _expect_identical(case: Case, how: str, saved: Driver, own: Snapshot, other: Snapshot) -> None:
+    expected, observed = (metadata.checksum.hex() for metadata, _ in (own, other))
+    if expected != observed:
+        case.history += differences(case.trial, saved, own, other)
+        case.expect_agreement(f"checksum of a snapshot {how}", expected, observed)
+
+
+def _snapshot(
+    subject: Subject, directory: Path, chunks: Sequence[EntryBlock]
+) -> Iterator[Snapshot]:
     driver = subject.open(directory)
     driver.apply_all(chunks)
-    yield driver.snapshot(directory.with_name(f"{directory.name}-snapshot")).checksum.hex()
+
+    beside = directory.with_name(f"{directory.name}-snapshot")
+    yield driver.snapshot(beside), beside
 
 
 class _Asked:

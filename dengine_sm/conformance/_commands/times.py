@@ -11,6 +11,8 @@ GAPS_MS = (0, 0, 0, 0, 1, 9, 10, 1000, 61_000, 3_600_000, DAY_MS)
 WAITS_MS = (1, 1000, 61_000, 3_600_000, DAY_MS, 1 << 32, 366 * DAY_MS)
 """The times that pass where a history waits on purpose, so that something expires."""
 
+_UNITS_MS = {"day": DAY_MS, "hour": 3_600_000, "minute": 60_000, "second": 1000}
+
 AWKWARD_TIMES_MS = [
     round(datetime.fromisoformat(f"{time}Z").timestamp() * 1000)
     for time in (
@@ -30,3 +32,16 @@ def shown_time(time_ms: int) -> str:
     """Return `Entry.time_ms` as a date and a time."""
     time = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=time_ms)
     return f"{time:%Y-%m-%d %H:%M:%S}.{time_ms % 1000:03} UTC"
+
+
+def shown_duration(duration_ms: int) -> str:
+    """Return an exact duration in words, such as "366 days" or "1 second 10 ms"."""
+    parts = []
+    for unit, unit_ms in _UNITS_MS.items():
+        count, duration_ms = divmod(duration_ms, unit_ms)
+        if count:
+            parts.append(f"{count} {unit}" if count == 1 else f"{count} {unit}s")
+
+    if duration_ms or not parts:
+        parts.append(f"{duration_ms} ms")
+    return " ".join(parts)

@@ -11,7 +11,7 @@ import attrs
 
 from dengine_sm.conformance._commands.messages import fields_of
 from dengine_sm.conformance._commands.mutations import ODD_KEYS, mutants_of, with_odd_texts
-from dengine_sm.conformance._commands.times import WAITS_MS
+from dengine_sm.conformance._commands.times import WAITS_MS, shown_duration
 from dengine_sm.conformance._harness.history import Step, draw_history
 from dengine_sm.conformance._life.node import ODD_NAME, Action, Host
 from dengine_sm.conformance._subject.large_states import Growth, keys_in, noise
@@ -168,7 +168,7 @@ class Script:
 
     def wait(self, step: Step) -> Iterator[Action]:
         wait_ms = step.rng().choice(WAITS_MS)
-        yield Action(f"{wait_ms:,} ms pass", Host.wait, (wait_ms,))
+        yield Action(f"the clock advances by {shown_duration(wait_ms)}", Host.wait, (wait_ms,))
         yield self._propose([b""], 1, "an entry without data")
 
     def flush(self, _: Step) -> Iterator[Action]:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections import deque
+from collections.abc import Container
 from contextlib import suppress
 from functools import cached_property
 from itertools import islice
@@ -10,6 +12,7 @@ from types import ModuleType
 
 from dengine_sm._simple.attributes import attributes_of
 from dengine_sm._simple.boundary import authors_object
+from dengine_sm.conformance._harness.findings import shown_apart
 
 _NO_STATE = {"dengine_sm", "asyncio", "concurrent", "logging", "pathlib", "threading"}
 """The packages whose objects are not part of a machine's state."""
@@ -55,3 +58,27 @@ def objects_of(machine: object, most_items: int = 200) -> dict[str, str]:
 def changed(old: dict[str, str], new: dict[str, str]) -> list[str]:
     """Return the paths that differ between two results of `objects_of`."""
     return [] if old == new else [path for path in old | new if old.get(path) != new.get(path)]
+
+
+def shown_changes(one: object, other: object, when: str, ignored: Container[str]) -> list[str]:
+    """Return lines with the first differing value, type and key of two machines' attributes."""
+    old, new = (objects_of(machine, 20_000) for machine in (one, other))
+    lines: dict[tuple[bool, bool, bool, str], str] = {}
+    for path in (path for path in changed(old, new) if path not in ignored):
+        if _is_beyond_the_listing(path, old, new):
+            continue
+
+        attribute = re.findall(r"self\.\w*", path)[0]
+        was, now = shown_apart(old.get(path, "absent"), new.get(path, "absent"))
+
+        # A correct machine may drop a private cache, sort its keys, or load a tuple as a list. So
+        # these differences come last, and hide no other.
+        rank = "._" in attribute, "()" in path, was[:7] == now[:7] == "of type", attribute
+        lines.setdefault(rank, f"  {attribute} differs {when}: {path} was {was}, and is {now}")
+    return [lines[rank] for rank in sorted(lines)[:4]]
+
+
+def _is_beyond_the_listing(path: str, old: dict[str, str], new: dict[str, str]) -> bool:
+    """Tell whether an item may only seem absent, because its container has too many to list."""
+    length = f"len({path.partition('[')[0]})"
+    return any(path not in objects and length in objects for objects in (old, new))

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from dengine_sm.conformance._harness.findings import shown_apart
 from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.driver import Driver, Reads
-from dengine_sm.conformance._subject.objects import changed, objects_of
+from dengine_sm.conformance._subject.objects import changed, objects_of, shown_changes
 from dengine_sm.contract import ApplyResult, Entry, LogId
 from dengine_sm.entries import EntryBlock
 
@@ -132,17 +130,8 @@ class Replicas:
     def _explain(self, name: str, reload: str) -> None:
         """Add the first differing value, type and key of a few attributes to the history."""
         if self._unique is not None:
-            old, new = (objects_of(one.machine, 20_000) for one in (self.steady, self.others[name]))
-            lines: dict[Any, str] = {}
-            for path in (one for one in changed(old, new) if one not in self._unique):
-                attribute = re.findall(r"self\.\w*", path)[0]
-                was, now = shown_apart(old.get(path, "absent"), new.get(path, "absent"))
-                # A correct machine may drop a private cache, sort its keys, or load a tuple as a
-                # list. So these differences come last, and hide no other.
-                rank = "._" in attribute, "()" in path, was[:7] == now[:7] == "of type", attribute
-                line = f"  {attribute} differs after {reload}: {path} was {was}, and is {now}"
-                lines.setdefault(rank, line)
-            self._case.history += [lines[rank] for rank in sorted(lines)[:4]]
+            machines = self.steady.machine, self.others[name].machine
+            self._case.history += shown_changes(*machines, f"after {reload}", self._unique)
 
 
 def lost_attributes(saved: Driver, loaded: Driver) -> str:

@@ -34,6 +34,8 @@ _METHODS = {
 value has three lists of names, separated by spaces: for a `SimpleStateMachine`, for a full
 `StateMachine`, and for an engine.
 """
+_OF_SNAPSHOTS = "the node's snapshot", "checksum of a snapshot after an install"
+"""The findings that point to saving and loading, whichever clause they break."""
 _CLAUSES_OF_CALLS = {
     "START-2": "__init__ start stop open close",
     "APPLY-1": "write",
@@ -61,6 +63,8 @@ def source_of(finding: Finding, clause: str, machine: object) -> str:
     """
     if named := finding.source or lines_at([finding.what, *finding.observed.splitlines()]):
         return named
+    if finding.what.startswith(_OF_SNAPSHOTS):
+        clause = "SNAP-2"
     four, twenty, of_engine = next(_METHODS[one] for one in _METHODS if clause.startswith(one))
     if isinstance(machine, Adapter):
         owner, names = machine.runner.cls, four.split()
