@@ -60,7 +60,7 @@ def test_a_timer_is_late_only_after_an_outage(history):
 
 
 def test_an_invariant_sees_the_state_between_two_timers(history):
-    assert history(Bell, lambda bell: bell.rings != 3, WAIT)[1:] == ["wait 1000 ms"]
+    assert history(Bell, lambda bell: bell.rings != 3, WAIT)[1:] == ["wait 1 second"]
 
 
 def test_a_needless_outage_is_removed(history):

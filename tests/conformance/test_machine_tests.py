@@ -227,7 +227,7 @@ def findings(tmp_path):
         (Careless, r"note\(\)\n.*\n.*:\d+: .* declares no field 'latest'(.|\n)*note\(text="),
         (
             FailsLater,
-            r"scheduled end\(\)\n.*\n.*:\d+: KeyError: 'rare'(.|\n)*begin\(\)\n +wait 1000 ms\n",
+            r"scheduled end\(\)\n.*\n.*:\d+: KeyError: 'rare'(.|\n)*begin\(\)\n +wait 1 second\n",
         ),
     ],
 )

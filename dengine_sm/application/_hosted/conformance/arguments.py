@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
+from random import Random
 from types import CodeType, UnionType
 from typing import Any, TypeAlias, Union, get_args, get_origin, get_type_hints
 from uuid import UUID
@@ -40,6 +41,8 @@ Strategies: TypeAlias = Mapping[Any, st.SearchStrategy[Any]]
 Arguments: TypeAlias = dict[str, Any]
 Choose: TypeAlias = Callable[[str, Collection[Any], Any], Any]
 """Returns the value for an argument or field, given its name, its classes and its present value."""
+_Resize: TypeAlias = Callable[[list[Any], Callable[[Choose, Any], Any]], list[Any]]
+"""Returns the items for a container, given its items and a function that varies one of them."""
 
 # Each type has few values, so that different commands use the same items.
 _VALUES: Strategies = {
@@ -56,6 +59,7 @@ _VALUES: Strategies = {
 }
 _ADDRESSES = st.sampled_from(["a@example.org", "b@example.org"])
 _URLS = st.sampled_from(["https://example.org/", "https://example.org/a"])
+_MOST_ITEMS = 5
 _MOST_LEVELS = 4
 """Classes and aliases that contain themselves are nested at most this deep."""
 
@@ -101,6 +105,15 @@ def parts_of(
     return parts
 
 
+def unchanged(_name: str, _classes: Collection[Any], value: Any) -> Any:
+    """Choose the present value; see `Choose`."""
+    return value
+
+
+def _same_items(items: list[Any], _vary: object) -> list[Any]:
+    return items
+
+
 class Replacer:
     """Replaces values in the arguments of one method, also within records and containers.
 
@@ -116,12 +129,49 @@ class Replacer:
         }
         self._read: dict[int, tuple[list[Any], list[Any]]] = {}
 
-    def replaced(self, values: Arguments, choose: Choose, hints: Any = None) -> Arguments:
+    def replaced(
+        self, values: Arguments, choose: Choose, hints: Any = None, resize: _Resize = _same_items
+    ) -> Arguments:
         """Return the method's arguments, or fields with these `hints`, as `choose` changes them."""
         hints = hints or self._hints
-        return {name: self._value(name, choose, hints.get(name), values[name]) for name in values}
+        return {
+            name: self._value(name, choose, hints.get(name), values[name], resize)
+            for name in values
+        }
 
-    def _value(self, name: str, choose: Choose, hint: Any, value: Any) -> Any:
+    def has_items(self, arguments: Arguments) -> bool:
+        """Tell whether the arguments have a container that `lengthened` may add to."""
+        found: list[object] = []
+
+        def collect(items: list[Any], _vary: object) -> list[Any]:
+            found.extend(items)
+            return items
+
+        self.replaced(arguments, unchanged, resize=collect)
+        return bool(found)
+
+    def with_one_item(self, samples: Iterable[Arguments]) -> list[Arguments]:
+        """Return the samples that have items, with only the first item of each container."""
+        filled = filter(self.has_items, samples)
+        return [self.replaced(one, unchanged, resize=lambda items, _: items[:1]) for one in filled]
+
+    def lengthened(
+        self, arguments: Arguments, choose: Choose, rng: Random, *, may_repeat: bool
+    ) -> Arguments:
+        """Give most containers in the arguments a copy of an item, as `choose` changes it."""
+
+        def lengthen(items: list[Any], vary: Callable[[Choose, Any], Any]) -> list[Any]:
+            if 0 < len(items) < _MOST_ITEMS and rng.random() < 0.8:
+                item = vary(choose, rng.choice(items))
+                if may_repeat or item not in items:
+                    return [*items, item]
+            return items
+
+        return self.replaced(arguments, unchanged, resize=lengthen)
+
+    def _value(
+        self, name: str, choose: Choose, hint: Any, value: Any, resize: _Resize = _same_items
+    ) -> Any:
         if id(hint) not in self._read:  # a hint may be unhashable
             members = [*_classes_in(hint, self._names)]
             self._read[id(hint)] = members, [*filter(None, map(self._composite, members))]
@@ -132,21 +182,26 @@ class Replacer:
         is_free = not composites or all(isinstance(one, str) for one in self._given)
         if is_free and (chosen := choose(name, members, value)) is not value:
             return chosen
-        part, cls = functools.partial(self._value, name.removesuffix("s"), choose), type(value)
+
+        cls = type(value)
+        vary = functools.partial(self._value, name.removesuffix("s"))
+        part = functools.partial(vary, choose, resize=resize)
         match [parts for origin, parts in composites if origin is cls]:
             case [Structure() as type_]:
                 old = value if cls is dict else fields_of(value)
-                new = self.replaced(old, choose, type_.annotations)
+                new = self.replaced(old, choose, type_.annotations, resize)
                 with suppress(Exception):  # the class's validators may refuse the new fields
                     # A converter must not change the other fields a second time.
                     if new != old and repr(type_.construct(old)) == repr(value):
                         return type_.construct(new)
             case [(keys, items)] if cls is dict:
-                return {part(keys, key): part(items, one) for key, one in value.items()}
+                pairs = [(part(keys, key), part(items, one)) for key, one in value.items()]
+                return dict(resize(pairs, lambda how, one: (vary(how, keys, one[0]), one[1])))
             case [hints] if cls is tuple and ... not in hints:
                 return tuple(map(part, hints, value))
             case [(items, *_)] if cls in (list, tuple, set, frozenset):
-                return cls(part(items, one) for one in in_order(value))
+                kept = [part(items, one) for one in in_order(value)]
+                return cls(resize(kept, lambda how, one: vary(how, items, one)))
         return value
 
     def _composite(self, hint: Any) -> tuple[Any, Any] | None:

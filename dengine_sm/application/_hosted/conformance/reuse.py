@@ -99,6 +99,23 @@ class Values:
 
         return choose
 
+    def neighbour(self, rng: Random) -> Choose:
+        """Return a function that swaps stored values for the same fields of another recent row."""
+        row = rng.choice(self._by_step[-rng.choice([1, 3, 100]) :] or [[]])
+
+        def choose(name: str, _: object, value: Any) -> Any:
+            text = _text(value)
+            alike = [one for one in row if type(one.value) is type(value)]
+            others = [
+                one for one in alike if (one.name, text) in self._texts and _suits(name, one, True)
+            ]
+            if not others:
+                return value
+
+            return rng.choices(others, [_affinity(name, one.name) ** 2 for one in others])[0].value
+
+        return choose
+
     def counterpart(self, earlier: Values, name: str, _: object, value: Any) -> Any:
         """Return the value that stands in this run for an argument of an earlier run.
 
