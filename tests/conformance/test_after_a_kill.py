@@ -43,7 +43,7 @@ def test_an_engine_meets_the_file_that_a_kill_has_left(engine, expected, report_
 @pytest.mark.parametrize(
     ("machine", "expected"),
     [
-        (compacting.Tokens, "^passed"),
+        pytest.param(compacting.Tokens, "^passed", marks=pytest.mark.exhaustive),
         (compacting.RevivesTokens, "after a second crash.*until it again replaces journal"),
         (compacting.RevivesTokensAtOnce, r"after a second crash.*calls since the start: 1\)"),
     ],

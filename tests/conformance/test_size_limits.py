@@ -74,7 +74,7 @@ def grown(tmp_path):
 @pytest.mark.parametrize(
     ("code", "workload"),
     [
-        ({}, {}),
+        ({"most": 1500}, {}),
         ({"most": 40}, {}),
         ({"most": 700, "rule": DROPS_HALF}, {}),
         ({"most": 700, "answer": None}, {"query": b"has a"}),
