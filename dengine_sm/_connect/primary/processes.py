@@ -35,6 +35,7 @@ class LiveProcesses:
         self.declarations = self._membership.declarations
         self.keeps_node_until_ms = -math.inf
         self.is_serving, self.is_closing = worker.directory.is_served, False
+        self.follows_same_schema = False
 
     @property
     def process(self) -> Process:

@@ -31,9 +31,8 @@ def test_the_other_fields_and_the_status_outlast_a_late_bad_row(tmp_path, monkey
     with location("postgres", tmp_path) as url, ExitStack() as stack:
         with host(old, "a") as behind, behind.serve():
             behind.execute(old.do, FILL)
-            workers = [stack.enter_context(host(new, "b")) for _ in range(2)]
-            for one in workers:
-                stack.enter_context(one.serve())
+            primary = stack.enter_context(ExitStack())
+            workers = [one.enter_context(host(new, "b").serve()) for one in (primary, stack)]
             behind.execute(old.do, ADD_BAD)
         until(lambda: workers[0].status()["machine"].get("deploy_error"))
 
@@ -43,10 +42,14 @@ def test_the_other_fields_and_the_status_outlast_a_late_bad_row(tmp_path, monkey
             one.execute(new.do, "self.visits += 1")
             assert one.query(new.ask, "self.visits") == str(visits)
 
+        primary.close()
+        workers[1].execute(new.do, "self.visits += 1")
+        assert workers[1].status()["machine"]["deploy_error"] == "ConversionFailed"
+
         with host(old, "a") as behind, behind.serve():
             behind.execute(old.do, "del self.customers[3]")
-            workers[0].execute(new.do, "")
-        until(lambda: not workers[0].status()["machine"].get("deploy_error"))
+            workers[1].execute(new.do, "")
+        until(lambda: not workers[1].status()["machine"].get("deploy_error"))
         assert workers[1].query(new.ask, ROAD) == "'1 Elm'"
 
 
