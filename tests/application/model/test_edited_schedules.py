@@ -58,6 +58,16 @@ async def test_due_is_not_before_the_scheduled_time(tmp_path, edited, time, expe
     assert [f"2020-{expected}"] == await runs_at(time, billing(edited), tmp_path)
 
 
+async def test_a_run_that_an_edit_moves_into_the_next_month_is_named(tmp_path, caplog):
+    caplog.set_level(logging.INFO)
+    await runs_at("01-20T00:00", billing("@cron('0 0 28 * *')"), tmp_path)
+
+    await runs_at("02-02T00:00", billing(AT_TWO), tmp_path)
+
+    [record] = drops_in(caplog)
+    assert "run of 2020-01-28T00:00:00+00:00 for one of 2020-02-01T02" in record.message
+
+
 def test_a_postponed_run_keeps_its_time_through_an_edit():
     old = billing(AT_TWO).Billing
     new = billing("@cron('0 6 1 * *')").Billing
