@@ -4,16 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from functools import cache
+from itertools import chain
 from typing import Any, NamedTuple
 
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.migration_methods import Migration
-from dengine_sm.application._model.schema_reader import StoredField, fields_in, filled, is_marked
+from dengine_sm.application._model.schema_reader import (
+    StoredField,
+    fields_in,
+    filled,
+    is_marked,
+    marked,
+)
 from dengine_sm.application._model.stored_schema import schema_in
+from dengine_sm.application._model.timer_records import CommandSignature, TimerCall
+from dengine_sm.application._model.timers import Timers
 from dengine_sm.application._runtime.commit_metadata import marks_of
 from dengine_sm.application._types.pydantic_support import is_secret
 from dengine_sm.application._types.record_fields import fields_at, types_at
-from dengine_sm.application._types.shapes import RecordShape, ScalarShape, Shape
+from dengine_sm.application._types.shapes import RecordShape, ScalarShape, Shape, parse_shape
+from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._rows import Rows
 
 _LONG_NUMBER = 10**7
@@ -39,7 +49,9 @@ class SecretLeaks:
     """Compares the state before and after a deploy, to see where the secrets have gone."""
 
     def __init__(self, cls: MachineClass, before: Rows, after: Rows) -> None:
-        marks = {*marks_of(cls)}
+        self._marks = marks = {*marks_of(cls)}
+        self._timers = Timers(Overlay(after))
+        self._first_timer = Timers(Overlay(before)).count() + 1
         self._before = fields_in(before, marks)
 
         # The rows still have the marks of the old code, which end with the deploy.
@@ -74,7 +86,9 @@ class SecretLeaks:
 
         has_marked = False
         leaks = set[str]()
-        for leaf in (one for name in written for one in self._leaves(self._after[name])):
+        for leaf in chain(
+            self._timer_arguments(), *(self._leaves(self._after[name]) for name in written)
+        ):
             if leaf in old:
                 continue
             if leaf.is_marked:
@@ -84,7 +98,25 @@ class SecretLeaks:
 
         if leaks:
             return [f"{general_warning(method)}, such as {' and '.join(sorted(leaks))}"]
-        return [] if has_marked else [f"{general_warning(method)}, or leave it out of `old`"]
+        if has_marked:
+            return []
+        is_moved = any(
+            one.is_in_key or f"{one.place}.".startswith(f"{method.removed}.") for one in secrets
+        )
+        return [general_warning(method) + ("" if is_moved else ", or leave it out of `old`")]
+
+    def _timer_arguments(self) -> Iterator[_Leaf]:
+        """Yield the scalars in the calls of the timers that the deploy sets."""
+        timers = self._timers
+        for timer in filter(None, map(timers.get, range(self._first_timer, timers.count() + 1))):
+            call = TimerCall.of(timer.call)
+            signature = CommandSignature(*timers.signatures[call.signature_id])
+            for name, stored, data in zip(
+                signature.parameters, signature.shapes, call.values, strict=True
+            ):
+                place = f"{call.name}({name})"
+                shape = marked(parse_shape(stored), self._marks, place)
+                yield from self._within(_Leaf(place, False, ()), shape, data)
 
     def _has_mark(self, name: str) -> bool:
         field = self._after[name]

@@ -10,6 +10,7 @@ from weakref import WeakKeyDictionary
 
 import attrs
 
+REMEDY = "read it with the new code, or give the parameter of a task or timer the old class"
 TOMBSTONE_TEXT = "a migration has moved this field: use the new code"
 TOMBSTONES = (TOMBSTONE_TEXT.encode(), [TOMBSTONE_TEXT.encode()], {"|": TOMBSTONE_TEXT.encode()})
 """An answer has one of these in place of a removed field, whichever the field's type refuses.
@@ -38,8 +39,8 @@ class MovedFields:
     """What migrations have done to one class of records, by the stored names of its fields."""
 
     removed: dict[str, RemovedField] = attrs.field(factory=dict)
-    filled: dict[str, str] = attrs.field(factory=dict)
-    """The name of the migration that fills each field."""
+    filled: dict[str, list[str]] = attrs.field(factory=dict)
+    """The names of the migrations that fill each field."""
 
 
 MOVED: WeakKeyDictionary[type, MovedFields] = WeakKeyDictionary()
@@ -51,9 +52,18 @@ def moved_in(cls: type) -> MovedFields:
     return MOVED.get(cls, _NOTHING)
 
 
+def is_tombstone(data: object) -> bool:
+    """Tell whether the data of a field is a tombstone."""
+    # Text is never compared with bytes, because `python -b` warns of that.
+    inner = (
+        data.get("|") if type(data) is dict else data[0] if type(data) is list and data else data
+    )
+    return type(inner) is bytes and data in TOMBSTONES
+
+
 def from_before(record: str, field: str, migration: str) -> MovedFieldError:
     """Return the error for a record that has no value for a filled field."""
     return MovedFieldError(
         f"this {record} is from before the migration {migration}, and has no value for {field}; "
-        "read it again with the new code, or receive it as a class that has the old fields"
+        + REMEDY
     )

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from functools import lru_cache
-from itertools import chain, cycle
-from typing import Any
+from itertools import chain, islice
+from typing import Any, TypeAlias
 
 from dengine_sm.application._types.base import Type
 from dengine_sm.application._types.kinds import Collection, OneOf
-from dengine_sm.application._types.moved_fields import TOMBSTONES, moved_in
+from dengine_sm.application._types.moved_fields import is_tombstone, moved_in
 from dengine_sm.application._types.shapes import member_in
 from dengine_sm.application._types.structures import Structure
+
+_Path: TypeAlias = tuple[int, ...]
+"""Leads to a part of a type, by its position in `Type.parts` at each level."""
 
 
 @lru_cache(4096)
@@ -22,41 +25,56 @@ def migrated_records(type_: Type) -> frozenset[Structure]:
 
 
 def add(type_: Type, data: object) -> None:
-    """Put tombstones into encoded data. One record of each class suffices to fail the answer."""
-    for record, fields in _first_records(type_, data, {*migrated_records(type_)}):
+    """Put tombstones into encoded data. One record at each path suffices to fail the answer."""
+    for record, fields in _FirstRecords(type_, data).found.values():
         for key, removed in moved_in(record.cls).removed.items():
             fields[key] = removed.tombstone
 
 
 def remove(type_: Type, data: object) -> None:
     """Undo `add`, so that a caller with the same code decodes the answer at its first attempt."""
-    for record, fields in _first_records(type_, data, {*migrated_records(type_)}):
+    for record, fields in _FirstRecords(type_, data).found.values():
         for key in moved_in(record.cls).removed:
-            if fields.get(key) in TOMBSTONES:
+            if is_tombstone(fields.get(key)):
                 del fields[key]
 
 
-def _first_records(
-    type_: Type, data: object, wanted: set[Structure]
-) -> Iterator[tuple[Structure, dict[str, object]]]:
-    """Yield the data of the first value of each wanted record, and take that from `wanted`."""
-    if isinstance(type_, Structure) and type_ in wanted and type(data) is dict:
-        wanted.remove(type_)
-        yield type_, data
+class _FirstRecords:
+    """Finds the first migrated record at each path, because old code may read only some paths."""
 
-    for part, inner in _parts(type_, data) if wanted else ():
-        if wanted.isdisjoint(migrated_records(type_)):
-            return
-        if migrated_records(part):
-            yield from _first_records(part, inner, wanted)
+    def __init__(self, type_: Type, data: object) -> None:
+        self.found: dict[_Path, tuple[Structure, dict[str, object]]] = {}
+        self._complete: set[_Path] = set()
+        """The paths below which nothing is left to find, so that a long list is not walked."""
+        self._search(type_, data, ())
+
+    def _search(self, type_: Type, data: object, path: _Path) -> bool:
+        """Note the records in a value, and tell whether its path is complete."""
+        if isinstance(type_, Structure):
+            if type(data) is not dict:
+                return False
+            if type_ in migrated_records(type_):
+                self.found.setdefault(path, (type_, data))
+
+        is_complete = True
+        for number, part in enumerate(type_.parts):
+            if migrated_records(part) and (inner := (*path, number)) not in self._complete:
+                values = _values_of_part(type_, number, data)
+                is_complete &= any(self._search(part, one, inner) for one in values)
+        if is_complete:
+            self._complete.add(path)
+        return is_complete
 
 
-def _parts(type_: Type, data: Any) -> Iterable[tuple[Type, object]]:
+def _values_of_part(type_: Type, number: int, data: Any) -> Iterable[object]:
+    """Return the data that a value has for one of its type's parts."""
     if isinstance(type_, OneOf):
         name, inner = member_in(data, type_.only)
-        return [(type_.members[name], inner)] if name in type_.members else []
-    if isinstance(type_, Structure) and type(data) is dict:
-        return [(type_.attributes[name], data.get(key)) for name, key in type_.keys.items()]
-    if isinstance(type_, Collection) and type(data) is list:
-        return zip(cycle(type_.parts), chain.from_iterable(data) if type_.cls is dict else data)
-    return []
+        return [inner] if type_.members.get(name or "") is type_.parts[number] else []
+    if isinstance(type_, Structure):
+        return [data.get(type_.keys[[*type_.attributes][number]])]
+    if not isinstance(type_, Collection) or type(data) is not list:
+        return []
+
+    items = chain.from_iterable(data) if type_.cls is dict else data
+    return islice(items, number, None, len(type_.parts))

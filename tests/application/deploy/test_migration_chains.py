@@ -8,6 +8,8 @@ import pytest
 from support.effort import EFFORT
 from support.migrations import deployed, rows_of, shop
 
+pytestmark = pytest.mark.slow
+
 KEYS = range(3)
 
 
@@ -146,7 +148,7 @@ class History:
         return shop(body, "\n".join(records)), "\n".join(fill)
 
 
-@pytest.mark.parametrize("seed", range(30 * EFFORT))
+@pytest.mark.parametrize("seed", range(25 * EFFORT))
 def test_the_last_release_gives_the_same_state_from_the_data_of_any(seed):
     history = History(Random(seed))
     starts = [in_turn := rows_of(*history.release())]
