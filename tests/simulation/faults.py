@@ -22,6 +22,14 @@ def _a_while():
     return dice().choice([0.2, 2, 8, 15, 45]) * dice().uniform(0.6, 1)
 
 
+async def _host_at(cluster, moments):
+    """Return the next host that reaches one of the moments; None if no host does so soon."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(8):
+            return await cluster.next_moment(moments)
+    return None
+
+
 # Of a host's connection
 
 
@@ -53,6 +61,14 @@ async def slow_down(host):
 async def refuse(host):
     refusal = dice().choice([*REFUSALS])
     await _trouble(host, f"is refused {refusal}", refusal=refusal)
+
+
+async def break_off(host):
+    """Lose the answer to an append, and keep the host from finding out what became of it."""
+    host = await _host_at(host.cluster, ["append"]) or host
+    with host.trouble("loses an answer", loses_answers=True):
+        await asyncio.sleep(0.1)
+    await dice().choice([refuse, refuse, cut_off])(host)
 
 
 async def cut_off(host):
@@ -102,7 +118,7 @@ async def fill_the_disk(host):
 async def set_servers_clock(host):
     by_s = dice().uniform(-20, 20)
     host.cluster.note(f"the clock of the log's servers jumps by {by_s:+.1f} s")
-    host.cluster.servers.skew_s += by_s
+    host.cluster.servers.jump(by_s)
     host.cluster.jumps.append((now(), max(0, by_s)))
 
 
@@ -126,6 +142,8 @@ async def kill(host):
         host.kill()
         if dice().random() < 0.5:
             host.wipe()
+        elif dice().random() < 0.5:
+            host.damage_a_snapshot()
 
 
 async def kill_all(host):
@@ -141,10 +159,12 @@ async def set_clock(host):
 
 
 async def burst(host):
-    count, seconds = dice().choice([(20, 0.2), (50, 0.2), (6, 1.7)])
-    host.cluster.note(f"{host.name} gets {count} commands of {seconds} s")
-    writes = [_try(host.cluster.workload.write(host, seconds)) for _ in range(count)]
-    await asyncio.gather(*writes)
+    hosts = dice().choice([[host], host.cluster.hosts])
+    count, seconds = dice().choice([(30, 0.2), (12, 0.6), (4, 1.7)])
+    host.cluster.note(f"{[one.name for one in hosts]} get {count} commands of {seconds} s")
+    await asyncio.gather(
+        *(_try(host.cluster.workload.write(one, seconds)) for one in hosts * count)
+    )
 
 
 async def _try(call):
@@ -163,8 +183,8 @@ async def _take_snapshot(host, after_s=0):
 
 
 async def race_snapshots(host):
-    hosts = dice().choices(host.cluster.hosts, k=4)
-    await asyncio.gather(*(_take_snapshot(one, dice().uniform(0, 4)) for one in hosts))
+    hosts = dice().choices(host.cluster.hosts, k=6)
+    await asyncio.gather(*(_take_snapshot(one, dice().uniform(0, 6)) for one in hosts))
 
 
 async def purge_past(host):
@@ -199,19 +219,23 @@ async def deploy(host):
         await asyncio.sleep(dice().uniform(0, 5))
 
 
+async def deploy_at_once(host):
+    await asyncio.gather(*map(start_a_canary, host.cluster.hosts))
+
+
 _OF_THE_LOG = (
     *(lose_requests, lose_answers, deafen, silence, slow_down, refuse, cut_off, hang_a_read),
-    *(outage, outage, outage, fill_the_disk),
+    *(outage, outage, outage, break_off, break_off, fill_the_disk),
 )
 _OF_PROCESSES = pause, restart, restart, kill, kill, kill_all, set_clock, set_servers_clock
-_OF_USERS = burst, burst, race_snapshots, purge_past, roll_back, deploy
+_OF_USERS = burst, race_snapshots, purge_past, purge_past, roll_back, deploy, deploy_at_once
 
 
-def choose_faults():
+def choose_faults(workload):
     """Return a few kinds of fault. With all kinds, no host would be healthy for long."""
     kinds = dice().sample(_OF_THE_LOG, dice().choice([0, 1, 1, 2, 3]))
     kinds += dice().sample(_OF_PROCESSES, dice().choice([0, 0, 1, 2]))
-    return kinds + dice().sample(_OF_USERS, dice().choice([1, 2]))
+    return kinds + dice().sample(_OF_USERS + (workload.strain,) * 3, dice().choice([1, 2]))
 
 
 async def strike_at_random(cluster, kinds):
@@ -221,10 +245,7 @@ async def strike_at_random(cluster, kinds):
 async def strike_at_a_delicate_moment(cluster, kinds):
     """Wait a while for a host to start, stop or transfer something, and give it a fault then."""
     moments = _MOMENTS if dice().random() < 0.8 else ["append"]
-    try:
-        async with asyncio.timeout(8):
-            host = await cluster.next_moment(moments)
-    except TimeoutError:
+    if (host := await _host_at(cluster, moments)) is None:
         return
     await asyncio.sleep(cluster.distance_s * dice().choice([2, 10, 50]) * dice().random())
     harmful = [one for one in kinds if one not in _OF_USERS]

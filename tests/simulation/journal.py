@@ -62,7 +62,10 @@ class DearerLines(Lines, strict=True):
             return 2
 
         replaying = current().process
-        for old in replaying.host.cluster.services:
+        cluster = replaying.host.cluster
+        has_had_fault = cluster.kills or any(one.has_had_fault for one in cluster.hosts)
+        Promise.HANDED_OVER.check(has_had_fault, "a replay after clean stops")
+        for old in cluster.services:
             if old.is_replaced and old.is_serving and old.ready_s < replaying.began_s:
                 is_excused = old.may_seem_dead_since(replaying.began_s - 10)
                 Promise.HANDED_OVER.check(is_excused, f"a replay beside {old.host.name}")

@@ -35,6 +35,16 @@ class RoughServers(Servers):
     full_s = -math.inf
     """When they last refused a record for lack of room."""
 
+    @property
+    def published_index(self):
+        return max((one.position.index for one in _unpack(self.manifest[0])), default=0)
+
+    def jump(self, by_s):
+        """Set the wall clock. The members keep their ages, as STORE-9 requires."""
+        self.skew_s += by_s
+        for name, (member, seen_ms) in self.members.items():
+            self.members[name] = member, seen_ms + int(by_s * 1000)
+
     def append(self, key, kind, data, after):
         size = 0 if key in self.positions else len(data)
         if self.used_bytes + size > self.max_bytes * (0.9 if kind == "log" else 1):
@@ -51,22 +61,22 @@ class RoughServers(Servers):
     def trim(self, position):
         self.used_bytes -= sum(len(one.data) for one in self.records[self.trimmed : position])
         super().trim(position)
-        self._check_newest_snapshot()
+        self._check_snapshots()
 
     def trim_blobs(self, reference):
         super().trim_blobs(reference)
-        self._check_newest_snapshot()
+        self._check_snapshots()
 
     def swap_manifest(self, data, version):
         super().swap_manifest(data, version)
-        self._check_newest_snapshot()
+        self._check_snapshots()
 
-    def _check_newest_snapshot(self):
-        newest = next(iter(_unpack(self.manifest[0])), None)
-        covered = newest.position.sequence if newest else 0
+    def _check_snapshots(self):
+        published = _unpack(self.manifest[0])
+        covered = published[0].position.sequence if published else 0
         Promise.JOINS.check(self.trimmed <= covered, f"a gap after record {covered}")
-        if newest:
-            Promise.JOINS.check(self.blobs[newest.blob], f"no blob at record {covered}")
+        for one in published[:2]:
+            Promise.JOINS.check(self.blobs[one.blob], f"no blob at record {one.position.sequence}")
 
 
 class RoughStore(Store):
@@ -121,7 +131,7 @@ class RoughStore(Store):
             raise DiskFullError("the disk is full")
 
     async def _transfer(self):
-        await asyncio.sleep(self.transfer_s * self._dice.random() ** 2)
+        await asyncio.sleep(self.transfer_s * self._dice.choice([0.02, 1]) * self._dice.random())
 
     async def append(self, key, kind, data, after):
         assert len(data) <= self.max_record_bytes

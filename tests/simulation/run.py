@@ -30,6 +30,7 @@ async def run_with_faults(workload_class, cluster):
         supervisors = [group.create_task(_supervise(host)) for host in cluster.hosts]
         await _work_under_faults(cluster)
         await workload.finish()
+        await _check_snapshot(cluster)
         for one in supervisors:
             one.cancel()
 
@@ -41,7 +42,7 @@ async def run_with_faults(workload_class, cluster):
 
 def _choose_settings(cluster):
     cluster.distance_s = dice().choice([0.001, 0.002, 0.01, 0.04])
-    cluster.transfer_s = dice().choice([0, 0.5, 4])
+    cluster.transfer_s = dice().choice([0, 1, 6, 6])
     cluster.work_s = dice().choice([0, 0.2, 1])
     cluster.record_bytes = 32 << 10
     cluster.snapshot_bytes *= dice().choice([1, 2, 100])
@@ -60,8 +61,11 @@ async def _work_under_faults(cluster):
         await asyncio.wait([clients.create_task(workload.step())], timeout=3)
 
     workload = cluster.workload
-    kinds = faults.choose_faults()
+    kinds = faults.choose_faults(workload)
     cluster.note(f"the faults are {', '.join(one.__name__ for one in kinds)}")
+    if dice().random() < 0.5:
+        async with _within(100, Promise.ENDS):
+            await workload.strain(dice().choice(cluster.hosts))
     end_s = now() + _FAULTY_S
 
     async with _within(400, Promise.ENDS), asyncio.TaskGroup() as clients:
@@ -192,3 +196,15 @@ async def _check_recovery(host):
                     await host.call(lambda node: node.wait_ready())
                     return
                 await asyncio.sleep(0.2)
+
+
+async def _check_snapshot(cluster):
+    host = dice().choice(cluster.hosts)
+    if not host.service.is_serving:  # a task has killed it
+        return
+
+    async with _within(15, Promise.SAVES):
+        await cluster.workload.write(host)
+        taken = await host.call(lambda node: node.take_snapshot())
+        while cluster.servers.published_index < taken.last_included.index:
+            await asyncio.sleep(0.2)

@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from datetime import timedelta
 from itertools import count, pairwise
 
-from simulation import world
+from simulation import faults, world
 from simulation.promises import Promise
 from simulation.workload import Workload
 from simulation.world import current, dice, now
@@ -216,6 +216,7 @@ def tasks_on(host):
 
 class Shop(Workload):
     releases = InEuros, InCents
+    strain = staticmethod(faults.burst)
     pause_s = 4
 
     def __init__(self, cluster):

@@ -4,6 +4,7 @@ import asyncio
 from collections import Counter
 from contextlib import contextmanager
 
+from simulation import faults
 from simulation.cluster import NotServingError
 from simulation.promises import Promise
 from simulation.world import dice, now
@@ -25,6 +26,8 @@ class Workload:
     """The machine that the hosts start with, and the one that a rolling deploy brings."""
     stops_old_hosts = False
     """Whether the first host with the new release ends the old one, by design."""
+    strain = staticmethod(faults.race_snapshots)
+    """The load that is hardest on this application. Half of its runs begin with that alone."""
     pause_s = 2
     """The mean time between two steps of a client."""
     store_bytes = 300_000
@@ -104,7 +107,7 @@ async def in_session(node, send):
     """Await `send(session)` as an impatient caller, who asks again until the outcome is known."""
     session = await node.open_session(timeout_s=90)
     try:
-        async with asyncio.timeout(dice().choice([0.002, 0.02, 0.3, 5, 90])):
+        async with asyncio.timeout(dice().choice([0.005, 0.02, 0.1, 5, 90])):
             return await send(session)
     except TimeoutError:
         pass
