@@ -86,6 +86,22 @@ async def test_a_migration_waits_for_a_host_that_reconnects_late(cluster, canary
     await old.execute("add")
 
 
+@scenario
+async def test_a_host_whose_renewals_all_meet_an_outage_still_holds_a_migration_up(cluster):
+    [old] = await cluster.start(Old, 1)
+    await asyncio.sleep(10)
+    [new] = await cluster.start(Migrating, 1)
+    await asyncio.sleep(48)
+
+    refused = {"refusal": "a permission"}
+    for _ in range(3):  # each host renews its offer once a minute
+        with old.trouble("is refused", **refused), new.trouble("is refused", **refused):
+            await asyncio.sleep(4)
+        await asyncio.sleep(56)
+
+    await old.execute("add")
+
+
 @pytest.mark.parametrize(("outage_s", "limit_s"), [(0, 7.5), (5, 18)])
 @scenario
 async def test_a_killed_host_holds_a_migration_up_only_for_seconds(cluster, outage_s, limit_s):
