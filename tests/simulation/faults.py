@@ -95,14 +95,15 @@ async def hang_a_read(host):
 
 
 async def outage(host):
-    """Cut all hosts off, and let them reconnect one by one, each within the time of STORE-12."""
+    """Cut all hosts off. This one reconnects first, and the others within the time of STORE-12."""
 
     async def cut(one):
-        later_s = dice().choice([0.1, 1]) * dice().uniform(0.8, 1) * (_RECONNECT_S - DROP_S - 1)
+        later_s = 0.5 if one is host else spread_s * dice().uniform(0.9, 1)
         with one.trouble("is in an outage", is_shared=True, **{kind: True}):
             await asyncio.sleep(end_s - now() + later_s)
 
     kind = dice().choice(["is_cut", "is_cut", "is_silent"])
+    spread_s = dice().choice([1, *[_RECONNECT_S - DROP_S] * 3])
     end_s = now() + 3 + _a_while()
     host.cluster.outage_ends.append(end_s)
     await asyncio.gather(*map(cut, host.cluster.hosts))
@@ -196,6 +197,9 @@ async def purge_past(host):
             for _ in range(3):
                 await _take_snapshot(dice().choice(others))
 
+    if dice().random() < 0.6 and await _host_at(host.cluster, ["download"]) is host:
+        await dice().choice([restart, restart, kill, cut_off, refuse])(host)
+
 
 async def _install(host, machine):
     host.machine = machine
@@ -205,6 +209,13 @@ async def _install(host, machine):
 
 async def start_a_canary(host):
     await _install(host, host.cluster.workload.releases[-1])
+
+
+async def interrupt_a_rollout(host):
+    """Let an outage meet a canary, during its start or afterwards."""
+    await start_a_canary(host)
+    await asyncio.sleep(dice().choice([0, 3, 6]) * dice().random())
+    await outage(host)
 
 
 async def roll_back(host):
@@ -235,7 +246,7 @@ def choose_faults(workload):
     """Return a few kinds of fault. With all kinds, no host would be healthy for long."""
     kinds = dice().sample(_OF_THE_LOG, dice().choice([0, 1, 1, 2, 3]))
     kinds += dice().sample(_OF_PROCESSES, dice().choice([0, 0, 1, 2]))
-    return kinds + dice().sample(_OF_USERS + (workload.strain,) * 3, dice().choice([1, 2]))
+    return kinds + dice().sample(_OF_USERS + workload.strains, dice().choice([1, 2]))
 
 
 async def strike_at_random(cluster, kinds):

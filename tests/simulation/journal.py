@@ -4,7 +4,7 @@ import asyncio
 import json
 from itertools import count
 
-from simulation import world
+from simulation import faults, world
 from simulation.promises import Promise
 from simulation.workload import Workload, in_session
 from simulation.world import current, dice
@@ -161,6 +161,7 @@ class Journal(Workload):
 class Upgrade(Journal):
     """The new release changes a rule, so its first host takes the state over from the old ones."""
 
+    strains = faults.interrupt_a_rollout, faults.race_snapshots
     stops_old_hosts = True
 
     def __init__(self, cluster):

@@ -7,7 +7,7 @@ from datetime import timedelta
 from functools import partial
 from itertools import count
 
-from simulation import world
+from simulation import faults, world
 from simulation.promises import Promise
 from simulation.workload import Workload, in_session
 from simulation.world import current, dice, now
@@ -86,6 +86,7 @@ class Cents(Bookings, Machine, strict=True, data_name="Ledger"):
 
 class Ledger(Workload):
     releases = Euros, Cents
+    strains = faults.interrupt_a_rollout, faults.interrupt_a_rollout, faults.race_snapshots
     store_bytes = 600_000
 
     def __init__(self, cluster):

@@ -8,6 +8,7 @@ from functools import partial
 from simulation import faults
 from simulation.cluster import NotServingError
 from simulation.promises import Promise
+from simulation.rough_store import DROP_S
 from simulation.world import dice, now
 
 from dengine_sm import CommitLogError, DEngineError
@@ -16,7 +17,7 @@ from dengine_sm.config import HistorySection
 from dengine_sm.errors import ProposalOutcomeUnknown, UpgradeRequiredError
 from dengine_sm.node._readiness import why_not_ready
 
-_FAULTY_S = 35
+_FAULTY_S = 30
 """For how long new faults and calls begin."""
 
 
@@ -63,9 +64,8 @@ async def _work_under_faults(cluster):
     workload = cluster.workload
     kinds = faults.choose_faults(workload)
     cluster.note(f"the faults are {', '.join(one.__name__ for one in kinds)}")
-    if dice().random() < 0.5:
-        async with _within(100, Promise.ENDS):
-            await workload.strain(dice().choice(cluster.hosts))
+    if dice().random() < 0.7:
+        await _strain(cluster)
     end_s = now() + _FAULTY_S
 
     async with _within(400, Promise.ENDS), asyncio.TaskGroup() as clients:
@@ -82,6 +82,18 @@ async def _work_under_faults(cluster):
 
         cluster.note("the faults have ended")
         await _recover(cluster)
+
+
+async def _strain(cluster):
+    """Give a healthy cluster a single fault, so that no other one excuses a broken promise."""
+    workload = cluster.workload
+    async with _within(400, Promise.ENDS), asyncio.TaskGroup() as group:
+        await workload.step()
+        group.create_task(dice().choice(workload.strains)(dice().choice(cluster.hosts)))
+        for _ in range(4):
+            await asyncio.sleep(dice().expovariate(1))
+            group.create_task(workload.step())
+    await asyncio.sleep(DROP_S)
 
 
 async def _begin_rollout(cluster):

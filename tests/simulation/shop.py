@@ -216,7 +216,7 @@ def tasks_on(host):
 
 class Shop(Workload):
     releases = InEuros, InCents
-    strain = staticmethod(faults.burst)
+    strains = faults.burst, faults.burst, faults.outage
     pause_s = 4
 
     def __init__(self, cluster):

@@ -26,8 +26,8 @@ class Workload:
     """The machine that the hosts start with, and the one that a rolling deploy brings."""
     stops_old_hosts = False
     """Whether the first host with the new release ends the old one, by design."""
-    strain = staticmethod(faults.race_snapshots)
-    """The load that is hardest on this application. Half of its runs begin with that alone."""
+    strains = faults.race_snapshots, faults.race_snapshots, faults.purge_past
+    """The faults that are hardest on this application. Most runs begin with one of them alone."""
     pause_s = 2
     """The mean time between two steps of a client."""
     store_bytes = 300_000
