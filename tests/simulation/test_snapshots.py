@@ -71,6 +71,7 @@ async def test_a_stop_during_the_download_of_a_snapshot_is_no_failure(cluster, s
         await lagging.stop()
 
     assert lagging.service.failure is None
+    assert not lagging.service.node._core.directory._record.was_closed  # it may have been damaged
     await lagging.start()
     assert await lagging.call(lambda node: node.read(b"key")) == b"new"
 
