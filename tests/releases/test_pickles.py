@@ -113,6 +113,12 @@ def test_a_break_is_noticed(line, expected):
     assert expected in problem_of(line)
 
 
+def test_a_function_that_has_moved_is_found():
+    loaded = pickle.loads(b"cdengine_sm.application._model.tasks\nrun_tasks\n.")
+
+    assert loaded is resolve_name("dengine_sm.application:run_tasks")
+
+
 def record(release):
     """Pickle the values, and each exception that takes one message and survives pickling."""
     paths, found = [line.split()[0] for line in classes_of(release)], {}

@@ -134,6 +134,10 @@ async def main():
             assert own == await sql(PID), "a task leaves a session alone that it does not use"
             assert own != await run(PID, name=name), "a task begins on no expired session"
 
+        await sql("SELECT pg_terminate_backend(pg_backend_pid())")
+        await run("")
+        assert await sql("SELECT 1") == 1, "any task ends a broken session, for its helpers"
+
         await sync_to_async((atomic := transaction.atomic()).__enter__)()
         assert await sql(PID) == await run(PID), "a transaction keeps its session"
         await sync_to_async(atomic.__exit__)(None, None, None)
