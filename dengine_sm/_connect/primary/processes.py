@@ -35,7 +35,8 @@ class LiveProcesses:
         self.declarations = self._membership.declarations
         self.keeps_node_until_ms = -math.inf
         self.is_serving, self.is_closing = worker.directory.is_served, False
-        self.follows_same_schema = False
+        self.follows_same_code = False
+        """Whether the last primary worker was this process, or a process with the same code."""
 
     @property
     def process(self) -> Process:

@@ -22,8 +22,8 @@ class Processes(LocalProcesses, Protocol):
     is_serving: bool
     """Whether the primary worker has called `serve()`."""
     is_closing: bool
-    follows_same_schema: bool
-    """Whether the primary worker has taken the node over from a worker with the same schema."""
+    follows_same_code: bool
+    """Whether the primary worker has taken the node over from itself, or from the same code."""
 
     def deploys_on(self, event: DeployEvent) -> bool:
         """Report an event, such as a due timer, and tell whether to deploy now.

@@ -34,6 +34,10 @@ def test_the_other_fields_and_the_status_outlast_a_late_bad_row(tmp_path, monkey
             primary = stack.enter_context(ExitStack())
             workers = [one.enter_context(host(new, "b").serve()) for one in (primary, stack)]
             behind.execute(old.do, ADD_BAD)
+
+            edit = edited(NEW, *FILLS, ("def ask", "def other"))
+            with pytest.raises(ConversionFailed), host(edit.Shop, "b").serve():
+                pass  # Other code is no failover, although it has the same schema.
         until(lambda: workers[0].status()["machine"].get("deploy_error"))
 
         for visits, one in enumerate(workers, 1):
