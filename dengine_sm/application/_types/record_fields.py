@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
@@ -52,19 +53,29 @@ def fields_at(type_: Type, path: Sequence[str]) -> list[RecordField]:
     ]
 
 
-def lost_fields(
-    old: Type, new: Type, within: Sequence[Structure] = ()
-) -> Iterator[tuple[RecordField, Structure]]:
+def lost_fields(old: Type, new: Type) -> Iterator[tuple[RecordField, Structure]]:
     """Yield each field in `old`, with the record at its place in `new` if that has lost it.
 
     A field in `__dropped__` does not count.
     """
-    for before in records_in(old):
-        successors = [] if before in within else records_in(new)
-        for after in [one for one in successors if one.name == before.name] or successors:
-            for name in before.fields:
-                field = RecordField(before, name)
-                if kept := fields_at(after, [field.key]):
-                    yield from lost_fields(field.type, kept[0].type, [*within, before])
-                elif field.key not in after.dropped:
-                    yield field, after
+    pairs = deque(_counterparts(old, new))
+    seen: set[tuple[Structure, Structure]] = set()
+    while pairs:
+        before, after = pair = pairs.popleft()
+        for name in () if pair in seen else before.fields:
+            field = RecordField(before, name)
+            if kept := fields_at(after, [field.key]):
+                pairs += _counterparts(field.type, kept[0].type)
+            elif field.key not in after.dropped:
+                yield field, after
+        seen.add(pair)
+
+
+def _counterparts(old: Type, new: Type) -> list[tuple[Structure, Structure]]:
+    """Pair each outermost record of `old` with its namesake in `new`, or else with all there."""
+    successors = records_in(new)
+    return [
+        (before, after)
+        for before in records_in(old)
+        for after in [one for one in successors if one.name == before.name] or successors
+    ]
