@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 def report_of(tmp_path, fork_server, monkeypatch):
     # Only the kills that go on are made, and a busy host must not use up their budget.
     monkeypatch.setattr(aimed_kills.AimedKills, "in_any_call", lambda _: ())
-    monkeypatch.setattr(aimed_kills, "_work_s", lambda: 0.0)
+    monkeypatch.setattr(aimed_kills, "work_s", lambda: 0.0)
 
     def run(part, subject):
         findings, _ = after(part, subject, tmp_path, server=fork_server)

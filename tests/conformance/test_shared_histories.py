@@ -35,7 +35,7 @@ def test_a_machine_is_killed_within_its_compaction(
     machine, expected, tmp_path, fork_server, monkeypatch
 ):
     if expected:  # A busy host must not use up the budget before the kill that shows the mistake.
-        monkeypatch.setattr("dengine_sm.conformance._faults.aimed_kills._work_s", lambda: 0.0)
+        monkeypatch.setattr("dengine_sm.conformance._faults.aimed_kills.work_s", lambda: 0.0)
 
     def kill(trial):
         crash._kill_in(trial, *crash._long_history(trial))

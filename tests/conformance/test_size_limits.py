@@ -1,6 +1,7 @@
 """The kit grows a collection beyond the limits in the code, or names those that it cannot reach."""
 
 import importlib
+import json
 import sys
 
 import pytest
@@ -9,6 +10,7 @@ from conformance.trials import after
 from dengine_sm import Survives
 from dengine_sm.conformance import Workload
 from dengine_sm.conformance._checks import beyond_limits
+from dengine_sm.conformance._harness import budgets
 from dengine_sm.conformance._subject.authors_code import AuthorsCode
 from dengine_sm.conformance._subject.size_limits import size_limits
 from dengine_sm.conformance._subject.subject import Subject
@@ -58,7 +60,9 @@ def inbox(tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def grown(tmp_path):
+def grown(tmp_path, monkeypatch):
+    monkeypatch.setattr(beyond_limits, "work_s", lambda: 0.0)  # the host may be busy
+
     def part(trial):
         trial.shrinking_steps = 0
         beyond_limits.grow_beyond_limits(trial, [trial.growth])
@@ -103,9 +107,67 @@ def test_a_pass_names_only_a_limit_that_was_not_reached(code, expected, inbox, g
 
 
 def test_a_slow_machine_gets_fewer_items_and_its_limit_is_named(inbox, grown, monkeypatch):
-    monkeypatch.setattr(beyond_limits, "process_time", iter(range(1000)).__next__)
+    monkeypatch.setattr(beyond_limits, "work_s", iter(range(1000)).__next__)
 
     assert grown(inbox()) == ([], ["the limit of 3,000 items at inbox.py:16"])
+
+
+def test_a_machine_that_waits_gets_fewer_items(inbox, grown, monkeypatch):
+    monkeypatch.setattr(beyond_limits, "work_s", budgets.work_s)
+    monkeypatch.setattr(budgets, "monotonic", iter(range(0, 6000, 60)).__next__)
+
+    assert grown(inbox()) == ([], ["the limit of 3,000 items at inbox.py:16"])
+
+
+def test_a_slow_reload_ends_the_growth(inbox, grown, monkeypatch):
+    loaded = [0]
+
+    class LoadsSlowly(inbox()):
+        def load(self, path):
+            super().load(path)
+            loaded.append(len(self.seen))
+
+    monkeypatch.setattr(beyond_limits, "_UNTIMED_ITEMS", 500)
+    monkeypatch.setattr(beyond_limits, "work_s", lambda: sum(loaded) / 300)
+
+    findings, _ = grown(LoadsSlowly)
+
+    assert not findings
+    assert 250 < max(loaded) < 600
+
+
+def test_large_items_do_not_fill_the_memory(inbox, grown):
+    machine = inbox(rule=f"self.seen[name] = 'x' * 10_000\n        {DROPS_ONE}")
+
+    assert grown(machine) == ([], ["the limit of 3,000 items at inbox.py:17"])
+
+
+@pytest.mark.parametrize(("method", "fails"), [("apply", False), ("save", False), ("load", True)])
+def test_a_capacity_fails_only_if_it_loses_the_state(method, fails, inbox, grown):
+    machine = inbox(most=200, rule="")
+    unlimited = getattr(machine, method)
+
+    def limited(self, argument):
+        result = unlimited(self, argument)
+        if len(self.seen) > 500:
+            raise OverflowError("full")
+        return result
+
+    setattr(machine, method, limited)
+    findings, warnings = grown(machine)
+
+    assert bool(findings) == fails
+    assert "OverflowError: full" in (findings[0].observed if fails else warnings[0])
+
+
+def test_a_query_gets_a_numeric_id_as_a_number(inbox, grown):
+    machine = inbox(most=350, answer=None, sorts=True)
+    has = machine.query
+    machine.query = lambda self, query: has(self, b"%d" % json.loads(query)["id"])
+
+    (finding,), _ = grown(machine, b'{"id": 1}', lambda number, _: b"deliver %d" % number)
+
+    assert finding.clause == "SNAP-2"
 
 
 @pytest.mark.parametrize(

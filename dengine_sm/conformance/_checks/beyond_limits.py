@@ -10,13 +10,15 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import count
-from time import process_time
 
 import attrs
 
 from dengine_sm._simple.attributes import attributes_of
 from dengine_sm._simple.boundary import authors_object
 from dengine_sm.conformance._commands.messages import Field, fields_of
+from dengine_sm.conformance._commands.variations import holding_text
+from dengine_sm.conformance._harness.budgets import work_s
+from dengine_sm.conformance._harness.fork_server import described
 from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.divergence import run_on_replicas
 from dengine_sm.conformance._subject.driver import Reads
@@ -33,6 +35,10 @@ _Lengths = dict[str, int]
 _LEAST_ITEMS = 300
 """The search that follows the author's code reaches the limits up to this one."""
 _MOST_ITEMS = {"quick": 20_000, "standard": 120_000, "deep": 1_200_000}
+_MOST_BYTES = {"quick": 20 << 20, "standard": 120 << 20, "deep": 500 << 20}
+"""The size of a snapshot, which bounds the memory for large items."""
+_UNTIMED_ITEMS = 12_000
+"""A larger state grows in stages, to see how long a reload takes."""
 _MOST_FIELDS = 3
 _MARGIN = 100
 _CHUNK = 500
@@ -45,21 +51,30 @@ def grow_beyond_limits(trial: Trial, growths: Sequence[Growth]) -> None:
     limits = size_limits(code)
 
     numbers = [_LEAST_ITEMS, *code.constants(), *(limit.items for limit in limits)]
-    most = trial.if_fast(_MOST_ITEMS[trial.profile])
-    size = _MARGIN + max(one for one in numbers if type(one) is int and one <= most)
-
     lengths: _Lengths = {}
-    reached = [_grow(trial, _unsorted(trial, one, size), size, lengths) for one in growths]
+    reached = []
+
+    for growth in growths:
+        most = _most_items(trial, growth)
+        size = _MARGIN + max(one for one in numbers if type(one) is int and one <= most)
+        reached.append(_grow(trial, _unsorted(trial, growth, size), size, lengths))
+
     if trial.findings:
         return
 
     for limit in (one for one in limits if one.items > _LEAST_ITEMS):
         # A full collection may drop most of its items at once, so a fraction shows that it grew.
-        has_grown = lengths.get(limit.attribute, size) >= min([limit.items, *reached]) // 8
+        has_grown = lengths.get(limit.attribute, limit.items) >= min([limit.items, *reached]) // 8
         if not (growths and has_grown):
             trial.partly_tested(str(limit), "give Workload.grow or an example that adds such items")
         elif limit.items >= min(reached):
             trial.partly_tested(str(limit), _remedy(trial, limit.items))
+
+
+def _most_items(trial: Trial, growth: Growth) -> int:
+    _, probed_bytes = measure(trial, growth)
+    fitting = _MOST_BYTES[trial.profile] * PROBES // max(probed_bytes, 1)
+    return max(_LEAST_ITEMS, min(fitting, trial.if_fast(_MOST_ITEMS[trial.profile])))
 
 
 def _remedy(trial: Trial, items: int) -> str:
@@ -97,10 +112,9 @@ def _grow(trial: Trial, growth: Growth, size: int, lengths: _Lengths) -> int:
         for chunk in case.chunks:
             replicas.apply(chunk)
 
-        size = _add(replicas, commands[:size], process_time() + budget_s)
-        replicas.renew()
+        size = _fill_and_reload(case, replicas, commands[:size], work_s() + budget_s)
 
-        until_s = process_time() + budget_s
+        until_s = work_s() + budget_s
         added = size
         for batch in _batches(size):
             added += _add(replicas, commands[added : added + batch], until_s)
@@ -112,15 +126,49 @@ def _grow(trial: Trial, growth: Growth, size: int, lengths: _Lengths) -> int:
             recent = commands[:added][-20 * (added - size) :]
             replicas.propose(*recent[:: -len(recent) // _SAMPLES])
 
-            is_late = process_time() > until_s and added > size * 1.05
+            is_late = work_s() > until_s and added > size * 1.05
             if case.findings or added >= 2 * size or is_late:
                 break
         replicas.compare()
 
+    def run_within_capacity(case: Case, replicas: Replicas) -> None:
+        try:
+            run(case, replicas)
+        except Exception as exc:
+            if case.clause:  # a reload has failed, or only a reloaded replica has raised
+                raise
+
+            observed, _ = described(exc)
+            trial.warn(
+                f"a state that grows towards {2 * size:,} items raises {observed}",
+                "if yours can get that large, fix this error, or reject the items that do not fit",
+            )
+
     if size:
         history = at_once([*growth.earlier, b""])  # later entries take the time of the last one
-        run_on_replicas(trial, history, run, _item_reads(trial, growth, size))
+        run_on_replicas(trial, history, run_within_capacity, _item_reads(trial, growth, size))
     return size
+
+
+def _fill_and_reload(
+    case: Case, replicas: Replicas, commands: Sequence[bytes], until_s: float
+) -> int:
+    """Apply as many commands as leave time for a reload, and reload; return their number."""
+    stages = [len(commands)]
+    while stages[-1] > _UNTIMED_ITEMS:
+        stages.append(stages[-1] // 2)
+
+    added = 0
+    for stage in reversed(stages):
+        added += _add(replicas, commands[added:stage], until_s)
+        case.snapshot(replicas.steady)  # an error of this call loses nothing, unlike one in `renew`
+
+        began_s = work_s()
+        replicas.renew()
+        next_reload_s = 4 * (work_s() - began_s)  # it may take quadratic time
+        if case.findings or work_s() + next_reload_s > until_s:
+            break
+    return added
 
 
 def _note_lengths(machine: object, lengths: _Lengths) -> None:
@@ -135,9 +183,9 @@ def _batches(size: int) -> Iterator[int]:
 
 
 def _add(replicas: Replicas, commands: Sequence[bytes], until_s: float) -> int:
-    """Apply commands until the process has used `until_s` of CPU time; return their number."""
+    """Apply commands until `work_s()` passes `until_s`; return their number."""
     for at in range(0, len(commands), _CHUNK):
-        if at and process_time() > until_s:
+        if at and work_s() > until_s:
             return at
         replicas.propose(*commands[at : at + _CHUNK])
     return len(commands)
@@ -148,7 +196,8 @@ def _item_reads(trial: Trial, growth: Growth, size: int) -> Reads:
     ages = {*range(1, size, 1 + size // 20), *(int(size ** (step / 20)) for step in range(20))}
     names = [name for age in sorted(ages) for name in growth.names(size - age)[:1]]
 
-    queries = [field.holding(name) for field in _naming_fields(trial, growth) for name in names]
+    fields = _naming_fields(trial, growth)
+    queries = [holding_text(field, name) for field in fields for name in names]
     keys = [name.encode() for name in names] if growth.key else []
     return {**query_reads(queries), **key_reads(keys)}
 
@@ -156,6 +205,7 @@ def _item_reads(trial: Trial, growth: Growth, size: int) -> Reads:
 def _naming_fields(trial: Trial, growth: Growth) -> list[Field]:
     """Return a few fields of queries whose answer tells an added item from an absent one."""
     fields = [field for query in trial.workload.queries for field in fields_of(query)]
+    fields = [one for one in fields if one.form != "raw" and type(one.value) in (str, bytes, int)]
     history = trial.with_settings(at_once([*growth.earlier, *growth.commands(1)]))
     found = []
 
@@ -163,8 +213,8 @@ def _naming_fields(trial: Trial, growth: Growth) -> list[Field]:
         machine = case.open(applied=case.chunks).machine
         names = growth.names(0)[0], growth.names(1)[0]
 
-        for field in (one for one in fields if one.form != "raw"):
-            added, absent = query_reads(map(field.holding, names)).values()
+        for field in fields:
+            added, absent = query_reads(holding_text(field, name) for name in names).values()
             if added(machine) != absent(machine):
                 found.append(field)
     return found[:_MOST_FIELDS]

@@ -106,7 +106,8 @@ class SnapshotChecks:
 
         **Limits.** Each collection also grows beyond the integer constants in your code, up to
         20,000 (`standard`: 120,000), with unsorted names. After a reload, it gets as many items
-        again. A slow machine gets fewer, and a pass names each size limit that was not reached.
+        again. A slow machine or large items get fewer, and a pass names each size limit that was
+        not reached. An exception that needs no reload is only a warning at these sizes.
 
         **Reloads.** A custom machine is loaded into a second one in 120 states (`standard`: 960),
         and a machine on disk is restarted as often. The check compares the Python objects of both,

@@ -18,7 +18,6 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from time import monotonic, process_time
 from typing import Any
 
 import attrs
@@ -33,6 +32,7 @@ from dengine_sm.conformance._faults.file_changes import (
     upkeep_in,
 )
 from dengine_sm.conformance._faults.kills import METHODS, Call, make
+from dengine_sm.conformance._harness.budgets import work_s
 from dengine_sm.conformance._harness.fork_server import ProcessDiedError
 from dengine_sm.conformance._subject.driver import Driver
 from dengine_sm.conformance._subject.subject import Subject
@@ -143,14 +143,14 @@ class AimedKills:
 
     def _kills(self, aims: Iterable[_Aim], most: int) -> Iterator[Kill]:
         trial = self._trial
-        self._until_s = _work_s() + self._budget_s  # the comparisons in this process count too
+        self._until_s = work_s() + self._budget_s  # the comparisons in this process count too
 
         for aim in aims:
             calls = self._calls[: aim.at + 1]
             for changes in range(1, 1 + trial.effort(8, 20, 100)):
                 most -= 1
                 self._until_s -= aim.cost_s
-                if most < 0 or self._until_s < _work_s():
+                if most < 0 or self._until_s < work_s():
                     return
 
                 directory = trial.directory()
@@ -186,11 +186,6 @@ def _method(call: Call) -> str:
     return METHODS.get(name, name)
 
 
-def _work_s() -> float:
-    """Return a clock for the budget. Waiting counts little, since the host may only be busy."""
-    return process_time() + monotonic() / 6
-
-
 def _survey(
     subject: Subject, directory: Path, opener: _Opener, calls: Sequence[Call], most_s: float
 ) -> Iterator[list[_Aim]]:
@@ -202,9 +197,9 @@ def _survey(
     owner, files, spent_s = opener(subject, directory), files_in(directory), 0.0
     by_effect: dict[Effect, list[_Aim]] = defaultdict(list)
     for at, call in enumerate(calls):
-        began_s = _work_s()
+        began_s = work_s()
         make(owner, directory, *call)
-        spent_s += _work_s() - began_s
+        spent_s += work_s() - began_s
         if effect := effect_on(files, files := files_in(directory)):
             by_effect[effect].append(_Aim(at, spent_s, upkeep_in(effect)))
         if spent_s > most_s or len(files) > _MOST_FILES:
@@ -270,7 +265,7 @@ def _go_on(
 
     files = files_in(kill.directory)
     awaited = kill.upkeep
-    began_s = _work_s()
+    began_s = work_s()
     count = 0
     for call in first, *later[1:]:
         make(owner, kill.directory, *call)
@@ -279,9 +274,9 @@ def _go_on(
         effect = effect_on(files, files := files_in(kill.directory))
         # The killed call may already have created the file, which is then replaced.
         awaited -= effect | {("creates", name) for change, name in effect if change == "replaces"}
-        if not awaited or _work_s() - began_s > most_s:
+        if not awaited or work_s() - began_s > most_s:
             break
-    yield count, _work_s() - began_s
+    yield count, work_s() - began_s
 
     if call[0] not in Driver.FLUSHES:
         owner.flush()
