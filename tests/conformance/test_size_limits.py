@@ -11,6 +11,7 @@ from dengine_sm import Survives
 from dengine_sm.conformance import Workload
 from dengine_sm.conformance._checks import beyond_limits
 from dengine_sm.conformance._harness import budgets
+from dengine_sm.conformance._subject import divergence
 from dengine_sm.conformance._subject.authors_code import AuthorsCode
 from dengine_sm.conformance._subject.size_limits import size_limits
 from dengine_sm.conformance._subject.subject import Subject
@@ -158,6 +159,15 @@ def test_a_capacity_fails_only_if_it_loses_the_state(method, fails, inbox, grown
 
     assert bool(findings) == fails
     assert "OverflowError: full" in (findings[0].observed if fails else warnings[0])
+
+
+def test_a_very_long_history_is_explained_without_shrinking(inbox, grown, monkeypatch):
+    monkeypatch.setitem(divergence._MOST_SHRUNK, "quick", 100)
+    monkeypatch.setattr(divergence, "shortened", lambda *_: pytest.fail("it was shrunk"))
+
+    (finding,), _ = grown(inbox(most=40, sorts=True))
+
+    assert "self.seen differs after save and load" in "".join(finding.history)
 
 
 def test_a_query_gets_a_numeric_id_as_a_number(inbox, grown):

@@ -16,6 +16,8 @@ from dengine_sm.contract import Entry
 from dengine_sm.entries import EntryBlock
 
 _MOST_BLAMED = 20
+_MOST_SHRUNK = {"quick": 25_000, "standard": 25_000, "deep": 150_000}
+"""A longer history has filled a collection. Minutes of shrinking would leave it unreadably long."""
 _RENEWAL: Sequence[Entry | None] = [None]
 
 
@@ -54,6 +56,9 @@ def explained(trial: Trial, steps: Steps, reads: Reads | None) -> Finding | None
         return replay(trial, fewer, reads)[0] is not None
 
     steps = [*finding.steps]  # they end at the failure
+    if len(steps) > _MOST_SHRUNK[trial.profile]:
+        return blame(trial, steps, reads)
+
     if rejected and fails(accepted := [one for at, one in enumerate(steps) if at not in rejected]):
         steps = accepted
     return blame(trial, shortened(steps, fails, trial.shrinking_steps), reads)
