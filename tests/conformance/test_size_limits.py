@@ -175,7 +175,7 @@ def test_a_query_gets_a_numeric_id_as_a_number(inbox, grown):
     has = machine.query
     machine.query = lambda self, query: has(self, b"%d" % json.loads(query)["id"])
 
-    (finding,), _ = grown(machine, b'{"id": 1}', lambda number, _: b"deliver %d" % number)
+    (finding,), _ = grown(machine, b'{"id": -1}', lambda number, _: b"deliver %d" % number)
 
     assert finding.clause == "SNAP-2"
 
