@@ -197,7 +197,7 @@ class InEuros(Orders, Machine, **_OPTIONS):
 class InCents(Orders, Machine, **_OPTIONS):
     cents: dict[int, int]
 
-    @migration("euros")
+    @migration("euros", fills="cents")
     def to_cents(self, order: int, old: int) -> None:
         world.sleep(0.2)  # so that faults can meet the migration
         self.cents[order] = self.cents.get(order, 0) + 100 * old
