@@ -17,6 +17,7 @@ from dengine_sm.application._containers.table import Table
 from dengine_sm.application._model.scope import OwnRows
 from dengine_sm.application._runtime import effects
 from dengine_sm.application._runtime.effects import Progress
+from dengine_sm.application._types.secret import SECRETS
 from dengine_sm.contract import Entry
 from dengine_sm.errors import StorageError
 from dengine_sm.storage._memory import estimated_bytes
@@ -35,7 +36,7 @@ _DICTS = (
     layout.TASK_SIGNATURES,
 )
 _OWN = frozenset(
-    key for key in vars(layout).values() if type(key) is bytes and key.startswith(DATA)
+    key for key in (*vars(layout).values(), SECRETS) if type(key) is bytes and key.startswith(DATA)
 ) - {layout.USERS}
 _FIELDS = layout.field_key("")
 _SAMPLED_ROWS = 1 << 14
