@@ -68,7 +68,9 @@ class QuarantineRetry(NamedTuple):
 
     due_ms: int = FAILED
     retries: int = 0
-    """It is reset when a retry ends without a crash, or another task is quarantined."""
+    """How often quarantined tasks were retried. The count is reset when a retry ends without a
+    crash, or another task is quarantined.
+    """
 
 
 class StoredLease(NamedTuple):
