@@ -8,7 +8,6 @@ Bytes that are not UTF-8 stand as base64, marked by `"key_base64": true` or `"va
 
 from __future__ import annotations
 
-import base64
 import hashlib
 import json
 import os
@@ -16,18 +15,16 @@ import re
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any
 
 import attrs
 import click
 from click.core import ParameterSource
 
-from dengine_sm._base import inputs
 from dengine_sm._base.location_text import is_of_a_node
 from dengine_sm._base.password_masking import shown_location
 from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.scratch import temporary_directory
-from dengine_sm._base.structuring import structure
 from dengine_sm._locations.parsing import Kind, parse
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command
@@ -36,6 +33,7 @@ from dengine_sm.cli._flags import old_option
 from dengine_sm.cli._history_options import moment_option, past_options, read_range
 from dengine_sm.cli._import_class import import_machine
 from dengine_sm.cli._load_file import LoadFile, examine
+from dengine_sm.cli._load_line import command_of
 from dengine_sm.cli._node_client import Ask, node_options
 from dengine_sm.cli._output import (
     json_fields,
@@ -58,8 +56,6 @@ _BOOKMARK = b"dengine-sm/load/"
 """The prefix of the bookmark, a key in which the state records how far a file is loaded."""
 _BATCH_LINES = 1000
 _BATCH_BYTES = 1 << 20
-_MAX_COMMAND_BYTES = 18 << 20
-"""The size limit of one line's command. A larger command does not fit into a request."""
 _TOO_LARGE = re.compile(r"message of \d+ bytes, expected at most")
 _PLACES = (Kind.LOG, Kind.BACKUP, Kind.ARCHIVE, Kind.CONFIG)
 
@@ -112,9 +108,11 @@ def load(
     role `write:dengine-sm/load/`.
 
     Invalid lines are reported and skipped, with exit code 1. They include a put without a value, a
-    line in another encoding, and a line larger than the node's `max_request_bytes`. A CSV file, a
-    malformed or larger array, and the dump of an application are refused with exit code 2. Copy an
-    application with `backup` and `restore`.
+    line in another encoding, and a line whose key and value exceed the node's `max_request_bytes`
+    or 18 MiB. A line of any length is read in bounded memory.
+
+    A CSV file, a malformed or larger array, and the dump of an application are refused with exit
+    code 2. Copy an application with `backup` and `restore`.
     """  # noqa: D301 - click needs a real \b
     source = examine(file)
     if resume_file and source.items is not None:
@@ -184,7 +182,7 @@ class _Load:
         size_bytes, number = 0, self.lines
         for number, text in self.file.read(self.lines, until_line):
             try:
-                command = _command_of(text)
+                command = command_of(text)
             except (ValueError, ConfigError, RecursionError) as exc:
                 self._refuse(number, str(exc))
                 continue
@@ -243,44 +241,6 @@ class _Load:
             print_json({"event": event, **fields})
         elif text:
             click.echo(text, err=True)
-
-
-@attrs.frozen
-class _Line:
-    op: Literal["put", "delete"]
-    key: str
-    value: str | None = None
-    ttl_ms: int | None = None
-    key_base64: bool = False
-    value_base64: bool = False
-    t: float | None = None
-    """The time of the operation. It is accepted but ignored, since the log has its own times."""
-
-
-def _command_of(text: bytes) -> bytes:
-    """Return the encoded command of a line, or empty bytes for a blank line.
-
-    Raises:
-        ValueError, ConfigError: the line is not a valid put or delete.
-    """
-    decoded = inputs.decode(text).strip()
-    if not decoded:
-        return b""
-    try:
-        line = structure(_Line, json.loads(decoded), where="")
-    except json.JSONDecodeError as exc:
-        raise ValueError(f"expected a JSON object: {exc.msg}, column {exc.colno}") from None
-    key = base64.b64decode(line.key, validate=True) if line.key_base64 else line.key.encode()
-    if line.op == "delete":
-        return encode_command(Delete(key))
-    if line.value is None:
-        raise ValueError('a put needs a value; write "value": "" for an empty one')
-    is_base64 = line.value_base64
-    value = base64.b64decode(line.value, validate=True) if is_base64 else line.value.encode()
-    command = encode_command(Put(key, value, line.ttl_ms))
-    if len(command) > _MAX_COMMAND_BYTES:
-        raise ValueError(f"{len(command)} bytes do not fit into a request")
-    return command
 
 
 @command(

@@ -6,27 +6,33 @@ import gzip
 import json
 import re
 import zlib
-from collections.abc import Generator, Iterator
+from array import array
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing, suppress
-from itertools import islice
+from itertools import chain, islice, pairwise
 from pathlib import Path
-from typing import Any, BinaryIO, cast
+from typing import BinaryIO, cast
 
 import attrs
 import click
 
 from dengine_sm._base import inputs
+from dengine_sm.cli._load_json import JsonReader, MalformedError
 from dengine_sm.cli._output import open_with_progress, progress_bar
 from dengine_sm.errors import StorageError
 
+LineText = bytes | Iterator[bytes]
+"""A line, or the pieces of a long line, which can be read until the next line is asked for."""
+
 _MAX_ARRAY_BYTES = 64 << 20
-"""The size limit of a JSON array, which is parsed in memory as a whole."""
+"""The size limit of a JSON array, whose text is kept in memory."""
 _HEAD_LINES = 20
 """How many lines that are not blank are read to tell the format."""
 _PIECE_SIZE = 1 << 20
-"""How much of a line is read at once to tell the format, since one line may be a whole array."""
+"""How much of a line is read at once, since one line may be a whole export."""
 _GZIP = b"\x1f\x8b"
-_OF_APPLICATION = re.compile(rb'\s*{\s*"(machine|field)"\s*:(?!.*"op"\s*:)')
+_OF_APPLICATION = re.compile(rb'\s*{\s*"(machine|field)"\s*:')
+_OP = re.compile(rb'"op"\s*:')
 _OBJECT = re.compile(r"""{\s*(["']|$)""")
 _INNER_ARRAY = re.compile(r'\A(.*[^}\n]\n)*.*\[\n(?=.*"op"){.*},\n')
 """An array with an operation on each line, before any line of JSON; only the last would load."""
@@ -42,11 +48,30 @@ _IS_CSV = (
 
 
 @attrs.frozen
+class _Items:
+    """The items of a JSON array. They stay text, because parsed items can be far larger."""
+
+    text: str
+    delimiters: Sequence[int]
+    """The offsets of the opening bracket, and of the comma or bracket after each item."""
+
+    def __len__(self) -> int:
+        return len(self.delimiters) - 1
+
+    def line(self, index: int) -> LineText:
+        start = self.delimiters[index] + 1
+        end = self.delimiters[index + 1]
+        if end - start < _PIECE_SIZE:
+            return self.text[start:end].encode()
+        return map(str.encode, _slices(self.text, start, end))
+
+
+@attrs.frozen
 class LoadFile:
     """A file of puts and deletes."""
 
     path: Path
-    items: list[Any] | None = None
+    items: _Items | None = None
     """The items of a JSON array, or None for a file of lines."""
 
     @property
@@ -54,16 +79,16 @@ class LoadFile:
         """What the numbers of `read` count."""
         return "line" if self.items is None else "item"
 
-    def read(self, done: int, until: int | None) -> Iterator[tuple[int, bytes]]:
+    def read(self, done: int, until: int | None) -> Iterator[tuple[int, LineText]]:
         """Yield the lines or items after the first `done`, numbered, and show the progress."""
         if self.items is None:
-            with closing(_read_lines(self.path)) as lines:
+            with closing(_lines(self.path)) as lines:
                 yield from islice(lines, done, until)
             return
-        items = self.items[done:until]
-        with progress_bar("loading", len(items), counts_bytes=False) as advance:
-            for number, item in enumerate(items, done + 1):
-                yield number, json.dumps(item).encode()
+        indexes = range(len(self.items))[done:until]
+        with progress_bar("loading", len(indexes), counts_bytes=False) as advance:
+            for index in indexes:
+                yield index + 1, self.items.line(index)
                 advance(1)
 
 
@@ -75,7 +100,7 @@ def examine(path: Path) -> LoadFile:
         head.extend(islice(texts, _HEAD_LINES))
     file = LoadFile(path, _array_in(path, head) if head and head[0][0] == "[" else None)
     with suppress(StorageError):
-        if any(_OF_APPLICATION.match(text) for _, text in file.read(0, 1)):
+        if any(_is_of_application(text) for _, text in file.read(0, 1)):
             raise click.UsageError(_IS_OF_APPLICATION)
         if file.items is None and _INNER_ARRAY.search("\n".join(head)):
             lines = (text for text in _texts(path) if text[0] + text[-1] == "{}")
@@ -88,7 +113,18 @@ def examine(path: Path) -> LoadFile:
     return file
 
 
-def _array_in(path: Path, head: list[str]) -> list[Any] | None:
+def _is_of_application(text: LineText) -> bool:
+    """Tell whether a line begins like the dump of an application, and has no `op`."""
+    pieces = iter([text]) if isinstance(text, bytes) else text
+    first = next(pieces)
+    if not _OF_APPLICATION.match(first):
+        return False
+
+    neighbours = pairwise(chain([b"", first], pieces))
+    return not any(_OP.search(before + piece) for before, piece in neighbours)
+
+
+def _array_in(path: Path, head: list[str]) -> _Items | None:
     """Return the items of a file that begins with `[`, or None if it is a file of lines."""
     try:
         return _parse_array(path)
@@ -113,15 +149,37 @@ def _may_be_one_object(text: str) -> bool:
     return True
 
 
-def _parse_array(path: Path) -> list[Any]:
+def _parse_array(path: Path) -> _Items:
+    text = inputs.decode(_read_array(path))
+    reader = JsonReader(_slices(text, 0, len(text)))
+    reader.peek()
+    delimiters = array("I", [reader.offset])
+
+    try:
+        for _ in reader.items():
+            reader.skip_value()
+            reader.peek()
+            delimiters.append(reader.offset)
+        reader.expect_end()
+    except MalformedError as exc:
+        raise json.JSONDecodeError(str(exc), text, exc.offset) from None
+    return _Items(text, delimiters)
+
+
+def _slices(text: str, start: int, end: int) -> Iterator[str]:
+    for offset in range(start, end, _PIECE_SIZE):
+        yield text[offset : min(offset + _PIECE_SIZE, end)]
+
+
+def _read_array(path: Path) -> bytes:
     data = bytearray()
-    with closing(_read_lines(path, _PIECE_SIZE)) as pieces:
+    with closing(_read_pieces(path)) as pieces:
         for _, text in pieces:
             if len(data) + len(text) > _MAX_ARRAY_BYTES:
                 advice = "Convert it to lines, which have no limit, with jq -c '.[]'"
                 raise ValueError(f"it is larger than {_MAX_ARRAY_BYTES >> 20} MiB. {advice}")
             data += text
-    return cast("list[Any]", json.loads(inputs.decode(bytes(data))))
+    return bytes(data)
 
 
 def _texts(path: Path) -> Generator[str, None, None]:
@@ -130,7 +188,7 @@ def _texts(path: Path) -> Generator[str, None, None]:
     The middle of a long line is left out, because its two ends tell the format.
     """
     start = end = ""
-    for _, piece in _read_lines(path, _PIECE_SIZE):
+    for _, piece in _read_pieces(path):
         text = piece.decode("utf-8-sig", "replace")
         if not start:
             start = text.lstrip()
@@ -143,15 +201,36 @@ def _texts(path: Path) -> Generator[str, None, None]:
         yield (start + end).rstrip()
 
 
-def _read_lines(file: Path, limit: int = -1) -> Generator[tuple[int, bytes], None, None]:
-    """Yield a file's lines with their numbers, in pieces of `limit`, and show the progress."""
+def _lines(path: Path) -> Generator[tuple[int, LineText], None, None]:
+    """Yield a file's lines with their numbers."""
+    with closing(_read_pieces(path)) as pieces:
+        for number, first in pieces:
+            if len(first) < _PIECE_SIZE or first.endswith(b"\n"):
+                yield number, first
+                continue
+
+            rest = _rest_of_line(pieces)
+            yield number, chain([first], rest)
+            for _ in rest:  # the caller has skipped or refused the line
+                pass
+
+
+def _rest_of_line(pieces: Iterator[tuple[int, bytes]]) -> Iterator[bytes]:
+    for _, piece in pieces:
+        yield piece
+        if piece.endswith(b"\n"):
+            return
+
+
+def _read_pieces(file: Path) -> Generator[tuple[int, bytes], None, None]:
+    """Yield the pieces of a file's lines with the numbers of the lines, and show the progress."""
     number = 0
     try:
         with open_with_progress(file) as raw:
             is_packed = raw.read(2) == _GZIP
             raw.seek(0)
             stream = cast("BinaryIO", gzip.GzipFile(fileobj=raw)) if is_packed else raw
-            for text in inputs.lines(stream, limit):
+            for text in inputs.lines(stream, _PIECE_SIZE):
                 yield number + 1, text
                 number += text.endswith(b"\n")
     except (OSError, EOFError, UnicodeError, zlib.error) as exc:

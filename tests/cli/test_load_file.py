@@ -1,5 +1,6 @@
-"""`load` tells the format of a file without reading a long line into memory."""
+"""`load` reads a line of any length in bounded memory."""
 
+import base64
 import gzip
 import json
 import tracemalloc
@@ -7,10 +8,41 @@ import tracemalloc
 import click
 import pytest
 
-from dengine_sm.cli import _load_file
+from dengine_sm import ConfigError, StorageError
+from dengine_sm.cli import _load_file, _load_json, _load_line
 from dengine_sm.cli._load_file import examine
+from dengine_sm.cli._load_line import command_of
+from dengine_sm.kv import Delete, Put, encode_command
 
 PUT = json.dumps({"op": "put", "key": "a", "value": "é" * 50}, ensure_ascii=False)
+COMMAND = encode_command(Put(b"a", "é".encode() * 50))
+
+
+def outcomes(file, done=0, until=None):
+    """Return the command of each line, or the reason for refusing it, by the line's number."""
+    found = {}
+    for number, text in examine(file).read(done, until):
+        try:
+            found[number] = command_of(text)
+        except (ValueError, ConfigError) as exc:
+            found[number] = str(exc)
+    return found
+
+
+def outcomes_and_peak_bytes(file, done=0):
+    command_of(PUT.encode())  # imports cattrs
+    tracemalloc.start()
+    try:
+        return outcomes(file, done), tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.fixture
+def small_limits(monkeypatch):
+    monkeypatch.setattr(_load_file, "_PIECE_SIZE", 16_384)
+    monkeypatch.setattr(_load_json, "WINDOW", 16_384)
+    monkeypatch.setattr(_load_line, "_MAX_STRING_BYTES", 16_384)
 
 
 @pytest.mark.parametrize(
@@ -42,8 +74,107 @@ def test_a_large_array_on_one_line_is_refused(tmp_path, monkeypatch, layout, enc
 def test_lines_longer_than_a_piece_are_loaded_whole(tmp_path, monkeypatch, encoding):
     monkeypatch.setattr(_load_file, "_PIECE_SIZE", 7)
     (file := tmp_path / "file").write_text(f"{' ' * 20}[{PUT}, {PUT}]", encoding)
-    assert examine(file).items == [json.loads(PUT)] * 2
+    assert outcomes(file) == {1: COMMAND, 2: COMMAND}
 
     monkeypatch.setattr(_load_file, "_MAX_ARRAY_BYTES", 10)
     file.write_text(f"[INFO] exporting\n{PUT:^200}", encoding)
-    assert [*examine(file).read(1, None)] == [(2, f"{PUT:^200}".encode())]
+    assert outcomes(file, 1) == {2: COMMAND}
+
+
+@pytest.mark.parametrize(
+    ("layout", "filler", "expected"),
+    [
+        ('{"items": [%s{}]}', "{},", "jq -c '.items[]'"),
+        ('{"op": "put", "key": "a", "value": [%s0]}', "0,", "value: malformed or too large"),
+        ('{"op": "put", "key": "a", "value": "%s"}', "x", "1000001 bytes do not fit"),
+        ('{"op": "delete", "key": "%s"}', "x", "1000000 bytes do not fit"),
+        ('{"op": "put", "key": "%s', "x", "Unterminated string starting at, column 22"),
+        ('{"%s": 1}', "x", "unknown name 'xxx"),
+        ('{"field": "%s", "op": "put"}', "x", "unknown name 'field'"),
+        ('"%s"', "x", "expected a JSON object"),
+        ("%s", "{}\r", "Extra data, column 4"),
+        ("%s", " ", b""),
+        ('{"op": "delete",%s"key": "a"}', " ", encode_command(Delete(b"a"))),
+        ('{"value": "%s", "op": "delete", "key": "a"}', "x", encode_command(Delete(b"a"))),
+    ],
+)
+@pytest.mark.usefixtures("small_limits")
+def test_a_huge_line_is_never_in_memory(tmp_path, layout, filler, expected):
+    huge = layout % (filler * (1_000_000 // len(filler)))
+    file = tmp_path / "file"
+    file.write_bytes(gzip.compress("\n".join([huge, PUT, huge, PUT, huge]).encode("utf-16"), 1))
+
+    observed, peak_bytes = outcomes_and_peak_bytes(file)
+    resumed, resumed_peak_bytes = outcomes_and_peak_bytes(file, 3)
+
+    first = observed[1]
+    assert expected in first if isinstance(expected, str) else expected == first
+    assert observed == {1: first, 2: COMMAND, 3: first, 4: COMMAND, 5: first}
+    assert resumed == {4: COMMAND, 5: first}
+    assert max(peak_bytes, resumed_peak_bytes) < 1_000_000
+
+
+@pytest.mark.usefixtures("small_limits")
+def test_an_array_is_never_parsed_as_a_whole(tmp_path):
+    file = tmp_path / "file"
+    file.write_text(f'[{PUT}, {{"items": [{"[[[{}]]]," * 20_000}0]}}, {PUT}]', "utf-8")
+
+    observed, peak_bytes = outcomes_and_peak_bytes(file)
+
+    assert observed.pop(2).startswith("unknown name 'items'")
+    assert observed == {1: COMMAND, 3: COMMAND}
+    assert peak_bytes < 3_000_000
+
+
+@pytest.mark.parametrize("layout", ["%s", "[%s]"])
+@pytest.mark.parametrize("escapes", [True, False])
+def test_a_long_value_is_exact(tmp_path, layout, escapes):
+    value = '\U0001f600é\\ud83d"\0plain text' * 50_000
+    put = {"op": "put", "key": "a", "value": value, "ttl_ms": 5}
+    file = tmp_path / "file"
+    file.write_text(layout % json.dumps(put, ensure_ascii=escapes), "utf-8")
+
+    assert outcomes(file) == {1: encode_command(Put(b"a", value.encode(), 5))}
+
+
+def test_the_largest_command_is_loaded_from_base64(tmp_path):
+    value = base64.b64encode(bytes((18 << 20) - 9)).decode()
+    file = tmp_path / "file"
+    file.write_text(json.dumps({"op": "put", "key": "a", "value": value, "value_base64": True}))
+
+    assert len(outcomes(file)[1]) == 18 << 20
+
+
+@pytest.mark.parametrize(
+    ("text", "is_valid"),
+    [
+        (b'\xef\xbb\xbf\xc2\xa0{"op": " PUT", "k\\u0065y": "", "value": "", "t": 1e+3}\f', True),
+        (b'{"op": "put", "key": [1], "key": "a", "value": "1", "value": "2"}', True),
+        (b'{"op": "delete", "key": "YQ==", "key_base64": "yes", "value": "\\ud83d"}', True),
+        (b'{"op": "put", "key": "a", "value": "1", "value": null}', False),
+        (b'{"op": "put", "key": "a", "value": "\\ud83d"}', False),
+        (b'{"op": "put", "key": "a", "value": "\\x"}', False),
+        (b'{"op": "put", "key": "a", "value": "\xe9"}', False),
+        (b'{"op": "delete", "key": {"a": 1}}', False),
+        (b'{"op": "delete", "key": "a",}', False),
+        (b'{"op": "delete"}', False),
+    ],
+)
+def test_a_line_means_the_same_in_pieces(text, is_valid):
+    pieces = (text[start : start + 4] for start in range(0, len(text), 4))
+
+    if is_valid:
+        assert command_of(text) == command_of(pieces)
+    else:
+        for form in (text, pieces):
+            with pytest.raises((ValueError, ConfigError)):
+                command_of(form)
+
+
+@pytest.mark.usefixtures("small_limits")
+def test_a_long_line_that_a_damaged_file_cuts_off_is_not_skipped(tmp_path):
+    file = tmp_path / "file"
+    file.write_bytes(gzip.compress(f"{PUT}\n{'x' * 1_000_000}".encode())[:-20])
+
+    with pytest.raises(StorageError, match="after line 1"):
+        outcomes(file, until=2)

@@ -1,0 +1,156 @@
+"""Reads JSON of any length in bounded memory, for `load`.
+
+`json.loads` needs the whole text, and its result can be 40 times as large. So it only gets values
+that fit into a window here, and larger ones are read part by part.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+
+WINDOW = 1 << 20
+"""The length of the longest value that is parsed at once, in characters."""
+UNREAD = object()
+"""What `JsonReader.small_value` returns for a value that is malformed or exceeds the window."""
+
+_DECODER = json.JSONDecoder()
+_SPACE = re.compile(r"[ \t\r\n]*")
+_STRING_PART = re.compile(
+    r'(?:[^"\\\n]{1,256}|\\u[dD][89abAB]\w\w\\u[dD][c-fC-F]\w\w|\\u\w{4}|\\.){1,1024}'
+)
+"""Matches far less than a window, so it never splits an escape or a surrogate pair."""
+
+
+class MalformedError(ValueError):
+    """The text is not JSON at the character `offset`."""
+
+    def __init__(self, problem: str, offset: int) -> None:
+        super().__init__(problem)
+        self.offset = offset
+
+
+class JsonReader:
+    """A position in a JSON text that arrives in pieces. Its methods raise `MalformedError`."""
+
+    def __init__(self, pieces: Iterator[str]) -> None:
+        self._pieces = pieces
+        self._text = ""
+        self._index = 0
+        self._dropped = 0
+
+    @property
+    def offset(self) -> int:
+        """The number of characters before the position."""
+        return self._dropped + self._index
+
+    def peek(self, space: re.Pattern[str] = _SPACE) -> str:
+        """Skip white space, and return the next character, which is empty at the end."""
+        while True:
+            char = self._text[self._index : self._index + 1]
+            if char.isspace() and (found := space.match(self._text, self._index)):
+                self._index = found.end()
+                char = self._text[self._index : self._index + 1]
+            if char:
+                return char
+
+            self._fill()
+            if self._index == len(self._text):
+                return ""
+
+    def expect_end(self, space: re.Pattern[str] = _SPACE) -> None:
+        """Check that only white space is left."""
+        if self.peek(space):
+            raise MalformedError("Extra data", self.offset)
+
+    def small_value(self) -> object:
+        """Parse the next value, or stay before it and return `UNREAD`."""
+        self.peek()
+        self._fill()
+        try:
+            value, end = _DECODER.raw_decode(self._text, self._index)
+        except json.JSONDecodeError:
+            return UNREAD
+        if end - self._index > WINDOW:
+            return UNREAD
+
+        self._index = end
+        return value
+
+    def string_parts(self) -> Iterator[str]:
+        """Yield the next value, which is a string, in decoded parts."""
+        self._expect('"', "Expecting a string in double quotes")
+        start = self.offset - 1
+
+        while text := self._whole_escapes():
+            try:
+                part, end = _DECODER.raw_decode(f'"{text}"')
+            except json.JSONDecodeError as exc:
+                raise MalformedError(exc.msg, self.offset + exc.pos - 1) from None
+            self._index += end - 2
+            yield part
+
+        if not self._text.startswith('"', self._index):
+            raise MalformedError("Unterminated string starting at", start)
+        self._index += 1
+
+    def items(self, brackets: str = "[]") -> Iterator[None]:
+        """Stop before each item of an array, which the caller has to read or skip."""
+        self._expect(brackets[0], f"Expecting {brackets[0]!r}")
+        if self.peek() != brackets[1]:
+            yield
+            while self.peek() == ",":
+                self._index += 1
+                yield
+        self._expect(brackets[1], "Expecting ',' delimiter")
+
+    def names(self) -> Iterator[str]:
+        """Yield each name of an object, shortened if long, and stop before its value."""
+        for _ in self.items("{}"):
+            name = ""
+            for part in self.string_parts():
+                name = name or part
+            self._expect(":", "Expecting ':' delimiter")
+            yield name
+
+    def skip_value(self) -> None:
+        """Check the syntax of the next value, and move past it."""
+        if self.small_value() is not UNREAD:
+            return
+
+        first = self.peek()
+        if first == '"':
+            for _ in self.string_parts():
+                pass
+        elif first in ("[", "{"):
+            for _member in self.items() if first == "[" else self.names():
+                self.skip_value()
+        else:
+            raise MalformedError("Expecting value", self.offset)
+
+    def _whole_escapes(self) -> str:
+        """Return the next text of a string, cut outside any escape. It is empty at the end."""
+        self._fill()
+        size = WINDOW // 64
+        text = self._text[self._index : self._index + size]
+        if len(text) == size and text[0] != '"' and "\\" not in text[-6:]:
+            return text  # the usual case needs no pattern, which is several times slower
+
+        found = _STRING_PART.match(self._text, self._index)
+        return found[0] if found else ""
+
+    def _expect(self, char: str, problem: str) -> None:
+        if self.peek() != char:
+            raise MalformedError(problem, self.offset)
+        self._index += 1
+
+    def _fill(self) -> None:
+        # Three more characters tell whether a number goes on, as with `e+1`.
+        while len(self._text) - self._index < WINDOW + 3:
+            piece = next(self._pieces, None)
+            if piece is None:
+                return
+            self._dropped += self._index
+            self._text = self._text[self._index :] + piece
+            self._index = 0
