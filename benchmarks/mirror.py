@@ -182,12 +182,15 @@ def _measure(
         lag_s = _lag_s(billing, sql, 5 * seconds)
         rates, rates_alone = in_turns([beside, alone], _PAIRS)
         status = Path(f"/proc/{process.pid}/status").read_text()
+
+    shares = [one / two for one, two in zip(rates, rates_alone, strict=True)]
     return {
         "First copy (÷ `export`)": f"{copy_s:.1f} s ({copy_s / export_s:.2f})",
-        "Page (in Python)": f"{sql_s * 1000:.2f} ms ({python_s * 1000:,.0f} ms)",
+        "SQL query": f"{sql_s * 1000:.2f} ms",
+        "Python query": f"{python_s * 1000:,.0f} ms",
         "Lag, p99": f"{lag_s * 1000:.0f} ms",
         "Highest rate": f"{median(rates):,.0f}/s",
-        "÷ alone": spread([one / two for one, two in zip(rates, rates_alone, strict=True)]),
+        "Share of the rate without a mirror": spread(shares),
         "Longest catch-up": f"{max(lags_s) * 1000:.0f} ms",
         "Memory": f"{int(status.partition('VmHWM:')[2].split()[0]) / 1024:.0f} MiB",
     }
