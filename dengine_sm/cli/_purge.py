@@ -17,6 +17,7 @@ from dengine_sm.errors import PluginError
 _OUT_OF_REACH = [
     "backup files, earlier backup targets, old versions in a bucket, and its replicas",
     "exports, restored directories, and what the application has logged",
+    "directories and logs that you have left after a 'move' or a restore",
     "mirrors, until their table _mirror has this position or a later one, with the status "
     "'following'",
     "what is still state, such as the arguments in 'timers list' and 'tasks list'",
