@@ -30,10 +30,12 @@ from dengine_sm.log.store import LogStore
 
 if TYPE_CHECKING:
     from dengine_sm import kv
+    from dengine_sm._base import postgres_dsn as postgres_dsn
     from dengine_sm._loader.source import MachineSource
     from dengine_sm.snapshots import PublishedSnapshot
 else:
     kv = LazyModule("dengine_sm.kv")
+    postgres_dsn = LazyModule("dengine_sm._base.postgres_dsn")  # only for the log `postgres`
 
 __all__ = [
     "InDoubtError",

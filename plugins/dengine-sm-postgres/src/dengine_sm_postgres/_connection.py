@@ -12,20 +12,18 @@ import ipaddress
 import os
 import re
 import socket
-import tempfile
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import psycopg
 from psycopg import pq
 from psycopg.pq.abc import PGcancelConn, PGconn, PGresult
 
-from dengine_sm_postgres._dsn import start_connecting
+from dengine_sm.errors import ConfigError
+from dengine_sm.plugin_support import postgres_dsn
 
-_SOCKET_DIRECTORIES = "/var/run/postgresql", "/run/postgresql", "/tmp", "/private/tmp"  # noqa: S108
 _CONNECT_STATES = {
     "53300": "too many (clients|connections)|remaining connection slots|no more connections",
     "55000": "not currently accepting connections",
@@ -244,7 +242,7 @@ def _line(message: object) -> str:
 async def connect(parameters: Mapping[str, str]) -> Connection:
     """Connect to one of `addresses_of` a server; the caller limits the time."""
     with _private_key(parameters) as key:
-        pgconn = start_connecting({**parameters, **key})
+        pgconn = postgres_dsn.start_connecting({**parameters, **key})
         try:
             if pgconn.status == _BAD or not await _establish(pgconn, pgconn.connect_poll):
                 text = _line(pgconn.error_message.decode(errors="replace"))
@@ -261,55 +259,28 @@ async def connect(parameters: Mapping[str, str]) -> Connection:
 
 async def addresses_of(parameters: Mapping[str, str]) -> list[Address]:
     """Find the server's socket or addresses; libpq's own lookup would block the event loop."""
-    host, port = parameters["host"], parameters["port"] or "5432"
+    host = postgres_dsn.host_of(parameters)
     if parameters["hostaddr"] or host.startswith(("/", "@")):
         return [Address(host, parameters["hostaddr"])]
-    if not host:
-        for directory in _SOCKET_DIRECTORIES:
-            if os.access(f"{directory}/.s.PGSQL.{port}", os.F_OK):
-                return [Address(directory)]
-        host = "localhost"
     with suppress(ValueError):
         return [Address(host, str(ipaddress.ip_address(host)))]
     found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
     return [*dict.fromkeys(Address(host, str(one[4][0])) for one in found)]
 
 
-def _key_file(parameters: Mapping[str, str]) -> Path:
-    """Return `sslkey`, or else the certificate's file if it has the key too, as in 0.3.0."""
-    if given := parameters.get("sslkey"):
-        return Path(given)
-    default = Path(os.path.expanduser("~/.postgresql/postgresql.key"))
-    certificate = Path(parameters.get("sslcert") or default.with_suffix(".crt"))
-    with suppress(OSError):
-        if b"PRIVATE KEY-----" in certificate.read_bytes():
-            return certificate
-    return default
-
-
 @contextmanager
 def _private_key(parameters: Mapping[str, str]) -> Iterator[dict[str, str]]:
-    """Name the client's key; copy one that others may read, which 0.3.0 took and libpq refuses."""
-    key = _key_file(parameters)
-    if not (os.access(key, os.R_OK) and _is_too_open(key.stat())):
-        yield {"sslkey": str(key)}
-        return
-    try:
-        directory = tempfile.gettempdir()
-    except OSError:
-        text = f"others may read the private key {key}; give it the mode 0600, or set TMPDIR"
-        raise ServerError(text, "28000") from None
-    with tempfile.NamedTemporaryFile(buffering=0, dir=directory) as copy:
-        copy.write(key.read_bytes())
+    """Name the client's key for libpq; an error names the user's file, and not a copy of it."""
+    with ExitStack() as stack:
         try:
-            yield {"sslkey": copy.name}
+            key = stack.enter_context(postgres_dsn.private_key(parameters))
+        except ConfigError as exc:
+            raise ServerError(str(exc), "28000") from None
+
+        try:
+            yield {"sslkey": key.usable}
         except ServerError as exc:
-            raise ServerError(str(exc).replace(copy.name, str(key)), exc.sqlstate) from None
-
-
-def _is_too_open(key: os.stat_result) -> bool:
-    """Tell whether libpq refuses a key's mode. The group may read root's key, as in Kubernetes."""
-    return bool(key.st_mode & (0o037 if key.st_uid == 0 else 0o077))
+            raise ServerError(str(exc).replace(key.usable, key.given), exc.sqlstate) from None
 
 
 async def _establish(pending: PGconn | PGcancelConn, poll: Callable[[], int]) -> bool:
