@@ -13,6 +13,7 @@ import click
 from dengine_sm._base import inputs
 from dengine_sm._base.location_text import expanded, file_path
 from dengine_sm._base.password_masking import shown_location
+from dengine_sm._base.retries import doubled_s
 from dengine_sm._locations.parsing import Kind
 from dengine_sm.application._hosted.mirror import service
 from dengine_sm.application._hosted.mirror.database import Database, logger
@@ -27,6 +28,7 @@ from dengine_sm.errors import ClientError, ConfigError
 _PAUSE_S = 0.1
 """The pause between two rounds, in which commits gather for one transaction."""
 _RETRY_S = 0.5
+_LONGEST_RETRY_S = 600.0
 _ONCE_S = 30.0
 _ADVICE = "name the service's directory or log, or copy once: dengine-sm export FILE --target {0}"
 
@@ -54,10 +56,11 @@ def mirror(
     a restart, and retries while either side is unreachable. With --json, its log is JSON too.
 
     The file or schema has to be new, empty, or an earlier mirror. You may then add indexes, views
-    and grants; the mirror never drops them, and names one that is in its way.
+    and grants; the mirror never drops them, and names one that is in its way. The column
+    `_mirror.warning` is NULL unless someone has to act.
 
-    TMPDIR needs room for three times a backup. PostgreSQL needs the extra `mirror`, and a direct
-    connection or a pooler in session mode. For a failover, list all servers in the URL.
+    TMPDIR needs room for three times a backup. PostgreSQL needs the extra `mirror`, and its URL has
+    the form that the log `postgres` takes. For a failover, list all servers in the URL.
     """
     open_database = _opener(expanded(destination), schema)
     data = target.require(Kind.DIRECTORY, Kind.LOG, advice=dict.fromkeys(Kind, _ADVICE)).data()
@@ -67,7 +70,8 @@ def mirror(
     reports = service.mirror(where, open_database, replace=replace, once=once)
     with _until_stopped(is_failure=once) as signals, closing(reports):
         has_caught_up = False
-        for index, waits_for in _logged(reports, _ONCE_S if once else float("inf")):
+        limit_s = _ONCE_S if once else float("inf")
+        for index, waits_for, _ in _paced(_logged(reports, limit_s), limit_s):
             if not (waits_for or has_caught_up):
                 has_caught_up = True
                 print_result(as_json, {"position": index}, f"the mirror is at position {index}")
@@ -75,7 +79,6 @@ def mirror(
                     return
             if signals:  # A finalizer has swallowed the interruption, or an error has replaced it.
                 raise KeyboardInterrupt
-            time.sleep(_RETRY_S if waits_for else _PAUSE_S)
 
 
 def _opener(destination: str, schema: str | None) -> Callable[[], Database]:
@@ -89,6 +92,23 @@ def _opener(destination: str, schema: str | None) -> Callable[[], Database]:
     if schema is not None:
         raise click.UsageError("--schema is only for PostgreSQL")
     return partial(Sqlite, Path(file_path(destination)))
+
+
+def _paced(reports: Iterator[Report], limit_s: float) -> Iterator[Report]:
+    """Pause after each report; while writes fail, for up to 16 times as long as an attempt."""
+    failures = 0
+    began_s = time.monotonic()
+    for report in reports:
+        yield report
+
+        pause_s = _RETRY_S if report.waits_for else _PAUSE_S
+        if report.failure and failures:
+            attempt_s = max(_RETRY_S, time.monotonic() - began_s)
+            pause_s = doubled_s(attempt_s, min(failures, 4), min(limit_s, _LONGEST_RETRY_S))
+        failures = failures + bool(report.failure) if report.waits_for else 0
+
+        time.sleep(pause_s)
+        began_s = time.monotonic()
 
 
 def _logged(reports: Iterator[Report], limit_s: float) -> Iterator[Report]:

@@ -19,7 +19,7 @@ _OUT_OF_REACH = [
     "exports, restored directories, and what the application has logged",
     "directories and logs that you have left after a 'move' or a restore",
     "mirrors, until their table _mirror has this position or a later one, with the status "
-    "'following'",
+    "'following' and no warning",
     "what is still state, such as the arguments in 'timers list' and 'tasks list'",
     "blocks that the file system or the disk has not overwritten yet",
 ]

@@ -3,7 +3,23 @@ from contextlib import closing
 
 import pytest
 from mirror.destinations import Destination
+from support.applications import program
+from support.migrations import FILL, OLD, served
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
+
+from dengine_sm.application._hosted.mirror import follower
+
+
+@pytest.fixture
+def prompt(monkeypatch):
+    """Let each round look for the causes of warnings."""
+    monkeypatch.setattr(follower, "_REVIEW_S", 0)
+
+
+@pytest.fixture
+def old(data):
+    served(code := program(OLD), data, FILL)
+    return code
 
 
 @pytest.fixture

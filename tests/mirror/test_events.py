@@ -7,7 +7,7 @@ import pytest
 from mirror.destinations import serving
 from support.applications import program
 from support.cli import cli
-from support.migrations import DROP, FILL, NEW, OLD, edited, served
+from support.migrations import DROP, NEW, OLD, edited, served
 from support.polling import until
 
 from dengine_sm import ConfigError
@@ -28,12 +28,6 @@ class Shop(Shop, version=2):
     def convert_customers(old: Customer) -> str:
         return old.street
 """
-
-
-@pytest.fixture
-def old(data):
-    served(code := program(OLD), data, FILL)
-    return code
 
 
 @pytest.fixture
@@ -191,11 +185,12 @@ def test_an_erasure_waits_for_a_reader_while_changes_arrive(copy, data, old, pri
             do("self.customers[2].street = 'moved'")
             assert "to erase old values" in copy.step()
             assert (copy.about("status"), copy.sql(STREETS)) == ("erasing", [("moved",)])
+            assert "transaction" in copy.about("warning")
             copy.close()
 
         copy.once(data)
 
-    assert copy.about("status") == "following"
+    assert (copy.about("status"), copy.about("warning")) == ("following", None)
     assert not copy.has_trace_of(private)
 
 

@@ -1,21 +1,20 @@
 """The guide "Query in SQL", its systemd unit, and real clients of a mirror."""
 
+import os
 import re
 import shlex
-import sqlite3
 import subprocess
 import sys
-from contextlib import closing
 from datetime import date
 from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
 from dengine_sm_postgres._local import programs
+from mirror.destinations import Destination
 from support.applications import program
 from support.cli import cli
 from support.migrations import FILL, NEW, OLD, served
-from support.shell import Shell
 from tickets.shop import Booking, Shop
 
 from dengine_sm import connect
@@ -23,6 +22,29 @@ from dengine_sm import connect
 ROOT = Path(__file__).parents[2]
 GUIDE = (ROOT / "docs/applications/sql.md").read_text()
 SHOW = date(2030, 1, 31)
+REQUEST = """
+import subprocess
+from datetime import date
+from clients import shop
+from rules import Booking, Shop
+{examples}
+def booking(seat, name):
+    return Booking(show=date(2030, 1, 31), seat=seat, email=str(name))
+
+async def main():
+    async with shop.serve():
+        await shop.execute_many(Shop.book, [[booking(seat, seat)] for seat in range(1, 22)])
+        with subprocess.Popen({start}, stdout=subprocess.PIPE) as mirror:
+            try:
+                assert await asyncio.to_thread(mirror.stdout.readline)
+                sqlite3.connect("shop.sqlite", timeout=120).executescript({index!r})
+                page = await book_and_list(own := booking(99, 7))
+            finally:
+                mirror.terminate()
+    print([row[::2] for row in page[:3]], [row[0] for row in best_customers(own.show, 1)])
+
+asyncio.run(main())
+"""
 DJANGO = """
 import io, django, django.conf, django.core.management
 django.conf.settings.configure(DATABASES={{"default": {}}}, INSTALLED_APPS=["report"])
@@ -44,22 +66,35 @@ def booking(seat, name):
 
 
 @pytest.mark.slow
-def test_a_request_lists_its_own_booking(tmp_path, data, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    shell, start = Shell(tmp_path, Path(sys.executable).parent), blocks("sh")[0].splitlines()[0]
-    with connect(Shop, data, run_tasks=False) as shop, shop.serve():
-        shop.execute_many(Shop.book, [[booking(seat, f"n{seat}")] for seat in range(1, 22)])
-        names = {"shop": shop, "Shop": Shop, "Booking": Booking, "date": date}
-        exec("".join(blocks("py")[:2]).replace("monotonic() + 5", "monotonic() + 120"), names)
-        with shell.start(f"exec {start}") as mirror:
-            assert mirror.stdout.readline().startswith("the mirror is at position")
-            with closing(sqlite3.connect("shop.sqlite", timeout=120)) as database:
-                database.executescript(blocks("sql")[0])
+def test_a_request_lists_its_own_booking(tmp_path):
+    service = (ROOT / "docs/applications/web-service.md").read_text()
+    for text, name in re.findall(r"^```python\n(# (\w+\.py)\n.*?)^```", service, re.S | re.M):
+        (tmp_path / name).write_text(text)
+    examples = "".join(blocks("py")[:2]).replace("timeout(5)", "timeout(120)")
+    start = [sys.executable, "-m", "dengine_sm.cli", *blocks("sh")[0].splitlines()[0].split()[1:]]
+    script = REQUEST.format(examples=examples, start=start, index=blocks("sql")[0])
 
-            page = names["book_and_list"](booking(99, "n7"))
+    printed = subprocess.check_output([sys.executable, "-c", script], cwd=tmp_path, text=True)
 
-            assert [(seat, count) for seat, _, count in page[:3]] == [(7, 2), (99, 2), (1, 1)]
-            assert [row[0] for row in names["best_customers"](SHOW, 1)] == [20, 21]
+    assert printed == "[(7, 2), (99, 2), (1, 1)] [20, 21]\n"
+
+
+def test_an_sqlite_copy_can_be_shared_and_its_alert_fires(tmp_path, data, old):
+    [alert] = re.findall(
+        "```sql\n(.*?)```", (ROOT / "docs/reference/sql-tables.md").read_text(), re.S
+    )
+    copy = Destination(tmp_path / "shop.sqlite")
+    copy.once(data)
+    share = blocks("sh")[1].replace("analysts", str(os.getgid()))
+    subprocess.run(["sh", "-ec", share], cwd=tmp_path, check=True)
+    assert copy.sql("CREATE INDEX mine ON customers (street)", alert) == []
+    assert copy.sql("UPDATE _mirror SET heartbeat = '2020-01-01T00:00:00.000+00:00'", alert)
+
+    served(program(NEW), data)
+    copy.once(data)
+
+    [(status, warning)] = copy.sql(alert)
+    assert (status, warning.split()[:2]) == ("following", ["emptied:", "customers.street"])
 
 
 @pytest.mark.slow
@@ -79,12 +114,15 @@ def test_an_analyst_only_reads_with_psql_and_the_alert_fires(postgres):
     postgres.sql("SET ROLE app", grants)
     served(program(NEW), url)
     cli(*words, "--replace", env={"DATABASE_URL": url})
+    assert psql(alert).startswith("following|statistics: ")
+    postgres.sql("VACUUM FULL pg_statistic")
+    cli(*words, env={"DATABASE_URL": url})
 
     joined = "SELECT name, value FROM mirror.customers JOIN mirror.addresses USING (key) ORDER BY 2"
     assert psql(joined, alert) == "n|1 Elm\nn|2 Oak"
     assert psql("DELETE FROM mirror.visits", "TABLE dengine.records").count("denied") == 2
     postgres.sql("UPDATE mirror._mirror SET heartbeat = heartbeat - interval '2 minutes'")
-    assert psql(alert) == "following"
+    assert psql(alert) == "following|"
 
 
 @pytest.mark.slow

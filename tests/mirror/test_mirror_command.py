@@ -12,7 +12,7 @@ from mirror.destinations import Destination, serving
 from support.applications import program
 from support.cli import cli
 from support.logs import LOGS, LogServer
-from support.migrations import FILL, OLD, served, shop
+from support.migrations import OLD, served, shop
 from support.polling import until
 from support.ports import free_port
 from support.postgres import new_server
@@ -22,12 +22,6 @@ from dengine_sm import NodeBuilder, NodeConfig, SimpleStateMachine, connect
 from dengine_sm.config import NodeSection
 
 VISITS = "SELECT value FROM visits"
-
-
-@pytest.fixture
-def old(data):
-    served(code := program(OLD), data, FILL)
-    return code
 
 
 @pytest.mark.parametrize(
@@ -43,8 +37,8 @@ def old(data):
         ("data/STATE --target data/", 3, "not a database"),
         ("mysql://me:hunter2@127.0.0.1/x --target data/", 3, "observed 'mysql://...'"),
         ("'host=127.0.0.1 password=hunter2' --target data/", 3, "expected the path of a file"),
-        ("postgresql://me:hunter2%@127.0.0.1/x --target data/", 3, "percent-encoded"),
-        ("postgresql://me:hunter2@127.0.0.1/x?pgbouncer=true --target data/", 3, "direct URL"),
+        ("postgresql://me:hunter2%00@127.0.0.1/x --target data/", 3, "a NUL character"),
+        ("postgresql://me:hunter2@127.0.0.1/x?pgbouncer=2 --target data/", 3, "true or false"),
     ],
 )
 def test_a_wrong_argument_is_refused(words, code, text, old, tmp_path, monkeypatch):

@@ -2,6 +2,9 @@
 
 import secrets
 import shutil
+import subprocess
+import sys
+import tempfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -112,3 +115,32 @@ def test_a_deleted_wal_loses_no_commit(lite, do, wal, is_replaced):
 
     assert lite.sql(VISITS) == [(41,)]
     assert lite.sql("SELECT count(*) FROM customers") == [(2,)]
+
+
+def test_a_forgotten_cursor_warns_until_it_is_closed(lite, do, wal, prompt, monkeypatch, caplog):
+    monkeypatch.setattr(sqlite, "_ATTEMPTS", 1)
+    with lite.transaction(VISITS):
+        until(lambda: do("self.visits += 1") and not lite.step() and lite.about("warning"))
+        lite.step()
+        assert f"{wal} grows until a reader" in lite.about("warning")
+        assert caplog.text.count("grows until a reader") == 1
+
+    lite.step()
+
+    assert lite.about("warning") is None
+    assert wal.stat().st_size < sqlite._WAL_BYTES
+
+
+def test_a_reader_who_may_not_write_reads_a_stopped_mirror(data, old):
+    reads = f"""import os, sqlite3
+if os.geteuid() == 0:
+    os.setuid(65534)
+print(sqlite3.connect("file:copy.sqlite?mode=ro", uri=True).execute({VISITS!r}).fetchall())"""
+    with tempfile.TemporaryDirectory() as root:  # Another user cannot enter pytest's directory.
+        copy = Destination(Path(root, "copy.sqlite"))
+        copy.once(data)
+        copy.where.chmod(0o644)
+        copy.once(data)
+        Path(root).chmod(0o555)
+
+        assert subprocess.check_output([sys.executable, "-c", reads], cwd=root) == b"[(0,)]\n"

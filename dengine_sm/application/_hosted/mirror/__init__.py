@@ -3,8 +3,11 @@
 service.py       opens both sides, and retries after failures
 follower.py      decides when to resume, to copy again, and to erase
 replica.py       reads the source into a private replica of its rows
-copy.py          writes the tables and the position, in the format `mirror/1`
+backlog.py       collects the changes of the replica until they are committed
+copy.py          commits the tables with their position, in the format `mirror/1`
+writer.py        creates, alters, fills and drops the tables
+warning.py       the lines of the column `_mirror.warning`
 tables.py        turns a field's rows into the rows of its table
-database.py      what the copy needs of a database; `sqlite.py` and `postgres.py` provide it
+database.py      what the copy needs of a database; `sqlite.py` and `postgres*.py` provide it
 column_types.py  the types of the columns in each database
 """

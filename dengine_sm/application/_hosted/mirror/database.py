@@ -6,6 +6,8 @@ from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
 from dengine_sm.application._hosted.mirror.column_types import Types
+from dengine_sm.application._hosted.mirror.warning import Warnings
+from dengine_sm.errors import ConfigError
 from dengine_sm.log.store import StoreUnavailableError
 
 logger = logging.getLogger("dengine_sm.mirror")
@@ -19,6 +21,16 @@ class BusyError(UnavailableError):
     """A lock cannot be taken now; the text names its holders."""
 
 
+class RefusedError(ConfigError):
+    """An index, a constraint or a trigger refuses some rows, though it may accept others."""
+
+    row_number = 0
+    """The refused row among those of an insertion, from 1 on; 0 if the database does not tell."""
+    is_too_long = False
+    constraint = ""
+    """The name of the index or constraint, if the database tells it."""
+
+
 class Database(Protocol):
     """An open connection to an SQLite file, or to a schema of PostgreSQL.
 
@@ -30,6 +42,8 @@ class Database(Protocol):
     types: Types
     most_columns: int
     altering_blocks_readers: bool
+    is_pooled: bool
+    """Whether a claim holds only during each transaction."""
 
     def close(self) -> None:
         """Disconnect, and give up the claim."""
@@ -46,6 +60,9 @@ class Database(Protocol):
     def tables(self) -> dict[str, str]:
         """Map the name of each table or view to a text with the name of its primary key."""
 
+    def columns(self, table: str) -> list[str]:
+        """Name the columns of a table, without generated ones."""
+
     def dependents(self, table: str, column: str = "") -> list[str]:
         """Name the objects, such as indexes and views, that need a table or one of its columns."""
 
@@ -55,11 +72,14 @@ class Database(Protocol):
     def transaction(self) -> AbstractContextManager[object]:
         """Commit all that the block writes, or nothing."""
 
-    def altering(self) -> AbstractContextManager[object]:
-        """Let a part of a transaction alter tables, or undo that part and raise `BusyError`."""
+    def altering(self, table: str) -> AbstractContextManager[object]:
+        """Let a part of a transaction alter a table, or undo that part and raise `BusyError`."""
 
     def retype(self, table: str, column: str, old: str, new: str) -> None:
-        """Empty a table, and change the type of a column; the user's objects stay."""
+        """Change the type of a column, and discard all rows; the user's objects stay."""
+
+    def drop_column(self, table: str, column: str, type: str) -> None:
+        """Drop a column that no object needs."""
 
     def delete(self, table: str, ids: Sequence[bytes]) -> None:
         """Delete rows by their column `_id`."""
@@ -67,5 +87,8 @@ class Database(Protocol):
     def insert(self, table: str, columns: Iterable[str], rows: Iterable[Sequence[Any]]) -> None:
         """Insert any number of rows."""
 
-    def erase(self, tables: Sequence[str]) -> Iterator[str]:
+    def erase(self, tables: Sequence[str], warnings: Warnings) -> Iterator[str]:
         """Erase the deleted values from the files, and yield the reason for each wait."""
+
+    def check_files(self, warnings: Warnings) -> None:
+        """Warn of what others have to allow or do for the database's files, or end that warning."""

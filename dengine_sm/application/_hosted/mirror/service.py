@@ -9,7 +9,7 @@ from dengine_sm._base.format_names import MachineKind, data_name_in, kind_of
 from dengine_sm._history.shared_log import on_servers
 from dengine_sm._history.source import InDirectory, NoHistoryError, range_of
 from dengine_sm.application._hosted.mirror.copy import Copy
-from dengine_sm.application._hosted.mirror.database import Database, UnavailableError
+from dengine_sm.application._hosted.mirror.database import Database, RefusedError, UnavailableError
 from dengine_sm.application._hosted.mirror.follower import REPLACE, Report, follow
 from dengine_sm.application._hosted.mirror.replica import Source
 from dengine_sm.config import NodeConfig
@@ -29,7 +29,7 @@ def mirror(
         where: a data directory, or a configuration with a shared log.
         connect: opens the destination.
         replace: whether to discard the copy that the destination has.
-        once: whether an outage at the start is an error.
+        once: whether an outage at the start, or a refused row, is an error.
     """
     copy, has_started, failures = None, False, 0
     with ExitStack() as destination:
@@ -43,6 +43,8 @@ def mirror(
                     replace, has_started = False, True
                     with closing(follow(source, copy)) as reports:
                         for report in reports:
+                            if once and isinstance(report.failure, RefusedError):
+                                raise report.failure
                             failures = 0
                             yield report
             except DEngineError as exc:
@@ -51,10 +53,12 @@ def mirror(
                         raise
                 elif isinstance(exc, ConfigError) or (failures := failures + 1) == _ATTEMPTS:
                     raise
-                if copy is None or isinstance(exc, UnavailableError):
+                failed_write = exc if copy and isinstance(exc, UnavailableError) else None
+                if copy is None or failed_write:
                     destination.close()
                     copy = None
-                yield Report(copy.position if copy else 0, f"another attempt, after: {exc}")
+                position = copy.position if copy else 0
+                yield Report(position, f"another attempt, after: {exc}", failed_write)
 
 
 @contextmanager

@@ -4,7 +4,8 @@ import os
 import re
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,13 @@ from dengine_sm._base.platform import lock
 from dengine_sm._base.progress import ProgressLog
 from dengine_sm._base.sql_names import distinct, quoted
 from dengine_sm.application._hosted.mirror.column_types import SQLITE
-from dengine_sm.application._hosted.mirror.database import BusyError, UnavailableError, logger
+from dengine_sm.application._hosted.mirror.database import (
+    BusyError,
+    RefusedError,
+    UnavailableError,
+    logger,
+)
+from dengine_sm.application._hosted.mirror.warning import Topic, Warnings
 from dengine_sm.application._inspect.tabular import MOST_COLUMNS
 from dengine_sm.errors import ConfigError
 from dengine_sm.files import storage_errors
@@ -28,15 +35,22 @@ _SIZES = f"journal_size_limit={_WAL_BYTES}", "wal_autocheckpoint=4000", "cache_s
 A busy mirror exceeds SQLite's defaults in almost every transaction, and the extra writes and syncs
 then slow a service on the same disk.
 """
+_CAN_DROP_COLUMNS = sqlite3.sqlite_version_info >= (3, 35, 5)
+"""The statement came with 3.35.0, and could damage a database until this version."""
+_PROBE = "_mirror_probe"
+_OBJECTS = """SELECT type || ' ' || name, sql FROM sqlite_master
+    WHERE type != 'table' AND sql NOT NULL"""
+_MISSING = re.compile("no such |unknown function|has no column")
+"""Matches the errors of a statement that no correction of a row ends."""
 
 
 class Sqlite:
     """A `Database` in WAL mode, in which readers never wait for the mirror."""
 
     types, most_columns, altering_blocks_readers = SQLITE, MOST_COLUMNS - 1, False
+    is_pooled = False
 
     qualified = staticmethod(quoted)
-    altering = nullcontext[None]
 
     def __init__(self, path: Path) -> None:
         self.name, self._path, self._open = str(path), path.resolve(), ExitStack()
@@ -44,6 +58,8 @@ class Sqlite:
             self._path.touch(0o600, exist_ok=False)  # SQLite gives its other files this mode.
         self._inodes = {self._path: self._path.stat().st_ino}
         self._wal, self._wal_bytes = Path(f"{self._path}-wal"), 0
+        self._is_wal_held = False
+        """Whether readers have made the last attempt to empty the WAL fail."""
         with self._errors():
             self._connection = sqlite3.connect(self._path, timeout=_BUSY_S, isolation_level=None)
 
@@ -63,7 +79,35 @@ class Sqlite:
                 raise BusyError("the file is locked") from None
         for one in ("journal_mode=WAL", "synchronous=NORMAL", *_SIZES):
             self.run(f"PRAGMA {one}")
-        self._open.callback(self._empty_wal)  # SQLite does so only for the last connection.
+        self.tables()  # The first read creates the files beside the database.
+        self._share_side_files()
+        self._open.callback(self._stop)
+
+    def _stop(self) -> None:
+        """Disconnect, but keep `-wal` and `-shm`, which a reader may be unable to create."""
+        self._empty_wal()
+        self._require_same_files()
+        self._share_side_files()
+
+        # The last connection deletes both files, unless it is read-only.
+        address = f"{self._path.as_uri()}?mode=ro"
+        with self._errors(), closing(sqlite3.connect(address, uri=True)) as last:
+            last.execute("PRAGMA schema_version").fetchall()
+            self._connection.close()
+
+    def _share_side_files(self) -> None:
+        """Give `-wal` and `-shm` the mode and the group of the database, if that is allowed."""
+        for file in (self._wal, Path(f"{self._path}-shm")):
+            with suppress(OSError):
+                database = self._path.stat()
+                os.chown(file, -1, database.st_gid)
+                file.chmod(database.st_mode & 0o777)
+
+    def _require_same_files(self) -> None:
+        for file in (self._path, self._wal):
+            inode = file.stat().st_ino if file.exists() else None
+            if inode is None or inode != self._inodes.setdefault(file, inode):
+                raise UnavailableError(f"{file}: the file was deleted or replaced")
 
     def names(self, wanted: Sequence[str], *, of_tables: bool) -> list[str]:
         return distinct(wanted, reserved="sqlite_") if of_tables else distinct(wanted)
@@ -72,12 +116,30 @@ class Sqlite:
         found = self.run("SELECT name, sql FROM sqlite_master WHERE type IN ('table', 'view')")
         return {name: sql for name, sql in found if not name.startswith("sqlite_")}
 
+    def columns(self, table: str) -> list[str]:
+        return [name for (name,) in self.run("SELECT name FROM pragma_table_info($1)", table)]
+
     def dependents(self, table: str, column: str = "") -> list[str]:
-        # SQLite records no dependencies, so any object counts whose definition has these names.
-        words = [rf"(?i)(?<!\w){re.escape(one)}(?!\w)" for one in (table, column or table)]
-        query = "SELECT type || ' ' || name, sql FROM sqlite_master WHERE type != 'table'"
-        found = self.run(f"{query} AND sql NOT NULL")
-        return [name for name, sql in found if all(re.search(word, sql) for word in words)]
+        # SQLite records no dependencies, but a new name reaches each definition that has one.
+        self.run("SAVEPOINT probe")
+        try:
+            self.run(f"ALTER TABLE {quoted(table)} RENAME {column and quoted(column)} TO {_PROBE}")
+            return [name for name, sql in self.run(_OBJECTS) if _PROBE in sql]
+        except ConfigError as exc:
+            # A view is broken, or reads the column through another view. Then the words decide.
+            words = [rf"(?i)(?<!\w){re.escape(one)}(?!\w)" for one in (table, column or table)]
+            return [
+                name
+                for name, sql in self.run(_OBJECTS)
+                if all(re.search(one, sql) for one in words) or f"{name} after rename" in str(exc)
+            ]
+        finally:
+            self._undo("probe")
+
+    def _undo(self, savepoint: str) -> None:
+        if self._connection.in_transaction:  # A full disk ends the whole transaction.
+            self.run(f"ROLLBACK TO {savepoint}")
+            self.run(f"RELEASE {savepoint}")
 
     def run(self, statement: str, *values: object) -> list[Any]:
         named, progress = {str(n): one for n, one in enumerate(values, 1)}, ProgressLog(logger)
@@ -92,10 +154,7 @@ class Sqlite:
 
     @contextmanager
     def transaction(self) -> Iterator[None]:
-        for file in (self._path, self._wal):
-            inode = file.stat().st_ino if file.exists() else None
-            if inode is None or inode != self._inodes.setdefault(file, inode):
-                raise UnavailableError(f"{file}: the file was deleted or replaced")
+        self._require_same_files()
         # A long reader makes each attempt wait in vain, so one is due only at each power of two.
         before, self._wal_bytes = self._wal_bytes, self._wal.stat().st_size
         if self._wal_bytes.bit_length() > max(before, _WAL_BYTES).bit_length():
@@ -104,13 +163,45 @@ class Sqlite:
         with self._errors(), self._connection:
             yield
 
+    @contextmanager
+    def altering(self, table: str) -> Iterator[None]:
+        self.run("SAVEPOINT altering")
+        try:
+            yield
+        except ConfigError:
+            self._undo("altering")
+            raise
+        self.run("RELEASE altering")
+
     def retype(self, table: str, column: str, old: str, new: str) -> None:
-        # SQLite cannot change a type, so the table is created again, with its indexes and triggers.
+        with self._created_again(table, _declaration(column, old), _declaration(column, new)):
+            pass
+
+    def drop_column(self, table: str, column: str, type: str) -> None:
+        name = quoted(table)
+        if _CAN_DROP_COLUMNS:
+            self.run(f"ALTER TABLE {name} DROP COLUMN {quoted(column)}")
+            return
+
+        # The user's full-text index may refer to the rowids.
+        kept = ", ".join(
+            ["_rowid_", *(quoted(one) for one in self.columns(table) if one != column)]
+        )
+        self.run(f"CREATE TABLE _mirror_rows AS SELECT {kept} FROM {name}")
+        with self._created_again(table, _declaration(column, type), ""):
+            self.run(f"INSERT INTO {name} ({kept}) SELECT * FROM _mirror_rows")
+        self.run("DROP TABLE _mirror_rows")
+
+    @contextmanager
+    def _created_again(self, table: str, before: str, after: str) -> Iterator[None]:
+        """Create a table with an edited definition; its indexes and triggers follow the block."""
         query = "SELECT sql FROM sqlite_master WHERE tbl_name = $1 COLLATE NOCASE AND sql NOT NULL"
-        created, *others = self.run(f"{query} ORDER BY type != 'table'", table)
-        before, after = (f", {quoted(column)} {one}".rstrip() for one in (old, new))
+        (created,), *others = self.run(f"{query} ORDER BY type != 'table'", table)
         self.run(f"DROP TABLE {quoted(table)}")
-        for (definition,) in [[created[0].replace(before, after)], *others]:
+        self.run(created.replace(before, after))
+
+        yield
+        for (definition,) in others:
             self.run(definition)
 
     def delete(self, table: str, ids: Sequence[bytes]) -> None:
@@ -120,22 +211,46 @@ class Sqlite:
     def insert(self, table: str, columns: Iterable[str], rows: Iterable[Sequence[Any]]) -> None:
         names = [*map(quoted, columns)]
         into = f"{quoted(table)} ({', '.join(names)}) VALUES ({', '.join('?' * len(names))})"
-        with self._errors():
-            self._connection.executemany(f"INSERT INTO {into}", rows)
+        taken = count()
+        counted = (row for row, _ in zip(rows, taken, strict=False))
+        try:
+            with self._errors():
+                self._connection.executemany(f"INSERT INTO {into}", counted)
+        except ConfigError as exc:
+            # An expression that fails for a value has the same code as a wrong statement.
+            is_of_value = _code_of(exc.__cause__) == "SQLITE_ERROR" and not _MISSING.search(
+                str(exc)
+            )
+            if not (is_of_value or isinstance(exc, RefusedError)):
+                raise
+            refusal = RefusedError(str(exc))
+            refusal.row_number = next(taken)
+            raise refusal from exc
 
-    def erase(self, tables: Sequence[str]) -> Iterator[str]:
+    def erase(self, tables: Sequence[str], warnings: Warnings) -> Iterator[str]:
         if self.run("SELECT 1 FROM sqlite_master WHERE name = 'sqlite_stat4'"):
             self.run("DELETE FROM sqlite_stat4")  # These statistics are samples of the values.
         self.run("VACUUM")
         while not self._empty_wal():
             yield "the open transactions of readers"
 
+    def check_files(self, warnings: Warnings) -> None:
+        self._is_wal_held = self._is_wal_held and not self._checkpoint()
+        is_growing = self._is_wal_held and self._wal_bytes > _WAL_BYTES
+        text = f"{self._wal} grows until a reader ends its transaction, or closes its cursor"
+        warnings.set(Topic.WAL, text if is_growing else "")
+
     def _empty_wal(self) -> bool:
         """Move all commits from the WAL into the file, and tell whether readers have allowed it.
 
         Readers whose transactions overlap leave the WAL only while nothing is written to it.
         """
-        return not all(self.run("PRAGMA wal_checkpoint(TRUNCATE)")[0][0] for _ in range(_ATTEMPTS))
+        self._is_wal_held = not any(self._checkpoint() for _ in range(_ATTEMPTS))
+        return not self._is_wal_held
+
+    def _checkpoint(self) -> bool:
+        [(is_busy, _, _)] = self.run("PRAGMA wal_checkpoint(TRUNCATE)")
+        return not is_busy
 
     @contextmanager
     def _errors(self) -> Iterator[None]:
@@ -143,6 +258,17 @@ class Sqlite:
             yield
         except sqlite3.Error as exc:
             text = f"{self.name}: {exc}"
-            if getattr(exc, "sqlite_errorname", "").startswith(("SQLITE_FULL", "SQLITE_IOERR")):
+            if _code_of(exc).startswith(("SQLITE_FULL", "SQLITE_IOERR")):
                 raise UnavailableError(text) from exc
+            if _code_of(exc).startswith(("SQLITE_CONSTRAINT", "SQLITE_TOOBIG", "SQLITE_MISMATCH")):
+                raise RefusedError(text) from exc
             raise ConfigError(text) from exc
+
+
+def _code_of(error: BaseException | None) -> str:
+    return getattr(error, "sqlite_errorname", "")
+
+
+def _declaration(column: str, type: str) -> str:
+    """Return a column's part of the statement that has created its table."""
+    return f", {quoted(column)} {type}".rstrip()

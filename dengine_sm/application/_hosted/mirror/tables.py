@@ -15,6 +15,9 @@ from dengine_sm.application._inspect import tabular
 from dengine_sm.application._model.schema_reader import StoredField, may_be_masked
 from dengine_sm.storage._rows import Rows
 
+Row = list[Any]
+"""The values of a table's columns, with secrets masked."""
+
 
 class MirroredField:
     """A field as a table of `export`, with the primary key `_id` before its other columns.
@@ -44,11 +47,14 @@ class MirroredField:
         names = database.names(["_id", *(name for name, _ in shapes)], of_tables=False)
         self.columns = {"_id": types["bytes"][0]}
         """The type of each column, by its name."""
+        self.kinds: dict[str, set[str]] = {}
+        """The `tabular.member_kinds` of each column but `_id`."""
         self._adapters = []
         for at, (name, (wanted, shape)) in enumerate(zip(names[1:], shapes, strict=True)):
             if name != wanted:
                 warn(table, f"the field {wanted!r} is the column {name!r}")
             self.columns[name], adapt = types.get(tabular.kind_of(shape), types["str"])
+            self.kinds[name] = tabular.member_kinds(shape)
             if adapt:
                 self._adapters.append((at, adapt, partial(warn, f"{table}.{name}")))
         sort_key = field.kind == "Table" and field.key_shape
@@ -79,11 +85,11 @@ class MirroredField:
         """Return the `_id` of each item that is stored under one of these keys."""
         return [self._id(self._item(key, row)) for key in keys if (row := self._rows.get(key))]
 
-    def all_rows(self) -> Iterator[list[Any]]:
+    def all_rows(self) -> Iterator[Row]:
         """Yield the rows of the whole table."""
         return self.rows(self.field.item_rows())
 
-    def rows(self, stored: Iterable[tuple[bytes, bytes]]) -> Iterator[list[Any]]:
+    def rows(self, stored: Iterable[tuple[bytes, bytes]]) -> Iterator[Row]:
         """Yield the table's row for each stored row, which is given with its key."""
         for_ids, for_items = tee(starmap(self._item, stored))
         rows = self._mapping.rows(map(self.field.decoded, for_items))
@@ -92,6 +98,13 @@ class MirroredField:
                 if row[at] is not None:
                     row[at] = adapt(row[at], warn)
             yield [id, *row]
+
+    def describe(self, row: Row) -> str:
+        """Name a row by its key, or by its first values if it has no key that can be shown."""
+        key_shape = self.field.key_shape
+        count = 1 if key_shape and not may_be_masked(key_shape) else 4
+        values = [*zip(self.columns, row, strict=True)][1 : 1 + count]
+        return "the row with " + ", ".join(f"{name} {value!r:.80}" for name, value in values)
 
     def _item(self, key: bytes, row: bytes) -> StoredItem:
         return self.field.stored_item(key[len(self._prefix) :], row)

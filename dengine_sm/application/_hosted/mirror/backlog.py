@@ -1,0 +1,70 @@
+"""The changes that the replica has, and the copy does not have yet."""
+
+from collections.abc import Iterable
+from functools import partial
+
+import attrs
+
+from dengine_sm.application._containers import layout
+from dengine_sm.application._hosted.admin.past_rows import PastRows
+from dengine_sm.application._hosted.mirror.database import Database
+from dengine_sm.application._hosted.mirror.tables import MirroredField
+from dengine_sm.application._hosted.mirror.writer import Writer
+
+_MOST_BYTES = 32 << 20
+_BYTES_PER_ROW = 300
+"""About what Python needs for a row beyond its bytes."""
+
+
+@attrs.define
+class _Changes:
+    """The backlog of one table."""
+
+    replaced_ids: list[bytes] = attrs.Factory(list)
+    rows: dict[bytes, bytes | None] = attrs.Factory(dict)
+    must_refill: bool = False
+
+
+class Backlog:
+    """Keeps only the latest value of each row, so a refused value goes when it is corrected."""
+
+    def __init__(self, fields: Iterable[MirroredField] = ()) -> None:
+        self._tables = {field: _Changes() for field in fields}
+        self._size_bytes = 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether a full copy has to take the place of further changes."""
+        return self._size_bytes > _MOST_BYTES
+
+    def refill(self, field: MirroredField) -> None:
+        """Note that all rows of a table have to be written."""
+        self._tables[field].must_refill = True
+
+    def apply(self, changes: dict[bytes, bytes | None], replica: PastRows) -> None:
+        """Write changes to the replica, and note what they mean for each table."""
+        for field, table in self._tables.items():
+            keys = field.own_keys(changes)
+            first_changed = [key for key in keys if key not in table.rows]
+            table.replaced_ids += field.ids(first_changed)
+            self._size_bytes += sum(_BYTES_PER_ROW + len(key) for key in first_changed)
+            for key in keys:
+                self._size_bytes += len(changes[key] or b"") - len(table.rows.get(key) or b"")
+                table.rows[key] = changes[key]
+
+        replica.write(changes)
+        for field in self._tables:
+            if layout.field_key(field.field.name) in changes and field.has_moved():
+                self.refill(field)
+
+    def write(self, database: Database, writer: Writer) -> None:
+        """Write the backlog, as a part of a commit."""
+        for field, table in self._tables.items():
+            if table.must_refill:
+                writer.refill(field)
+                continue
+
+            if table.replaced_ids:
+                database.delete(field.table, table.replaced_ids)
+            if stored := [(key, row) for key, row in table.rows.items() if row]:
+                writer.insert(field, partial(field.rows, stored))

@@ -1,0 +1,91 @@
+"""Erases deleted values from the files of PostgreSQL: those of tables, and then of statistics.
+
+The statistics can wait for days, for a slot or a superuser. Their warning has the transaction or
+file in question, so that a restarted mirror goes on from there, and rewrites no table again.
+"""
+
+import re
+from collections.abc import Iterator, Sequence
+
+from dengine_sm._base.sql_names import quoted
+from dengine_sm.application._hosted.mirror.database import BusyError, Database
+from dengine_sm.application._hosted.mirror.warning import Topic, Warnings
+
+_STATISTICS = "pg_statistic, pg_statistic_ext_data"
+_STATISTICS_FILE = "SELECT pg_relation_filenode('pg_statistic')::text"
+_IS_OWNER = """SELECT 1 FROM pg_database
+    WHERE datname = current_database() AND pg_has_role(datdba, 'USAGE')"""
+# A vacuum has a snapshot too, but no row is kept for it.
+_OLDER_TRANSACTIONS = """SELECT 'the transaction of process ' || pid FROM pg_stat_activity
+    WHERE pid != pg_backend_pid() AND pid NOT IN (SELECT pid FROM pg_stat_progress_vacuum)
+    AND (age(backend_xid) > age($1::xid)
+        OR coalesce(datname = current_database(), true) AND age(backend_xmin) > age($1::xid))
+    UNION SELECT 'the replication slot ' || slot_name FROM pg_replication_slots
+    WHERE age(xmin) > age($1::xid)
+    UNION SELECT 'the prepared transaction ' || gid FROM pg_prepared_xacts
+    WHERE age(transaction) > age($1::xid)"""
+# A transaction is in the future after a restore to another server.
+_OLDER_SLOTS = """SELECT 'the replication slot ' || slot_name FROM pg_replication_slots
+    WHERE age(catalog_xmin) > age($1::xid) AND age($1::xid) >= 0 ORDER BY 1"""
+
+
+def erase(database: Database, tables: Sequence[str], warnings: Warnings) -> Iterator[str]:
+    """Rewrite the tables, and yield the reason for each wait; then begin with the statistics."""
+    for name in map(database.qualified, tables):
+        with database.transaction():
+            # The statistics hold values. ANALYZE keeps them if it finds no row in its sample.
+            blank = f"SELECT '' WHERE NOT EXISTS (TABLE {name})"
+            was_empty = database.run(f"INSERT INTO {name} (_id) {blank} RETURNING 1")
+            database.run(f"ANALYZE {name}; DELETE FROM {name} WHERE {bool(was_empty)}")
+
+    # A rewritten table still has each deleted row that an older transaction could see.
+    with database.transaction():
+        [(newest,)] = database.run("SELECT pg_current_xact_id()::xid::text")
+    while older := database.run(_OLDER_TRANSACTIONS, newest):
+        yield ", ".join(sorted(name for (name,) in older))
+
+    left = [*tables]
+    while left:
+        try:
+            _rewrite_table(database, left[-1])
+            left.pop()
+        except BusyError as exc:
+            yield str(exc)
+
+    _await_slots(database, warnings, newest)
+
+
+def _rewrite_table(database: Database, table: str) -> None:
+    if key := database.tables().get(table):  # The user may have dropped the table meanwhile.
+        # CLUSTER does the work of VACUUM FULL, but may run in a transaction.
+        with database.transaction(), database.altering(table):
+            database.run(f"CLUSTER {database.qualified(table)} USING {quoted(key)}")
+
+
+def continue_with_statistics(database: Database, warnings: Warnings) -> None:
+    """Take the next step that a warning about old statistics waits for, if there is one."""
+    if transaction := re.search(r"transaction (\d+)", warnings.get(Topic.SLOT)):
+        _await_slots(database, warnings, transaction[1])
+    elif file := re.search(r"file (\d+)", warnings.get(Topic.STATISTICS)):
+        _rewrite_statistics(database, warnings, file[1])
+
+
+def _await_slots(database: Database, warnings: Warnings, transaction: str) -> None:
+    """Rewrite the statistics unless a slot keeps their old rows, as a logical one does."""
+    if slots := ", ".join(name for (name,) in database.run(_OLDER_SLOTS, transaction)):
+        text = f"erasing old statistics waits for {slots} to pass transaction {transaction}"
+        warnings.set(Topic.SLOT, f"{text}; run its consumer, or drop it")
+        return
+
+    [(file,)] = database.run(_STATISTICS_FILE)
+    _rewrite_statistics(database, warnings, file)
+    warnings.set(Topic.SLOT, "")
+
+
+def _rewrite_statistics(database: Database, warnings: Warnings, file: str) -> None:
+    if database.run(_IS_OWNER):
+        database.run(f"VACUUM (FULL, SKIP_LOCKED) {_STATISTICS}")
+
+    remains = database.run(_STATISTICS_FILE) == [(file,)]
+    text = f"old statistics remain in file {file}; as a superuser, run VACUUM FULL {_STATISTICS}"
+    warnings.set(Topic.STATISTICS, text if remains else "")

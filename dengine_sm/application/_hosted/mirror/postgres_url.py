@@ -1,0 +1,92 @@
+"""Connects to a destination in PostgreSQL, whose URL is read as that of the log `postgres` is."""
+
+import os
+import re
+from typing import NamedTuple
+from urllib.parse import unquote
+
+import psycopg
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
+
+from dengine_sm._base import postgres_dsn
+from dengine_sm._base.log_once import warn_once
+from dengine_sm._base.password_masking import without_secrets
+from dengine_sm.application._hosted.mirror.database import UnavailableError, logger
+from dengine_sm.errors import ConfigError
+
+_DEFAULTS = """fallback_application_name='dengine-sm mirror' target_session_attrs=read-write
+    connect_timeout=10 keepalives_idle=5 keepalives_interval=2 tcp_user_timeout=15000"""
+_SCHEMA = re.compile("(?<=[?&])schema=([^&]*)&?")
+_REFUSED_LOGIN = re.compile("password|authentication|pg_hba|does not exist|denied|invalid")
+"""Matches the failures of a login that waiting does not end. libpq gives them no code."""
+
+
+class Url(NamedTuple):
+    """What the URL of a destination says."""
+
+    text: str
+    schema: str
+    is_pooled: bool
+    servers: list[dict[str, str]]
+    """The parameters of each attempt to connect."""
+
+
+def parse(url: str) -> Url:
+    """Read a URL, or raise `ConfigError`."""
+    try:
+        options = postgres_dsn.options_of(url)
+        found = postgres_dsn.servers_of(options["dsn"]).values()
+    except ConfigError as exc:
+        return _parse_with_libpq(url, str(exc).removeprefix("log.options.dsn: "))
+
+    primary = {"target_session_attrs": "read-write"}
+    servers = [one | primary | {"host": postgres_dsn.host_of(one)} for one in found]
+    return Url(url, options.get("schema", "mirror"), options.get("pgbouncer", False), servers)
+
+
+def _parse_with_libpq(url: str, refusal: str) -> Url:
+    """Read a URL that the log refuses and 0.10.0 took, as with a raw `?` in its password."""
+    address = _SCHEMA.sub("", url).partition("://")[2]
+    try:
+        given = conninfo_to_dict(f"postgresql://{address}", client_encoding="UTF8")
+    except (psycopg.Error, UnicodeError):
+        raise ConfigError(_failure(refusal, url)) from None
+
+    schemas = _SCHEMA.findall(url) or ["mirror"]
+    return Url(url, unquote(schemas[-1]), False, [{key: str(one) for key, one in given.items()}])
+
+
+def connect(url: Url) -> psycopg.Connection:
+    """Connect to the primary, or raise `UnavailableError` or `ConfigError`."""
+    problems = []
+    for server in url.servers:
+        try:
+            return _connect_to(server)
+        except (psycopg.Error, UnicodeError) as exc:
+            is_misspelt = "unrecognized configuration parameter" in str(exc)
+            if is_misspelt or not isinstance(exc, psycopg.OperationalError):
+                raise ConfigError(_failure(str(exc), url.text)) from None
+            problems.append(str(exc))
+
+    text = _failure("; ".join(problems), url.text)
+    raise UnavailableError(text, is_lasting=bool(_REFUSED_LOGIN.search(text)))
+
+
+def _connect_to(server: dict[str, str]) -> psycopg.Connection:
+    try:
+        with postgres_dsn.private_key(server) as key, postgres_dsn.for_libpq(server) as given:
+            if os.path.exists(key.usable):
+                given["sslkey"] = key.usable
+            conninfo = make_conninfo(_DEFAULTS, **given)
+            return psycopg.connect(conninfo, autocommit=True, prepare_threshold=None)
+    except psycopg.OperationalError as exc:
+        is_of_pooler = "unsupported startup parameter" in str(exc)
+        if not (is_of_pooler and server.pop(postgres_dsn.SETTINGS, "")):
+            raise
+
+    warn_once(logger.name, "the pooler refuses the URL's settings, so these have no effect")
+    return _connect_to(server)
+
+
+def _failure(cause: str, url: str) -> str:
+    return " ".join(without_secrets(f"cannot open the destination: {cause}", url).split())

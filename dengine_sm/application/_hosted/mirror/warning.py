@@ -1,0 +1,55 @@
+"""The column `_mirror.warning`, which has a line `TOPIC: TEXT` for each reason to act."""
+
+import logging
+from enum import StrEnum
+
+logger = logging.getLogger("dengine_sm.mirror")
+
+
+class Topic(StrEnum):
+    """What a line of the warning is about."""
+
+    EMPTIED = "emptied"
+    WAITING = "waiting"
+    WAL = "wal"
+    SLOT = "slot"
+    STATISTICS = "statistics"
+
+
+class Warnings:
+    """The lines of the warning. A stored line stays until its cause has been checked again.
+
+    No line has a value of a row, because a reader of `_mirror` may not be allowed to see it.
+    """
+
+    def __init__(self) -> None:
+        self._texts: dict[str, str] = {}
+        self._logged: dict[Topic, str] = {}
+
+    def load(self, column: str | None) -> None:
+        """Replace the lines with those of the column."""
+        lines = (one.partition(": ") for one in (column or "").splitlines())
+        self._texts = {topic: text for topic, _, text in lines}
+
+    @property
+    def column(self) -> str | None:
+        """The value to store."""
+        return "\n".join(f"{one}: {self.get(one)}" for one in Topic if self.get(one)) or None
+
+    def get(self, topic: Topic) -> str:
+        """Return the text of a line; empty if there is none."""
+        return self._texts.get(topic, "")
+
+    def set(self, topic: Topic, text: str) -> None:
+        """Replace a line, and log the change; an empty text removes the line."""
+        text = " ".join(text.split())
+        self._texts[topic] = text
+        if topic is Topic.WAITING:
+            return  # The command logs each wait, also while the destination is unreachable.
+
+        before = self._logged.get(topic, "")
+        self._logged[topic] = text
+        if text and text != before:
+            logger.warning("%s", text)
+        elif before and not text:
+            logger.info("this no longer holds: %s", before)

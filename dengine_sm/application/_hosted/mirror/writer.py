@@ -1,0 +1,250 @@
+"""Creates, alters, fills and drops the tables of a mirror, beside the user's objects."""
+
+from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
+
+from dengine_sm._base.progress import ProgressLog
+from dengine_sm._base.sql_names import quoted
+from dengine_sm.application._hosted.mirror.copy import Copy, tag_of
+from dengine_sm.application._hosted.mirror.database import BusyError, RefusedError, logger
+from dengine_sm.application._hosted.mirror.tables import MirroredField, Row
+from dengine_sm.application._hosted.mirror.warning import Topic
+from dengine_sm.errors import ConfigError
+
+_SHORT_KEY = 200
+"""A key of this many characters is never too long for a B-tree of PostgreSQL, even as `jsonb`."""
+
+
+class _RefusedRowError(Exception):
+    """Carries a refusal out of its transaction, in which PostgreSQL answers no further query."""
+
+    def __init__(self, cause: RefusedError, field: MirroredField, row: Row | None) -> None:
+        self.cause = cause
+        self.field = field
+        self.row = row
+
+
+class Writer:
+    """Writes the tables of a copy."""
+
+    def __init__(self, copy: Copy) -> None:
+        self._copy = copy
+        self._database = copy.database
+
+    # Rows
+
+    def write(self, commit: Callable[[], None]) -> None:
+        """Call a function that commits rows, and again if their keys have needed another index.
+
+        Raises:
+            RefusedError: it names the row, and the user's objects on its table.
+        """
+        try:
+            commit()
+        except _RefusedRowError as refused:
+            if not self._is_of_key_index(refused):
+                table = refused.field.table
+                row = refused.field.describe(refused.row) if refused.row else "a row"
+                users = f"your objects on {table!r} are: {self._users(table) or 'none'}"
+                raise RefusedError(f"{refused.cause}. That refuses {row}; {users}") from None
+
+            self._replace_key_index(refused.field.table)
+            self.write(commit)
+
+    def insert(self, field: MirroredField, rows: Callable[[], Iterator[Row]]) -> None:
+        """Add rows to a table, within `write`; `rows` is called again to find a refused one."""
+        try:
+            self._database.insert(field.table, field.columns, rows())
+        except RefusedError as exc:
+            row = next(islice(rows(), exc.row_number - 1, None), None) if exc.row_number else None
+            raise _RefusedRowError(exc, field, row) from exc
+
+    def refill(self, field: MirroredField) -> None:
+        """Replace all rows of one table, within `write`."""
+
+        def rows() -> Iterator[Row]:
+            progress = ProgressLog(logger)
+            size = field.field.size
+            for done, row in enumerate(field.all_rows()):
+                progress.info("%s: copied %d of %d rows", field.table, done, size)
+                yield row
+
+        self._empty(field.table)
+        self.insert(field, rows)
+
+    def _empty(self, table: str) -> None:
+        """Delete all rows in the one way that the user's triggers on rows see."""
+        self._database.run(f"DELETE FROM {self._database.qualified(table)}")
+
+    # The index on the keys. A B-tree also sorts, but PostgreSQL limits its entries to 2,704 bytes.
+    # So a table with a longer key gets a hash index instead.
+
+    def _index_keys(self, table: str) -> None:
+        name = self._database.qualified(table)
+        self._database.run("SAVEPOINT keys")
+        try:
+            self._database.run(f"CREATE INDEX {_key_index(table)} ON {name} (key)")
+        except RefusedError:
+            self._database.run("ROLLBACK TO keys")
+            self._hash_keys(table)
+        self._database.run("RELEASE keys")
+
+    def _hash_keys(self, table: str) -> None:
+        name = self._database.qualified(table)
+        self._database.run(f"CREATE INDEX _mirror_hash_{tag_of(table)} ON {name} USING hash (key)")
+
+    def _is_of_key_index(self, refused: _RefusedRowError) -> bool:
+        index = _key_index(refused.field.table)
+        # For an entry of over 8 KiB, PostgreSQL does not name the index.
+        if not refused.cause.is_too_long or refused.cause.constraint not in (index, ""):
+            return False
+
+        exists = any(index in one for one in self._database.dependents(refused.field.table))
+        return exists and refused.row is not None and len(str(refused.row[1])) > _SHORT_KEY
+
+    def _replace_key_index(self, table: str) -> None:
+        with self._database.transaction():
+            self._hash_keys(table)
+            with self._database.altering(table):
+                self._database.run(f"DROP INDEX {self._database.qualified(_key_index(table))}")
+        logger.info("%s: a key is too long for a B-tree, so the keys have a hash index now", table)
+
+    # A full copy
+
+    def replace_all(self, fields: Sequence[MirroredField], **columns: object) -> None:
+        """Copy all rows in one commit, and adapt the tables, within `write`."""
+        database = self._database
+        details = self._copy.details
+        self._copy.forget_dropped()
+        for table in {one.table for one in fields} & (database.tables().keys() - details.tables):
+            text = f"a field needs the table {table!r}, which the mirror has not created"
+            raise ConfigError(f"{database.name}: {text}; rename yours")
+
+        retyped = [one for one in fields if self._new_types(one)]
+        if database.altering_blocks_readers:
+            # Readers wait until an alteration commits, so new columns get a short transaction. A
+            # rehearsal finds what is in the way of a new type, before the long transaction does.
+            with database.transaction():
+                database.run("SAVEPOINT rehearsal")
+                self._retype(retyped)
+                database.run("ROLLBACK TO rehearsal")
+            for field in fields:
+                with self._copy.undoing_on_error(), self._copy.commit():
+                    self._add_columns(field)
+
+        logger.info("copying %d rows: %s", sum(one.field.size for one in fields), details.must_copy)
+        with self._copy.undoing_on_error(), self._copy.commit(**columns):
+            for table in details.tables.keys() - {one.table for one in fields}:
+                self._empty(table)
+            if not database.altering_blocks_readers:
+                self.drop_unused(fields)  # SQLite refuses a new name that differs only in case.
+
+            self._fill(fields, retyped)
+            if database.altering_blocks_readers:
+                self.drop_unused(fields)
+            details.orders = {one.field.name: one.order for one in fields}
+            details.must_copy = ""
+
+    def _fill(self, fields: Sequence[MirroredField], retyped: Sequence[MirroredField]) -> None:
+        tables = self._copy.details.tables
+        for field in fields:
+            self._add_columns(field)
+            if field.table not in tables:
+                self._create_table(field)
+            elif field in retyped:
+                self._empty(field.table)
+            else:
+                self.refill(field)
+
+        self._retype(retyped)  # These tables come last, so that their readers wait least.
+        for field in retyped:
+            self.refill(field)
+
+        for field in fields:
+            tables.setdefault(field.table, {}).update(field.columns)
+
+    def _create_table(self, field: MirroredField) -> None:
+        name = self._database.qualified(field.table)
+        first, *rest = (f"{quoted(column)} {type}" for column, type in field.columns.items())
+        first += f" NOT NULL CONSTRAINT _mirror_id_{tag_of(field.table)} PRIMARY KEY"
+        self._database.run(f"CREATE TABLE {name} ({', '.join([first, *rest])})")
+
+        self.refill(field)
+        if field.field.kind == "Table":
+            self._index_keys(field.table)
+
+    def _add_columns(self, field: MirroredField) -> None:
+        present = self._copy.details.tables.get(field.table, field.columns)
+        if new := {name: type for name, type in field.columns.items() if name not in present}:
+            with self._database.altering(field.table):
+                for name, type in new.items():
+                    table = self._database.qualified(field.table)
+                    self._database.run(f"ALTER TABLE {table} ADD COLUMN {quoted(name)} {type}")
+            present.update(new)
+
+    def _new_types(self, field: MirroredField) -> list[tuple[str, str, str]]:
+        """Return the name, the old type and the new type of each column whose type changes."""
+        old = self._copy.details.tables.get(field.table, {})
+        new = field.columns
+        return [(one, old[one], new[one]) for one in old if new.get(one, old[one]) != old[one]]
+
+    def _retype(self, fields: Sequence[MirroredField]) -> None:
+        for field in fields:
+            for column, old, new in self._new_types(field):
+                try:
+                    with self._database.altering(field.table):
+                        self._database.retype(field.table, column, old, new)
+                except ConfigError as exc:
+                    text = f"{field.table}.{column} becomes {new}; drop what needs {old}"
+                    raise ConfigError(f"{exc}. {text}: {self._users(field.table, column)}") from exc
+
+    # Removed fields
+
+    def drop_unused(self, fields: Sequence[MirroredField]) -> None:
+        """Drop the tables and columns of removed fields in a commit; warn of those that stay."""
+        wanted = {one.table: one.columns for one in fields}
+        tables = self._copy.details.tables
+        dropped = self._copy.dropped_tables()
+        kept: dict[str, str] = {}
+
+        for table in tables.keys() - wanted.keys():
+            if table not in dropped and (users := self._drop(table)):
+                kept[table] = users
+            else:
+                del tables[table]
+
+        for table in tables.keys() & wanted.keys() - {*dropped}:
+            for column in tables[table].keys() - wanted[table].keys():
+                if column in self._database.columns(table) and (users := self._drop(table, column)):
+                    kept[f"{table}.{column}"] = users
+                else:
+                    del tables[table][column]
+
+        texts = [f"{one} is no longer a field, but stays empty for {kept[one]}" for one in kept]
+        advice = ". A report on it is wrong; the mirror drops it when nothing needs it any more"
+        self._copy.warnings.set(Topic.EMPTIED, "; ".join(sorted(texts)) + advice if kept else "")
+
+    def _drop(self, table: str, column: str = "") -> str:
+        """Drop a table or one of its columns, or return what prevents that."""
+        if users := self._users(table, column):
+            return users
+
+        try:
+            with self._database.altering(table):
+                if column:
+                    type = self._copy.details.tables[table][column]
+                    self._database.drop_column(table, column, type)
+                else:
+                    self._database.run(f"DROP TABLE {self._database.qualified(table)}")
+        except (BusyError, ConfigError) as exc:
+            return str(exc)
+        return ""
+
+    def _users(self, table: str, column: str = "") -> str:
+        """Name the user's objects that need a table or one of its columns."""
+        found = self._database.dependents(table, column)
+        return ", ".join(sorted(one for one in found if tag_of(table) not in one))
+
+
+def _key_index(table: str) -> str:
+    return f"_mirror_key_{tag_of(table)}"

@@ -1,0 +1,133 @@
+"""The column `_mirror.warning` for removed fields, and copies that 0.10.0 writes too."""
+
+import pytest
+from mirror.destinations import serving
+from releases.processes import unpacked
+from support.applications import program
+from support.migrations import NEW, OLD, edited, served, shop
+
+from dengine_sm.application._hosted.mirror import sqlite
+from dengine_sm.application._hosted.mirror.copy import Copy
+
+pytestmark = pytest.mark.usefixtures("prompt")
+
+NO_VISITS = ("visits: int = 0", ""), ("strict", "dropped=['visits'], strict")
+VIEW = "CREATE VIEW streets AS SELECT street FROM customers"
+
+
+def test_an_emptied_column_warns_until_its_view_is_corrected(copy, data, old, caplog):
+    copy.follow(data)
+    copy.sql(VIEW)
+    assert copy.about("warning") is None
+
+    served(program(NEW), data)
+    assert [copy.step(), copy.step()] == ["", ""]
+
+    assert "customers.street is no longer a field" in (warning := copy.about("warning"))
+    assert "streets" in warning
+    assert (copy.about("status"), caplog.text.count("stays empty")) == ("following", 1)
+
+    corrected = "SELECT a.value AS street FROM customers c JOIN addresses a ON a.key = c.key"
+    copy.sql("DROP VIEW streets", f"CREATE VIEW streets AS {corrected}")
+    copy.step()
+
+    assert (copy.about("warning"), copy.columns("customers")) == (None, ["_id", "key", "name"])
+
+
+def test_no_commit_has_an_emptied_column_without_its_warning(copy, data, old, monkeypatch):
+    def commit(self, commit=Copy.commit, **columns):
+        seen.update(copy.sql("SELECT street IS NULL, warning IS NULL FROM customers, _mirror"))
+        return commit(self, **columns)
+
+    seen = set()
+    copy.once(data)
+    copy.sql(VIEW)
+    served(program(NEW), data)
+    monkeypatch.setattr(Copy, "commit", commit)
+
+    for flags in ([], [], ["--replace"]):
+        copy.once(data, *flags)
+
+    assert seen == {(False, True), (True, False)}
+
+
+@pytest.mark.parametrize("remedy", [[], ["DROP TABLE visits"]])
+def test_an_emptied_table_warns_until_it_can_go(copy, data, old, remedy):
+    copy.follow(data)
+    copy.sql("CREATE VIEW mine AS SELECT count(*) FROM visits")
+    served(edited(OLD, *NO_VISITS), data)
+    copy.catch_up()
+    assert "visits is no longer a field" in copy.about("warning")
+
+    copy.sql("DROP VIEW mine", *remedy)
+    copy.step()
+
+    assert (copy.about("warning"), copy.objects()) == (None, {"customers"})
+
+
+@pytest.mark.slow
+def test_the_user_may_drop_an_emptied_column(postgres, data, old):
+    postgres.follow(data)
+    postgres.sql(VIEW)
+    served(program(NEW), data)
+    postgres.catch_up()
+
+    postgres.sql("ALTER TABLE customers DROP street CASCADE")
+    postgres.step()
+
+    assert postgres.about("warning") is None
+
+
+@pytest.mark.parametrize("can_drop", {False, sqlite._CAN_DROP_COLUMNS})
+def test_sqlite_drops_a_column_after_the_view_of_a_view(lite, data, old, can_drop, monkeypatch):
+    monkeypatch.setattr(sqlite, "_CAN_DROP_COLUMNS", can_drop)
+    lite.follow(data)
+    lite.sql("CREATE VIEW a AS SELECT * FROM customers", "CREATE VIEW b AS SELECT street FROM a")
+    lite.sql("CREATE INDEX mine ON customers (name)")
+    with serving(program(NEW), data) as do:
+        lite.catch_up()
+        do("self.customers[1].name = 'm'")
+        lite.catch_up()
+    assert "view b" in lite.about("warning")
+    before = lite.sql("SELECT rowid, _id, key, name FROM customers")
+
+    lite.sql("DROP VIEW b")
+    lite.step()
+
+    assert (lite.about("warning"), lite.sql("SELECT rowid, * FROM customers")) == (None, before)
+    assert lite.objects() == {"customers", "addresses", "visits", "a", "mine"}
+
+
+@pytest.mark.slow
+def test_a_reader_delays_only_the_new_column(postgres, data, old):
+    postgres.once(data)
+    postgres.sql("ALTER TABLE _mirror DROP warning")
+    served(old, data, "self.visits = 4")
+
+    with postgres.transaction("TABLE _mirror"):
+        postgres.follow(data)
+        assert postgres.sql("SELECT value FROM visits") == [(4,)]
+    postgres.step()
+
+    assert postgres.about("warning") is None
+
+
+@pytest.mark.slow
+def test_each_release_resumes_the_copy_of_the_other(copy, data, tmp_path_factory):
+    def mirror_of_0_10():
+        words = *copy.words, "--target", data, "--once"
+        release.run("-m", "dengine_sm.cli", *words).check_returncode()
+
+    release = unpacked(tmp_path_factory.mktemp("release"), "d7f0e3a")
+    code = shop("notes: Table[int, str]; amounts: list[int | float]")
+    served(code, data, "self.notes.add('a'); self.notes.add('b'); self.amounts = [2**60]")
+    mirror_of_0_10()
+    copy.sql("UPDATE notes SET value = 'not copied again' WHERE key = 1")
+
+    for text, run in [("c", lambda: copy.once(data)), ("d", mirror_of_0_10)] * 2:
+        served(code, data, f"self.notes[2] = {text!r}")
+        run()
+
+        assert copy.sql("SELECT value FROM notes ORDER BY key") == [("not copied again",), (text,)]
+        assert copy.sql("SELECT CAST(value AS text) FROM amounts") == [(str(2**60),)]
+        assert copy.about("warning") is None
