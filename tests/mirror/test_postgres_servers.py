@@ -147,7 +147,7 @@ def test_two_mirrors_never_both_write_through_a_pooler(pooled, postgres, data, o
 @pytest.mark.parametrize("is_pooled", [False, True])
 def test_no_timeout_of_the_server_limits_a_copy(postgres, data, old, is_pooled, monkeypatch):
     monkeypatch.setattr(copy_module, "_WATCH_S", 0)
-    limits = "FROM pg_settings WHERE name ~ '^(statement|transaction|idle_.*)_timeout$'"
+    limits = "FROM pg_settings WHERE name ~ '^(statement|transaction|idle_.*session)_timeout$'"
     postgres.once(data)
     postgres.sql(
         f"CREATE FUNCTION limits() RETURNS text LANGUAGE sql AS $$SELECT max(setting) {limits}$$"

@@ -113,6 +113,7 @@ def test_a_reader_delays_only_the_new_column(postgres, data, old):
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(not sqlite._CAN_DROP_COLUMNS, reason="0.10.0 needs a newer SQLite")
 def test_each_release_resumes_the_copy_of_the_other(copy, data, tmp_path_factory):
     def mirror_of_0_10():
         words = *copy.words, "--target", data, "--once"

@@ -17,6 +17,7 @@ from dengine_sm.errors import ConfigError
 _DEFAULTS = """fallback_application_name='dengine-sm mirror' target_session_attrs=read-write
     connect_timeout=10 keepalives_idle=5 keepalives_interval=2 tcp_user_timeout=15000"""
 _SCHEMA = re.compile("(?<=[?&])schema=([^&]*)&?")
+_WRONG_SETTING = re.compile("unrecognized configuration parameter|cannot be changed")
 _REFUSED_LOGIN = re.compile("password|authentication|pg_hba|does not exist|denied|invalid")
 """Matches the failures of a login that waiting does not end. libpq gives them no code."""
 
@@ -63,8 +64,7 @@ def connect(url: Url) -> psycopg.Connection:
         try:
             return _connect_to(server)
         except (psycopg.Error, UnicodeError) as exc:
-            is_misspelt = "unrecognized configuration parameter" in str(exc)
-            if is_misspelt or not isinstance(exc, psycopg.OperationalError):
+            if _WRONG_SETTING.search(str(exc)) or not isinstance(exc, psycopg.OperationalError):
                 raise ConfigError(_failure(str(exc), url.text)) from None
             problems.append(str(exc))
 
