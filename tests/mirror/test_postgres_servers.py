@@ -135,8 +135,8 @@ def test_two_mirrors_never_both_write_through_a_pooler(pooled, postgres, data, o
             patch.setattr(copy_module, "time", meanwhile)
             assert "has another mirror" in pooled.once(data, "--replace", code=5)
 
+        postgres.once(data)  # It changes only the heartbeat.
         do("self.customers.add(Customer('n', '3 Ash'))")
-        postgres.once(data)
         assert "another program or a failover" in pooled.step()
         do("self.visits += 1")
         pooled.catch_up()
@@ -208,6 +208,20 @@ def test_an_erasure_waits_for_a_logical_slot(postgres, data, old):
     until(lambda: not postgres.step() and not postgres.about("warning"))
     assert postgres.about("status") == "following"
     assert not postgres.has_trace_of(private)
+
+
+def test_an_erasure_waits_for_a_row_if_a_blank_one_is_refused(postgres, data, old):
+    postgres.follow(data)
+    postgres.sql("ANALYZE customers", "ALTER TABLE customers ALTER key SET NOT NULL")
+    with serving(old, data) as do:
+        do("self.customers.clear()")
+        cli("purge", "--target", data, "--yes")
+        until(lambda: "a row in 'customers'" in postgres.step())
+
+        do("self.customers.add(Customer('n', '3 Ash'))")
+        postgres.catch_up()
+
+    assert (postgres.about("status"), postgres.about("warning")) == ("following", None)
 
 
 def test_old_statistics_wait_for_a_superuser(server, postgres, data, old):

@@ -64,7 +64,7 @@ def test_it_catches_up_when_a_refused_row_is_corrected(copy, data, old, event, m
     copy.sql(UNIQUE, "UPDATE visits SET value = -1")
     if event == "full backlog":
         monkeypatch.setattr(backlog, "_MOST_BYTES", 0)
-    deploy = [("visits: int = 0", "added: int = 0; visits: int = 0")] * (event == "deploy")
+    deploy = [("street: str", "street: str; floor: int = 3")] * (event == "deploy")
 
     with serving(edited(OLD, *deploy), data) as do:
         do("self.customers[3] = Customer('n', '3 Ash')", DUPLICATE)
@@ -132,6 +132,15 @@ def test_a_refused_row_is_named_without_its_secrets(copy, data):
     assert "the row with key '**********', value 'ann'" in output
     assert "hunter" not in output
     assert "ann" not in copy.about("warning")
+
+
+@pytest.mark.slow
+def test_any_error_of_an_index_refuses_a_row(postgres, data, old):
+    postgres.follow(data)
+    postgres.sql("CREATE INDEX mine ON customers (to_tsquery('simple', name))")
+    served(old, data, "self.customers[2].name = 'x y'")
+
+    assert "the row with key 2" in postgres.step()
 
 
 def test_a_dropped_table_is_no_refusal(copy, data, old):

@@ -131,6 +131,16 @@ def test_a_forgotten_cursor_warns_until_it_is_closed(lite, do, wal, prompt, monk
     assert wal.stat().st_size < sqlite._WAL_BYTES
 
 
+def test_the_warning_ends_beside_overlapping_readers(lite, do, prompt, monkeypatch):
+    monkeypatch.setattr(sqlite, "_AGAIN_S", 0)
+    with overlapping_readers(lite):
+        with monkeypatch.context() as patch, lite.transaction(VISITS):
+            patch.setattr(sqlite, "_ATTEMPTS", 1)
+            until(lambda: do("self.visits += 1") and not lite.step() and lite.about("warning"))
+
+        until(lambda: not lite.step() and not lite.about("warning"))
+
+
 def test_a_reader_who_may_not_write_reads_a_stopped_mirror(data, old):
     reads = f"""import os, sqlite3
 if os.geteuid() == 0:

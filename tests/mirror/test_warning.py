@@ -79,10 +79,13 @@ def test_the_user_may_drop_an_emptied_column(postgres, data, old):
 
 
 @pytest.mark.parametrize("can_drop", {False, sqlite._CAN_DROP_COLUMNS})
-def test_sqlite_drops_a_column_after_the_view_of_a_view(lite, data, old, can_drop, monkeypatch):
+@pytest.mark.parametrize("name", ["street", '"street"'])
+def test_sqlite_drops_a_column_after_the_view_of_a_view(
+    lite, data, old, can_drop, name, monkeypatch
+):
     monkeypatch.setattr(sqlite, "_CAN_DROP_COLUMNS", can_drop)
     lite.follow(data)
-    lite.sql("CREATE VIEW a AS SELECT * FROM customers", "CREATE VIEW b AS SELECT street FROM a")
+    lite.sql("CREATE VIEW a AS SELECT * FROM customers", f"CREATE VIEW b AS SELECT {name} FROM a")
     lite.sql("CREATE INDEX mine ON customers (name)")
     with serving(program(NEW), data) as do:
         lite.catch_up()
@@ -96,6 +99,56 @@ def test_sqlite_drops_a_column_after_the_view_of_a_view(lite, data, old, can_dro
 
     assert (lite.about("warning"), lite.sql("SELECT rowid, * FROM customers")) == (None, before)
     assert lite.objects() == {"customers", "addresses", "visits", "a", "mine"}
+
+
+def test_a_generated_column_keeps_its_source(lite, data, old, monkeypatch):
+    monkeypatch.setattr(sqlite, "_CAN_DROP_COLUMNS", False)
+    lite.once(data)
+    lite.sql('ALTER TABLE customers ADD size AS (length("street"))')
+    served(program(NEW), data)
+
+    lite.once(data)
+
+    assert "a generated column" in lite.about("warning")
+
+
+@pytest.mark.parametrize(("record", "column"), [("Order", "price"), ("Price | None", "value")])
+def test_a_view_on_a_removed_name_within_json_warns(copy, data, record, column):
+    def deploy(fields):
+        records = f"@dataclass\nclass Price: {fields}\n@dataclass\nclass Order: price: Price"
+        served(shop(f"orders: Table[int, {record}]", records), data)
+
+    def view(name):
+        value = f"{column}->>'{name}'" if copy.schema else f"json_extract({column}, '$.{name}')"
+        return f"CREATE VIEW revenue AS SELECT 'total' AS label, {value} AS total FROM staged"
+
+    deploy("total: int")
+    copy.once(data)
+    copy.sql("CREATE VIEW staged AS SELECT * FROM orders", view("total"))
+    deploy("total2: int = 0; __dropped__ = ('total',)")
+    copy.once(data)
+    deploy("total2: int = 0; tax: int = 0")
+    copy.follow(data)
+    assert f"orders.{column}.total is no longer a field" in copy.about("warning")
+
+    copy.sql("DROP VIEW revenue", view("total2"))
+    copy.step()
+
+    assert copy.about("warning") is None
+
+
+@pytest.mark.slow
+def test_an_upgrade_outlasts_a_refused_row(postgres, data):
+    served(shop("amounts: list[int | float]"), data, "self.amounts = [1]")
+    postgres.once(data)
+    postgres.sql("ALTER TABLE _mirror DROP warning", "UPDATE amounts SET value = 2")
+    postgres.sql("ALTER TABLE amounts ADD CONSTRAINT mine CHECK (value = 2)")
+    postgres.once(data, code=3)
+    postgres.sql("ALTER TABLE amounts DROP CONSTRAINT mine")
+
+    postgres.once(data)
+
+    assert postgres.sql("SELECT value, warning FROM amounts, _mirror") == [(1, None)]
 
 
 @pytest.mark.slow

@@ -6,8 +6,9 @@ replica.py       reads the source into a private replica of its rows
 backlog.py       collects the changes of the replica until they are committed
 copy.py          commits the tables with their position, in the format `mirror/1`
 writer.py        creates, alters, fills and drops the tables
+json_names.py    finds the views that read a removed name within JSON
 warning.py       the lines of the column `_mirror.warning`
 tables.py        turns a field's rows into the rows of its table
-database.py      what the copy needs of a database; `sqlite.py` and `postgres*.py` provide it
+database.py      what the copy needs of a database; `sqlite*.py` and `postgres*.py` provide it
 column_types.py  the types of the columns in each database
 """

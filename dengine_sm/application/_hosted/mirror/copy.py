@@ -106,6 +106,7 @@ class Copy:
         [row] = self.database.run(query)
         self.position, self.effect, self.machine, self._saved_details, self._saved_warning = row
 
+        self._heartbeat: str | None = None
         self.details = Details(**json.loads(self._saved_details))
         self.warnings.load(self._saved_warning)
         self.forget_dropped()
@@ -135,8 +136,9 @@ class Copy:
     def commit(self, **columns: Any) -> Iterator[None]:
         """Commit the writes of the block with the details, the warning, and other columns."""
         with self.database.transaction():
-            found = self.database.run(f"SELECT position, details FROM {self._about}")
-            if found != [(self.position, self._saved_details)]:
+            is_own = "(heartbeat = $1) IS NOT FALSE"
+            query = f"SELECT position, details FROM {self._about} WHERE {is_own}"
+            if self.database.run(query, self._heartbeat) != [(self.position, self._saved_details)]:
                 text = f"another program or a failover has changed {ABOUT}"
                 raise UnavailableError(f"{self.database.name}: {text}")
 
@@ -152,6 +154,7 @@ class Copy:
             self.database.run(f"UPDATE {self._about} SET {assigned}", *columns.values())
 
         self.position = columns["position"]
+        self._heartbeat = columns.get("heartbeat", self._heartbeat)
         self._saved_details = details
         self._saved_warning = columns.get("warning")
 

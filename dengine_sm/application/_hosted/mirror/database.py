@@ -1,6 +1,7 @@
 """What a mirror needs of its destination."""
 
 import logging
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
@@ -66,6 +67,9 @@ class Database(Protocol):
     def dependents(self, table: str, column: str = "") -> list[str]:
         """Name the objects, such as indexes and views, that need a table or one of its columns."""
 
+    def definitions(self, table: str) -> dict[str, str]:
+        """Return the SQL of the indexes and views on a table, and of the views on those views."""
+
     def run(self, statement: str, *values: object) -> list[Any]:
         """Run a statement with the values of `$1`, `$2` and so on, and return its rows."""
 
@@ -92,3 +96,8 @@ class Database(Protocol):
 
     def check_files(self, warnings: Warnings) -> None:
         """Warn of what others have to allow or do for the database's files, or end that warning."""
+
+
+def mentions(sql: str, name: str) -> bool:
+    """Tell whether a text has a name as a whole word."""
+    return bool(re.search(rf"(?i)(?<!\w){re.escape(name)}(?!\w)", sql))

@@ -29,8 +29,8 @@ _OUTLAST_AUTOVACUUM = """SELECT set_config('lock_timeout', (setting::bigint + 10
 """The server cancels an autovacuum when a statement has waited for it for `deadlock_timeout`."""
 _OUTAGES = "08", "25", "40", "53", "57", "58"
 """The classes of error codes for lost connections, standbys, deadlocks and shortages."""
-_REFUSALS = "21", "22", "23", "2F", "38", "54", "P0"
-"""The classes of error codes for values, constraints, limits, and the errors of triggers."""
+_REFUSALS = "22", "23", "54"
+"""The classes of error codes for values, constraints and limits."""
 _COLUMNS = """SELECT attname FROM pg_attribute
     WHERE attrelid = to_regclass($1) AND NOT attisdropped AND attgenerated = ''"""
 _TABLES = """SELECT relname, coalesce(conname, '')
@@ -42,6 +42,12 @@ _DEPENDENTS = """SELECT DISTINCT pg_describe_object(classid, objid, 0) FROM pg_d
     AND (classid, objid) NOT IN (SELECT tableoid, oid FROM pg_constraint WHERE contype = 'n')
     AND ($2 = '' OR refobjsubid IN
         (SELECT attnum FROM pg_attribute WHERE attrelid = refobjid AND attname = $2))"""
+_DEFINITIONS = """WITH RECURSIVE reached (id) AS (SELECT to_regclass($1)::oid UNION
+        SELECT ev_class FROM reached JOIN pg_depend ON refobjid = id JOIN pg_rewrite r
+        ON (classid, objid, refclassid) = (r.tableoid, r.oid, 'pg_class'::regclass))
+    SELECT 'view ' || id::regclass, coalesce(pg_get_viewdef(id), '') FROM reached
+    UNION SELECT 'index ' || indexrelid::regclass, coalesce(pg_get_indexdef(indexrelid), '')
+    FROM pg_index WHERE indrelid = to_regclass($1)"""
 _CASCADES = """SELECT conname FROM pg_constraint
     WHERE confdeltype IN ('c', 'n', 'd') AND confrelid IN (SELECT relation FROM pg_locks
         WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock')"""
@@ -122,6 +128,9 @@ class Postgres:
         found = self.run(_DEPENDENTS, self.qualified(table), column)
         return [name.removeprefix("rule _RETURN on ") for (name,) in found]
 
+    def definitions(self, table: str) -> dict[str, str]:
+        return dict(self.run(_DEFINITIONS, self.qualified(table)))
+
     def run(self, statement: str, *values: object) -> list[Any]:
         with self._errors():
             cursor = psycopg.RawCursor(self._connection).execute(statement, values)
@@ -200,7 +209,8 @@ class Postgres:
             code = exc.sqlstate or "08"
             if code.startswith(_OUTAGES):
                 raise UnavailableError(text) from exc
-            if code.startswith(_REFUSALS):
+            # An error has a context if it comes from a copied row, or from a function.
+            if code.startswith(_REFUSALS) or exc.diag.context:
                 raise _refusal(text, exc.diag, copied_table) from exc
             raise ConfigError(text) from exc
 

@@ -8,11 +8,14 @@ import re
 from collections.abc import Iterator, Sequence
 
 from dengine_sm._base.sql_names import quoted
-from dengine_sm.application._hosted.mirror.database import BusyError, Database
+from dengine_sm.application._hosted.mirror.database import BusyError, Database, RefusedError
 from dengine_sm.application._hosted.mirror.warning import Topic, Warnings
 
 _STATISTICS = "pg_statistic, pg_statistic_ext_data"
 _STATISTICS_FILE = "SELECT pg_relation_filenode('pg_statistic')::text"
+_HAS_STATISTICS = """SELECT 1 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+    WHERE c.oid = to_regclass($1) AND (relrowsecurity
+        OR EXISTS (SELECT FROM pg_stats WHERE (schemaname, tablename) = (nspname, relname)))"""
 _IS_OWNER = """SELECT 1 FROM pg_database
     WHERE datname = current_database() AND pg_has_role(datdba, 'USAGE')"""
 # A vacuum has a snapshot too, but no row is kept for it.
@@ -31,12 +34,9 @@ _OLDER_SLOTS = """SELECT 'the replication slot ' || slot_name FROM pg_replicatio
 
 def erase(database: Database, tables: Sequence[str], warnings: Warnings) -> Iterator[str]:
     """Rewrite the tables, and yield the reason for each wait; then begin with the statistics."""
-    for name in map(database.qualified, tables):
-        with database.transaction():
-            # The statistics hold values. ANALYZE keeps them if it finds no row in its sample.
-            blank = f"SELECT '' WHERE NOT EXISTS (TABLE {name})"
-            was_empty = database.run(f"INSERT INTO {name} (_id) {blank} RETURNING 1")
-            database.run(f"ANALYZE {name}; DELETE FROM {name} WHERE {bool(was_empty)}")
+    for table in tables:
+        while reason := _analyze(database, table):
+            yield reason
 
     # A rewritten table still has each deleted row that an older transaction could see.
     with database.transaction():
@@ -53,6 +53,25 @@ def erase(database: Database, tables: Sequence[str], warnings: Warnings) -> Iter
             yield str(exc)
 
     _await_slots(database, warnings, newest)
+
+
+def _analyze(database: Database, table: str) -> str:
+    """Replace a table's statistics, which hold values, or return what prevents that."""
+    name = database.qualified(table)
+    if table not in database.tables():  # The user has dropped it meanwhile.
+        return ""
+
+    # ANALYZE keeps the old statistics if it finds no row, so an empty table gets a blank one.
+    try:
+        with database.transaction():
+            database.run(f"ANALYZE {name}")
+            is_empty = not database.run(f"SELECT 1 FROM {name} LIMIT 1")
+            if is_empty and database.run(_HAS_STATISTICS, name):
+                database.run(f"INSERT INTO {name} (_id) VALUES (''); ANALYZE {name}")
+                database.run(f"DELETE FROM {name}")
+    except RefusedError:
+        return f"a row in {table!r}, or for your triggers and constraints to accept a row of NULLs"
+    return ""
 
 
 def _rewrite_table(database: Database, table: str) -> None:

@@ -3,6 +3,7 @@
 import os
 import re
 import sqlite3
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import count
@@ -12,6 +13,7 @@ from typing import Any
 from dengine_sm._base.platform import lock
 from dengine_sm._base.progress import ProgressLog
 from dengine_sm._base.sql_names import distinct, quoted
+from dengine_sm.application._hosted.mirror import sqlite_objects
 from dengine_sm.application._hosted.mirror.column_types import SQLITE
 from dengine_sm.application._hosted.mirror.database import (
     BusyError,
@@ -28,6 +30,8 @@ _BUSY_S = 0.1
 """How long SQLite waits for a lock at a time. No signal is handled meanwhile."""
 _ATTEMPTS = 20
 """How often a checkpoint waits that long for readers, before the mirror writes again."""
+_AGAIN_S = 15.0
+"""How often it does so while a warning says that the WAL grows."""
 _WAL_BYTES = 16 << 20
 _SIZES = f"journal_size_limit={_WAL_BYTES}", "wal_autocheckpoint=4000", "cache_size=2000"
 """A checkpoint is due after 4,000 pages, which is about `_WAL_BYTES`, and 2,000 pages are cached.
@@ -37,9 +41,6 @@ then slow a service on the same disk.
 """
 _CAN_DROP_COLUMNS = sqlite3.sqlite_version_info >= (3, 35, 5)
 """The statement came with 3.35.0, and could damage a database until this version."""
-_PROBE = "_mirror_probe"
-_OBJECTS = """SELECT type || ' ' || name, sql FROM sqlite_master
-    WHERE type != 'table' AND sql NOT NULL"""
 _MISSING = re.compile("no such |unknown function|has no column")
 """Matches the errors of a statement that no correction of a row ends."""
 
@@ -58,6 +59,7 @@ class Sqlite:
             self._path.touch(0o600, exist_ok=False)  # SQLite gives its other files this mode.
         self._inodes = {self._path: self._path.stat().st_ino}
         self._wal, self._wal_bytes = Path(f"{self._path}-wal"), 0
+        self._emptied_s = 0.0
         self._is_wal_held = False
         """Whether readers have made the last attempt to empty the WAL fail."""
         with self._errors():
@@ -120,21 +122,14 @@ class Sqlite:
         return [name for (name,) in self.run("SELECT name FROM pragma_table_info($1)", table)]
 
     def dependents(self, table: str, column: str = "") -> list[str]:
-        # SQLite records no dependencies, but a new name reaches each definition that has one.
         self.run("SAVEPOINT probe")
         try:
-            self.run(f"ALTER TABLE {quoted(table)} RENAME {column and quoted(column)} TO {_PROBE}")
-            return [name for name, sql in self.run(_OBJECTS) if _PROBE in sql]
-        except ConfigError as exc:
-            # A view is broken, or reads the column through another view. Then the words decide.
-            words = [rf"(?i)(?<!\w){re.escape(one)}(?!\w)" for one in (table, column or table)]
-            return [
-                name
-                for name, sql in self.run(_OBJECTS)
-                if all(re.search(one, sql) for one in words) or f"{name} after rename" in str(exc)
-            ]
+            return sqlite_objects.dependents(self, table, column)
         finally:
             self._undo("probe")
+
+    def definitions(self, table: str) -> dict[str, str]:
+        return sqlite_objects.definitions(self, table)
 
     def _undo(self, savepoint: str) -> None:
         if self._connection.in_transaction:  # A full disk ends the whole transaction.
@@ -235,6 +230,8 @@ class Sqlite:
             yield "the open transactions of readers"
 
     def check_files(self, warnings: Warnings) -> None:
+        if warnings.get(Topic.WAL) and time.monotonic() >= self._emptied_s + _AGAIN_S:
+            self._empty_wal()
         self._is_wal_held = self._is_wal_held and not self._checkpoint()
         is_growing = self._is_wal_held and self._wal_bytes > _WAL_BYTES
         text = f"{self._wal} grows until a reader ends its transaction, or closes its cursor"
@@ -246,6 +243,7 @@ class Sqlite:
         Readers whose transactions overlap leave the WAL only while nothing is written to it.
         """
         self._is_wal_held = not any(self._checkpoint() for _ in range(_ATTEMPTS))
+        self._emptied_s = time.monotonic()
         return not self._is_wal_held
 
     def _checkpoint(self) -> bool:

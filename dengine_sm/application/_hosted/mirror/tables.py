@@ -11,6 +11,7 @@ from dengine_sm._base.log_once import warn_once
 from dengine_sm.application._containers.containers import StoredItem
 from dengine_sm.application._containers.layout import field_key
 from dengine_sm.application._hosted.mirror.database import Database, logger
+from dengine_sm.application._hosted.mirror.json_names import removed_names
 from dengine_sm.application._inspect import tabular
 from dengine_sm.application._model.schema_reader import StoredField, may_be_masked
 from dengine_sm.storage._rows import Rows
@@ -57,6 +58,16 @@ class MirroredField:
             self.kinds[name] = tabular.member_kinds(shape)
             if adapt:
                 self._adapters.append((at, adapt, partial(warn, f"{table}.{name}")))
+
+        parts: Sequence[str | None] = self.order or [None]
+        of_values = zip(names[-len(parts) :], shapes[-len(parts) :], parts, strict=True)
+        self.removed_names = {
+            name: removed_names(rows, field.name, part, shape)
+            for name, (_, shape), part in of_values
+            if "json" in self.kinds[name]
+        }
+        """The names that each column of JSON has lost."""
+
         sort_key = field.kind == "Table" and field.key_shape
         self.salt = os.urandom(32) if sort_key and may_be_masked(sort_key) else b""
         """The place of an item in a `Table` is its key, so a secret one is hashed with this salt.

@@ -5,6 +5,7 @@ from itertools import islice
 
 from dengine_sm._base.progress import ProgressLog
 from dengine_sm._base.sql_names import quoted
+from dengine_sm.application._hosted.mirror import json_names
 from dengine_sm.application._hosted.mirror.copy import Copy, tag_of
 from dengine_sm.application._hosted.mirror.database import BusyError, RefusedError, logger
 from dengine_sm.application._hosted.mirror.tables import MirroredField, Row
@@ -220,8 +221,11 @@ class Writer:
                 else:
                     del tables[table][column]
 
+        for field in fields:
+            kept |= json_names.readers(self._database, field.table, field.removed_names)
+
         texts = [f"{one} is no longer a field, but stays empty for {kept[one]}" for one in kept]
-        advice = ". A report on it is wrong; the mirror drops it when nothing needs it any more"
+        advice = ". Reports on it are wrong, so change or drop what uses it"
         self._copy.warnings.set(Topic.EMPTIED, "; ".join(sorted(texts)) + advice if kept else "")
 
     def _drop(self, table: str, column: str = "") -> str:
