@@ -210,8 +210,9 @@ def test_a_restored_source_needs_replace(copy, data, old, commands):
             copy.catch_up()
 
     assert copy.sql(STREETS) == []
+    assert copy.about("warning").startswith("stopped: ")
     copy.once(data, "--replace")
-    assert copy.sql(STREETS) == BOTH
+    assert (copy.sql(STREETS), copy.about("warning")) == (BOTH, None)
 
 
 def test_another_source_is_refused(copy, data, old):

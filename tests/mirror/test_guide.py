@@ -93,7 +93,7 @@ def test_an_sqlite_copy_can_be_shared_and_its_alert_fires(tmp_path, data, old):
     served(program(NEW), data)
     copy.once(data)
 
-    [(status, warning)] = copy.sql(alert)
+    [(status, warning, _)] = copy.sql(alert)
     assert (status, warning.split()[:2]) == ("following", ["emptied:", "customers.street"])
 
 
@@ -122,7 +122,7 @@ def test_an_analyst_only_reads_with_psql_and_the_alert_fires(postgres):
     assert psql(joined, alert) == "n|1 Elm\nn|2 Oak"
     assert psql("DELETE FROM mirror.visits", "TABLE dengine.records").count("denied") == 2
     postgres.sql("UPDATE mirror._mirror SET heartbeat = heartbeat - interval '2 minutes'")
-    assert psql(alert) == "following|"
+    assert psql(alert).startswith("following||")
 
 
 @pytest.mark.slow

@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Callable, Generator, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 from dengine_sm._base.format_names import MachineKind, data_name_in, kind_of
@@ -12,6 +12,7 @@ from dengine_sm.application._hosted.mirror.copy import Copy
 from dengine_sm.application._hosted.mirror.database import Database, RefusedError, UnavailableError
 from dengine_sm.application._hosted.mirror.follower import REPLACE, Report, follow
 from dengine_sm.application._hosted.mirror.replica import Source
+from dengine_sm.application._hosted.mirror.warning import Topic
 from dengine_sm.config import NodeConfig
 from dengine_sm.errors import CommitLogError, ConfigError, DEngineError
 from dengine_sm.log._retry import is_outage
@@ -52,6 +53,8 @@ def mirror(
                     if not has_started and (exc.is_lasting or once):
                         raise
                 elif isinstance(exc, ConfigError) or (failures := failures + 1) == _ATTEMPTS:
+                    if copy and has_started and not isinstance(exc, RefusedError):
+                        _warn_of_stop(copy)
                     raise
                 failed_write = exc if copy and isinstance(exc, UnavailableError) else None
                 if copy is None or failed_write:
@@ -59,6 +62,16 @@ def mirror(
                     copy = None
                 position = copy.position if copy else 0
                 yield Report(position, f"another attempt, after: {exc}", failed_write)
+
+
+def _warn_of_stop(copy: Copy) -> None:
+    """Let the alert fire at once; if the destination refuses that, the heartbeat will do so."""
+    with suppress(DEngineError):
+        copy.load()
+        with copy.commit():
+            copy.warnings.set(
+                Topic.STOPPED, "an error has stopped the mirror; its log has the cause"
+            )
 
 
 @contextmanager

@@ -9,6 +9,7 @@ logger = logging.getLogger("dengine_sm.mirror")
 class Topic(StrEnum):
     """What a line of the warning is about."""
 
+    STOPPED = "stopped"
     EMPTIED = "emptied"
     WAITING = "waiting"
     WAL = "wal"
@@ -44,8 +45,8 @@ class Warnings:
         """Replace a line, and log the change; an empty text removes the line."""
         text = " ".join(text.split())
         self._texts[topic] = text
-        if topic is Topic.WAITING:
-            return  # The command logs each wait, also while the destination is unreachable.
+        if topic in (Topic.WAITING, Topic.STOPPED):
+            return  # The command reports these, also while the destination is unreachable.
 
         before = self._logged.get(topic, "")
         self._logged[topic] = text
