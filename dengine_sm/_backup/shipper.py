@@ -74,7 +74,8 @@ def checked_target(config: NodeConfig, has_own_log: bool) -> str:
         return ""
     if not has_own_log:
         raise ConfigError(
-            "backup: only for the log 'embedded'; back up a shared log with its server's tools"
+            "backup: only for the log 'embedded'; for a shared log, remove this setting, and "
+            "schedule 'dengine-sm backup FILE --target URL'"
         )
     with closing(open_target(config.backup.target)) as target:
         name = target.name

@@ -69,10 +69,10 @@ def rewind(
         if source.kind is Kind.BACKUP:
             lines.insert(0, f"that is the state of {when or 'its last snapshot'}")
             lines.append(
-                "it is not backed up until it starts with this target; stop the old writer first"
+                "it is not backed up until it starts with this backup; stop the old writer first"
                 if takes_over
-                else "it is a copy, which this target refuses; to replace a lost directory, "
-                "restore with --take-over, or give it an empty target"
+                else "it is a copy, which this backup refuses; to replace a lost directory, "
+                "restore with --take-over, or give it an empty backup target"
             )
     return facts, lines, log_range.format
 
