@@ -109,6 +109,14 @@ def test_a_password_may_be_raw(server, postgres, data, old, password):
     assert postgres.sql(VISITS) == [(0,)]
 
 
+def test_an_empty_parameter_overrides_its_variable(postgres, data, old, monkeypatch):
+    monkeypatch.setenv("PGOPTIONS", "-c default_transaction_read_only=on")
+
+    Destination(f"{postgres.where}?options=", postgres.schema).once(data)
+
+    assert postgres.sql(VISITS) == [(0,)]
+
+
 def test_a_misspelt_parameter_is_named(postgres, data, old):
     assert "sslmod" in Destination(f"{postgres.where}?sslmod=require").once(data, code=3)
 
@@ -187,7 +195,8 @@ def purged_value(postgres, mirror, data, old):
     with serving(old, data) as do:
         do(f"self.customers[1].street = {private!r}")
         mirror.follow(data)
-        postgres.sql("ANALYZE customers")
+        bounds = "SELECT histogram_bounds::text FROM pg_stats WHERE attname = 'street'"
+        assert private in str(postgres.sql("ANALYZE customers", bounds))
         do("del self.customers[1]")
         cli("purge", "--target", data, "--yes")
 
@@ -210,24 +219,32 @@ def test_an_erasure_waits_for_a_logical_slot(postgres, data, old):
     assert not postgres.has_trace_of(private)
 
 
-def test_an_erasure_waits_for_a_row_if_a_blank_one_is_refused(postgres, data, old):
+SKIPS = """CREATE FUNCTION skip() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+CREATE TRIGGER mine BEFORE INSERT ON customers FOR EACH ROW WHEN (new.key IS NULL)
+EXECUTE FUNCTION skip()"""
+
+
+@pytest.mark.parametrize(
+    "rule", ["ALTER TABLE customers ALTER key SET NOT NULL", SKIPS], ids=["check", "skip"]
+)
+def test_an_erasure_waits_for_a_row_if_a_blank_one_is_refused(postgres, data, old, rule):
     postgres.follow(data)
-    postgres.sql("ANALYZE customers", "ALTER TABLE customers ALTER key SET NOT NULL")
+    postgres.sql("ANALYZE customers", rule)
     with serving(old, data) as do:
         do("self.customers.clear()")
         cli("purge", "--target", data, "--yes")
         until(lambda: "a row in 'customers'" in postgres.step())
 
         do("self.customers.add(Customer('n', '3 Ash'))")
-        postgres.catch_up()
+        until(lambda: not postgres.step() and not postgres.about("warning"))
 
-    assert (postgres.about("status"), postgres.about("warning")) == ("following", None)
+    assert postgres.about("status") == "following"
 
 
 def test_old_statistics_wait_for_a_superuser(server, postgres, data, old):
     mirror = as_role(server, postgres)
     private = purged_value(postgres, mirror, data, old)
-    assert postgres.has_trace_of(private)
+    assert postgres.about("status") == "following"
 
     postgres.sql(postgres.about("warning").partition("as a superuser, run ")[2])
     mirror.step()

@@ -141,6 +141,14 @@ def test_the_warning_ends_beside_overlapping_readers(lite, do, prompt, monkeypat
         until(lambda: not lite.step() and not lite.about("warning"))
 
 
+def test_no_private_file_stays_where_a_reader_can_create_its_own(lite, wal, data, old):
+    lite.where.parent.chmod(0o777)
+
+    lite.once(data)
+
+    assert not wal.exists()
+
+
 def test_a_reader_who_may_not_write_reads_a_stopped_mirror(data, old):
     reads = f"""import os, sqlite3
 if os.geteuid() == 0:

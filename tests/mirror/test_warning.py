@@ -1,5 +1,7 @@
 """The column `_mirror.warning` for removed fields, and copies that 0.10.0 writes too."""
 
+import re
+
 import pytest
 from mirror.destinations import serving
 from releases.processes import unpacked
@@ -116,6 +118,7 @@ def test_a_generated_column_keeps_its_source(lite, data, old, monkeypatch):
 def test_a_view_on_a_removed_name_within_json_warns(copy, data, record, column):
     def deploy(fields):
         records = f"@dataclass\nclass Price: {fields}\n@dataclass\nclass Order: price: Price"
+        records += "; tax: tuple[int, ...]"
         served(shop(f"orders: Table[int, {record}]", records), data)
 
     def view(name):
@@ -132,6 +135,14 @@ def test_a_view_on_a_removed_name_within_json_warns(copy, data, record, column):
     assert f"orders.{column}.total is no longer a field" in copy.about("warning")
 
     copy.sql("DROP VIEW revenue", view("total2"))
+    if column == "price":
+        other = "tax->>'total'" if copy.schema else "json_extract(tax, '$.total')"
+        copy.sql(f"CREATE VIEW taxes AS SELECT price, {other} FROM orders")
+    if copy.schema:
+        copy.sql("CREATE MATERIALIZED VIEW size AS SELECT count(*) FROM orders")
+        with copy.transaction("SELECT 1") as refresh:
+            refresh.execute("REFRESH MATERIALIZED VIEW size")
+            assert (copy.step(), bool(copy.about("warning"))) == ("", True)
     copy.step()
 
     assert copy.about("warning") is None
@@ -149,6 +160,22 @@ def test_an_upgrade_outlasts_a_refused_row(postgres, data):
     postgres.once(data)
 
     assert postgres.sql("SELECT value, warning FROM amounts, _mirror") == [(1, None)]
+
+
+@pytest.mark.slow
+def test_the_user_adds_the_column_to_a_published_copy(postgres, data, old, caplog):
+    postgres.once(data)
+    postgres.sql(
+        "ALTER TABLE _mirror DROP warning", "CREATE PUBLICATION mine FOR TABLE _mirror", VIEW
+    )
+    served(program(NEW), data)
+    postgres.follow(data)
+    assert "warning" not in postgres.columns("_mirror")
+
+    postgres.sql(re.search("run (.*) on each subscriber", caplog.text)[1])
+    postgres.step()
+
+    assert "customers.street" in postgres.about("warning")
 
 
 @pytest.mark.slow

@@ -113,10 +113,15 @@ class Copy:
         return self.details
 
     def add_warning_column(self) -> None:
-        """Add the column to a copy of 0.10.0, unless a reader or a missing right prevents it."""
+        """Add the column to a copy of 0.10.0, or log what prevents that for now."""
+        database = self.database
+        statement = f"ALTER TABLE {self._about} ADD COLUMN warning text"
         try:
-            with self.database.transaction(), self.database.altering(ABOUT):
-                self.database.run(f"ALTER TABLE {self._about} ADD COLUMN warning text")
+            if "warning" not in database.columns(ABOUT):
+                if database.is_published(ABOUT):  # A subscriber stops at a column that it lacks.
+                    raise ConfigError(f"run {statement} on each subscriber, and then here")
+                with database.transaction(), database.altering(ABOUT):
+                    database.run(statement)
             self.has_warning_column = True
         except (BusyError, ConfigError) as exc:
             warn_once(logger.name, "cannot add the column _mirror.warning yet: %s", str(exc))

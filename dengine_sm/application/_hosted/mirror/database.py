@@ -68,7 +68,10 @@ class Database(Protocol):
         """Name the objects, such as indexes and views, that need a table or one of its columns."""
 
     def definitions(self, table: str) -> dict[str, str]:
-        """Return the SQL of the indexes and views on a table, and of the views on those views."""
+        """Return the SQL of the objects on a table or on its views, or raise `BusyError`."""
+
+    def is_published(self, table: str) -> bool:
+        """Tell whether logical replication sends a table to other databases."""
 
     def run(self, statement: str, *values: object) -> list[Any]:
         """Run a statement with the values of `$1`, `$2` and so on, and return its rows."""

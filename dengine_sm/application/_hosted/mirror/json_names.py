@@ -4,15 +4,17 @@ No database knows that an object depends on a name within JSON, so its definitio
 """
 
 import re
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
 
 from dengine_sm.application._hosted.mirror.database import Database, mentions
 from dengine_sm.application._model.stored_schema import earlier_schemas_in
 from dengine_sm.application._types.shapes import RecordShape, Shape, parse_shape
 from dengine_sm.storage._rows import Rows
 
-_TEXT = re.compile(r"""([>\[]?)\s*'((?:[^']|'')*)'""")
-"""Matches a text in SQL, and the end of an operator such as `->>` before it."""
+_TOKEN = re.compile(r"""(\w+)|([>\[]?)\s*'((?:[^']|'')*)'""")
+"""Matches a word, or a text with the end of an operator such as `->>` before it."""
 
 
 def removed_names(rows: Rows, field: str, part: str | None, shape: Shape) -> set[str]:
@@ -42,15 +44,19 @@ def _names_in(shape: Shape) -> set[str]:
 def readers(database: Database, table: str, names: Mapping[str, set[str]]) -> dict[str, str]:
     """Name the objects that read each `table.column.name`, given the names of each column."""
     definitions = database.definitions(table) if any(names.values()) else {}
-    found = {}
-    for column, removed in names.items():
-        paths = {one: _paths_in(sql) for one, sql in definitions.items() if mentions(sql, column)}
-        for name in removed:
-            if users := sorted(one for one in paths if mentions(paths[one], name)):
-                found[f"{table}.{column}.{name}"] = ", ".join(users)
-    return found
+    users: dict[str, set[str]] = defaultdict(set)
+    for user, sql in definitions.items():
+        for column, path in _paths_in(sql, names):
+            for name in filter(partial(mentions, path), names[column]):
+                users[f"{table}.{column}.{name}"].add(user)
+    return {place: ", ".join(sorted(found)) for place, found in users.items()}
 
 
-def _paths_in(sql: str) -> str:
-    texts = _TEXT.findall(sql)
-    return " ".join(text for before, text in texts if before or text.startswith(("$", "{")))
+def _paths_in(sql: str, columns: Iterable[str]) -> Iterator[tuple[str, str]]:
+    """Yield each text that may be a path into JSON, after the column that stands last before it."""
+    by_word = {one.lower(): one for one in columns}
+    column = ""
+    for word, operator, text in _TOKEN.findall(sql):
+        column = by_word.get(word.lower(), column)
+        if column and (operator or text.startswith(("$", "{"))):
+            yield column, text

@@ -17,15 +17,16 @@ from dengine_sm.errors import ConfigError
 
 _LONGEST_NAME = 63
 _SYSTEM_COLUMNS = "tableoid", "xmin", "cmin", "xmax", "cmax", "ctid"
-_TIMEOUTS = """SELECT name FROM pg_settings WHERE name IN ('statement_timeout',
-    'transaction_timeout', 'idle_in_transaction_session_timeout', 'idle_session_timeout')"""
+_TIMEOUTS = """SELECT name FROM unnest(ARRAY['statement_timeout', 'transaction_timeout',
+        'idle_in_transaction_session_timeout', 'idle_session_timeout']) AS name
+    WHERE current_setting(name, true) IS NOT NULL"""
 """The limits that a full copy would exceed; older servers do not have all of them."""
 _KEEPALIVES = "tcp_keepalives_idle = 5", "tcp_keepalives_interval = 2", "tcp_user_timeout = 15000"
 """With these, the server ends the session of a dead host, and with it that host's claim."""
 # A commit that a crash loses is repeated from the log, so none waits for a disk or a standby.
 _SETTINGS = "SET LOCAL synchronous_commit = off; SET LOCAL lock_timeout = '20s'"
-_OUTLAST_AUTOVACUUM = """SELECT set_config('lock_timeout', (setting::bigint + 1000)::text, true)
-    FROM pg_settings WHERE name = 'deadlock_timeout'"""
+_OUTLAST_AUTOVACUUM = """SELECT set_config('lock_timeout',
+    (extract(epoch FROM current_setting('deadlock_timeout')::interval) + 1) || 's', true)"""
 """The server cancels an autovacuum when a statement has waited for it for `deadlock_timeout`."""
 _OUTAGES = "08", "25", "40", "53", "57", "58"
 """The classes of error codes for lost connections, standbys, deadlocks and shortages."""
@@ -47,7 +48,11 @@ _DEFINITIONS = """WITH RECURSIVE reached (id) AS (SELECT to_regclass($1)::oid UN
         ON (classid, objid, refclassid) = (r.tableoid, r.oid, 'pg_class'::regclass))
     SELECT 'view ' || id::regclass, coalesce(pg_get_viewdef(id), '') FROM reached
     UNION SELECT 'index ' || indexrelid::regclass, coalesce(pg_get_indexdef(indexrelid), '')
-    FROM pg_index WHERE indrelid = to_regclass($1)"""
+    FROM pg_index WHERE indrelid = to_regclass($1)
+    UNION SELECT 'a generated column', coalesce(string_agg(pg_get_expr(adbin, adrelid), ' '), '')
+    FROM pg_attrdef WHERE adrelid = to_regclass($1)"""
+_PUBLICATIONS = """SELECT 1 FROM pg_publication, pg_get_publication_tables(pubname::text)
+    WHERE relid = to_regclass($1)"""
 _CASCADES = """SELECT conname FROM pg_constraint
     WHERE confdeltype IN ('c', 'n', 'd') AND confrelid IN (SELECT relation FROM pg_locks
         WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock')"""
@@ -129,7 +134,12 @@ class Postgres:
         return [name.removeprefix("rule _RETURN on ") for (name,) in found]
 
     def definitions(self, table: str) -> dict[str, str]:
-        return dict(self.run(_DEFINITIONS, self.qualified(table)))
+        with self._errors(), self._connection.transaction(force_rollback=True):
+            self.run("SET LOCAL lock_timeout = '100ms'")  # A refresh locks a materialized view.
+            return dict(self.run(_DEFINITIONS, self.qualified(table)))
+
+    def is_published(self, table: str) -> bool:
+        return bool(self.run(_PUBLICATIONS, self.qualified(table)))
 
     def run(self, statement: str, *values: object) -> list[Any]:
         with self._errors():

@@ -68,7 +68,8 @@ def _analyze(database: Database, table: str) -> str:
             is_empty = not database.run(f"SELECT 1 FROM {name} LIMIT 1")
             if is_empty and database.run(_HAS_STATISTICS, name):
                 database.run(f"INSERT INTO {name} (_id) VALUES (''); ANALYZE {name}")
-                database.run(f"DELETE FROM {name}")
+                if not database.run(f"DELETE FROM {name} RETURNING 1"):
+                    raise RefusedError("a trigger has skipped the row")
     except RefusedError:
         return f"a row in {table!r}, or for your triggers and constraints to accept a row of NULLs"
     return ""

@@ -17,6 +17,8 @@ from dengine_sm.errors import ConfigError
 _DEFAULTS = """fallback_application_name='dengine-sm mirror' target_session_attrs=read-write
     connect_timeout=10 keepalives_idle=5 keepalives_interval=2 tcp_user_timeout=15000"""
 _SCHEMA = re.compile("(?<=[?&])schema=([^&]*)&?")
+_EMPTIED = re.compile("[?&](options|passfile|sslcert|sslkey|sslrootcert|sslcrl)=(?![^&])")
+"""Matches an empty parameter, which the log ignores. In 0.10.0, it overrides a `PG*` variable."""
 _WRONG_SETTING = re.compile("unrecognized configuration parameter|cannot be changed")
 _REFUSED_LOGIN = re.compile("password|authentication|pg_hba|does not exist|denied|invalid")
 """Matches the failures of a login that waiting does not end. libpq gives them no code."""
@@ -40,8 +42,8 @@ def parse(url: str) -> Url:
     except ConfigError as exc:
         return _parse_with_libpq(url, str(exc).removeprefix("log.options.dsn: "))
 
-    primary = {"target_session_attrs": "read-write"}
-    servers = [one | primary | {"host": postgres_dsn.host_of(one)} for one in found]
+    own = dict.fromkeys(_EMPTIED.findall(url), "") | {"target_session_attrs": "read-write"}
+    servers = [one | own | {"host": postgres_dsn.host_of(one)} for one in found]
     return Url(url, options.get("schema", "mirror"), options.get("pgbouncer", False), servers)
 
 

@@ -91,6 +91,12 @@ class Sqlite:
         self._require_same_files()
         self._share_side_files()
 
+        # Private files would lock out a user who is given the database, and could create their own.
+        directory = self._path.parent.stat()
+        may_others_create = directory.st_mode & 0o022 or directory.st_uid != os.geteuid()
+        if may_others_create and not self._path.stat().st_mode & 0o044:
+            return
+
         # The last connection deletes both files, unless it is read-only.
         address = f"{self._path.as_uri()}?mode=ro"
         with self._errors(), closing(sqlite3.connect(address, uri=True)) as last:
@@ -129,7 +135,11 @@ class Sqlite:
             self._undo("probe")
 
     def definitions(self, table: str) -> dict[str, str]:
-        return sqlite_objects.definitions(self, table)
+        own = {"a generated column": self.tables().get(table, "")}
+        return sqlite_objects.definitions(self, table) | own
+
+    def is_published(self, table: str) -> bool:
+        return False
 
     def _undo(self, savepoint: str) -> None:
         if self._connection.in_transaction:  # A full disk ends the whole transaction.

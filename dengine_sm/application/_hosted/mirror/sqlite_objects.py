@@ -27,10 +27,12 @@ def dependents(database: Database, table: str, column: str = "") -> list[str]:
         if column and database.tables()[table].count(_PROBE) > 1:
             found.add("a generated column")
         return [*found]
-    except ConfigError:
+    except ConfigError as exc:
         # A view is broken, or the new name has broken it. Then the words decide.
         reached = definitions(database, table)
-        return [name for name, sql in reached.items() if mentions(sql, column or table)]
+        suspects = {name for name, sql in reached.items() if mentions(sql, column or table)}
+        broken = {f"view {one}" for one in views if f"error in view {one}:" in str(exc)}
+        return [*suspects | broken] if suspects else []
 
 
 def _texts_in(database: Database, view: str) -> Counter[str]:

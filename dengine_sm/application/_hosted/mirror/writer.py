@@ -31,6 +31,8 @@ class Writer:
     def __init__(self, copy: Copy) -> None:
         self._copy = copy
         self._database = copy.database
+        self.may_have_unused = True
+        """Whether another `drop_unused` may drop something, or change its warning."""
 
     # Rows
 
@@ -104,6 +106,9 @@ class Writer:
         return exists and refused.row is not None and len(str(refused.row[1])) > _SHORT_KEY
 
     def _replace_key_index(self, table: str) -> None:
+        with self._database.transaction(), self._database.altering(table):
+            pass  # A reader in the way is found before the index is built in vain.
+
         with self._database.transaction():
             self._hash_keys(table)
             with self._database.altering(table):
@@ -221,8 +226,18 @@ class Writer:
                 else:
                     del tables[table][column]
 
-        for field in fields:
-            kept |= json_names.readers(self._database, field.table, field.removed_names)
+        self._warn_of(kept, fields)
+
+    def _warn_of(self, kept: dict[str, str], fields: Sequence[MirroredField]) -> None:
+        """Warn of some emptied places with their users, and of the emptied names within JSON."""
+        try:
+            for field in fields:
+                kept |= json_names.readers(self._database, field.table, field.removed_names)
+            self.may_have_unused = bool(kept)
+        except BusyError:
+            self.may_have_unused = True
+            if not kept:
+                return  # An earlier warning stays until the next look.
 
         texts = [f"{one} is no longer a field, but stays empty for {kept[one]}" for one in kept]
         advice = ". Reports on it are wrong, so change or drop what uses it"
