@@ -219,6 +219,18 @@ def test_an_erasure_waits_for_a_logical_slot(postgres, data, old):
     assert not postgres.has_trace_of(private)
 
 
+def test_an_erasure_outlasts_a_restart_without_the_warning_column(postgres, data, old):
+    postgres.once(data)
+    postgres.sql("ALTER TABLE _mirror DROP warning", "CREATE PUBLICATION mine FOR TABLE _mirror")
+    with postgres.connect() as consumer:
+        consumer.execute("SELECT pg_create_logical_replication_slot('other', 'pgoutput', true)")
+        purged_value(postgres, postgres, data, old)
+
+        assert postgres.about("status") == "erasing"
+
+    until(lambda: not postgres.step() and postgres.about("status") == "following")
+
+
 SKIPS = """CREATE FUNCTION skip() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
 CREATE TRIGGER mine BEFORE INSERT ON customers FOR EACH ROW WHEN (new.key IS NULL)
 EXECUTE FUNCTION skip()"""

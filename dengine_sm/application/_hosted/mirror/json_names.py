@@ -13,7 +13,7 @@ from dengine_sm.application._model.stored_schema import earlier_schemas_in
 from dengine_sm.application._types.shapes import RecordShape, Shape, parse_shape
 from dengine_sm.storage._rows import Rows
 
-_TOKEN = re.compile(r"""(\w+)|([>\[]?)\s*'((?:[^']|'')*)'""")
+_TOKEN = re.compile(r"""--.*|/\*(?s:.*?)\*/|(\w+)|([>\[]?)\s*'((?:[^']|'')*)'""")
 """Matches a word, or a text with the end of an operator such as `->>` before it."""
 
 
@@ -54,9 +54,10 @@ def readers(database: Database, table: str, names: Mapping[str, set[str]]) -> di
 
 def _paths_in(sql: str, columns: Iterable[str]) -> Iterator[tuple[str, str]]:
     """Yield each text that may be a path into JSON, after the column that stands last before it."""
-    by_word = {one.lower(): one for one in columns}
-    column = ""
+    used = {one.lower(): one for one in columns if mentions(sql, one)}
+    last = ""
     for word, operator, text in _TOKEN.findall(sql):
-        column = by_word.get(word.lower(), column)
-        if column and (operator or text.startswith(("$", "{"))):
-            yield column, text
+        last = word.lower() or last
+        if operator or text.startswith(("$", "{")):
+            for column in [used[last]] if last in used else used.values():
+                yield column, text
