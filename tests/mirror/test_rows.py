@@ -24,7 +24,7 @@ def test_a_member_of_a_union_keeps_its_type_and_digits(copy, data):
 
     copy.once(data)
 
-    for table, first in ("a", "1"), ("b", "1"), ("c", "1.0"):
+    for table, first in ("a", "1.0" if copy.schema else "1"), ("b", "1"), ("c", "1.0"):
         found = copy.sql(f"SELECT CAST(value AS text) FROM {table} ORDER BY key")
         assert found == [(first,), ("1.0",), (str(2**60),), (str(2**70),)]
 

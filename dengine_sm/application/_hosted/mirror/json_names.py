@@ -14,7 +14,7 @@ from dengine_sm.application._types.shapes import RecordShape, Shape, parse_shape
 from dengine_sm.storage._rows import Rows
 
 _TOKEN = re.compile(r"""--.*|/\*(?s:.*?)\*/|(\w+)|([>\[]?)\s*'((?:[^']|'')*)'""")
-"""Matches a word, or a text with the end of an operator such as `->>` before it."""
+"""Matches a comment, a word, or a text with the end of an operator such as `->>` before it."""
 
 
 def removed_names(rows: Rows, field: str, part: str | None, shape: Shape) -> set[str]:
@@ -53,7 +53,7 @@ def readers(database: Database, table: str, names: Mapping[str, set[str]]) -> di
 
 
 def _paths_in(sql: str, columns: Iterable[str]) -> Iterator[tuple[str, str]]:
-    """Yield each text that may be a path into JSON, after the column that stands last before it."""
+    """Yield each possible path into JSON, with the column just before it, or else with each one."""
     used = {one.lower(): one for one in columns if mentions(sql, one)}
     last = ""
     for word, operator, text in _TOKEN.findall(sql):
