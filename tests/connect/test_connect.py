@@ -21,6 +21,7 @@ import pytest
 from support import tickets as program
 from support.polling import until
 from support.ports import reserved_ports
+from support.sums import Brittle
 from support.tickets import SoldOut, Tickets
 
 import dengine_sm
@@ -479,3 +480,13 @@ def test_a_pickle_of_an_earlier_release_finds_its_class(name: str) -> None:
     stored = f"cdengine_sm._connect.connection\n{name}\n.".encode()
 
     assert pickle.loads(stored) is getattr(dengine_sm, name)
+
+
+def test_an_exception_group_from_apply_is_reported_with_its_remedy(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Newer Pythons copy a group on its way up, and `make test-python` runs this file."""
+    with connect(Brittle, tmp_path) as connection, pytest.raises(ClientError):
+        connection.execute(b"group")
+
+    assert caplog.text.count("fix the code") == 1

@@ -75,7 +75,14 @@ def failed_command(error: BaseException) -> FailedCommand | None:
 
     The node logs its own report of a failed command, so the caller need not log the error again.
     """
-    return vars(error).get(_MARK)
+    failed: FailedCommand | None = vars(error).get(_MARK)
+
+    # Since Python 3.12, `suppress` raises a copy of an exception group, without its attributes.
+    match error, error.__context__:
+        case ExceptionGroup() as copy, ExceptionGroup() as first if copy.message == first.message:
+            return failed or failed_command(first)
+
+    return failed
 
 
 def failure_text(error: BaseException) -> str:
