@@ -4,5 +4,7 @@ from importlib.util import find_spec
 
 
 def checkable(lines):
-    """Leave out RocksDB where its binding does not install."""
-    return [line for line in lines if "rocksdb" not in line or find_spec("dengine_sm_rocksdb")]
+    """Leave out RocksDB, or the module for its second binding, where that does not install."""
+    needed = {"rocksdb": "dengine_sm_rocksdb", "on_python_rocksdb": "rocksdb"}
+    missing = [word for word, module in needed.items() if not find_spec(module)]
+    return [line for line in lines if not any(word in line for word in missing)]
