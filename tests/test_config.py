@@ -246,6 +246,10 @@ def test_a_value_of_another_type_is_refused(table: dict[str, Any], problem: str)
     assert refusal.value.problems == (f"log.options{problem}",)
 
 
+def test_false_turns_a_backup_off() -> None:
+    assert BackupSection(False) == BackupSection("off")
+
+
 def test_the_interval_of_a_backup_is_a_duration(tmp_path: Path) -> None:
     in_file = load_config(write(tmp_path, '[backup]\ninterval_s = "1m30s"'), environ={})
     in_variable = load_config(environ={"DENGINE_SM__BACKUP__INTERVAL_S": "500ms"})

@@ -236,7 +236,11 @@ def test_an_object_is_listed_only_after_its_content_is_synced(target, tmp_path, 
 
 @pytest.mark.parametrize(
     ("call", "number", "error"),
-    [("pwrite", errno.ENOSPC, TargetUnavailableError), ("link", errno.EPERM, StorageError)],
+    [
+        ("pwrite", errno.ENOSPC, TargetUnavailableError),
+        ("link", errno.EPERM, StorageError),
+        ("link", errno.EIO, TargetUnavailableError),
+    ],
 )
 def test_a_failed_write_leaves_nothing(target, tmp_path, monkeypatch, call, number, error):
     def fail(*arguments):

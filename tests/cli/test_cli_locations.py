@@ -235,7 +235,7 @@ def test_a_command_for_keys_works_or_is_refused_by_name(kind, request):
 
 
 @pytest.mark.slow
-@kinds("config", "connected", "continuous", "log", "server")
+@kinds("config", "connected", "continuous", "log", "served", "server")
 @pytest.mark.usefixtures("prompt_departures")
 def test_a_command_for_an_application_works_or_is_refused_by_name(kind, request):
     fill_shop()

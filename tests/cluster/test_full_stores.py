@@ -196,7 +196,13 @@ class Service:
         return float(re.search("^dengine_sm_log_used_ratio (.*)", metrics, re.M)[1]) > 0.7
 
 
-USUAL = [(etcd, Album, "lower"), (nats_account, "keys", "purge alone"), (postgres, Frame, "purge")]
+USUAL = [
+    (etcd, Album, "lower"),
+    (nats_account, "keys", "purge alone"),
+    (postgres, Frame, "purge"),
+    (etcd, Album, "purge"),
+    (etcd, "keys", "purge"),
+]
 STORES = etcd, postgres, nats_keeping, nats_account, nats_server
 
 

@@ -51,8 +51,10 @@ CAUSES = {
     ("nats", "error"): "the stream",
 }
 USUAL = (
+    ("etcd", "login"),
     ("postgres", "permission"),
     ("postgres", "error"),
+    ("nats", "error"),
     ("nats", "subscription"),
     ("nats", "limit"),
 )
@@ -166,7 +168,7 @@ async def test_logins_back_off_if_nats_ends_each_connection(name, tmp_path, cach
             assert await service.execute(b"add 1") == b"1"
 
 
-@pytest.mark.parametrize("engine", usually(REFUSED_LOGIN, "etcd", "nats"))
+@pytest.mark.parametrize("engine", REFUSED_LOGIN)
 async def test_renewed_certificates_are_read_again(engine, name, tmp_path, cache, caplog):
     def copy(length=None):
         """Replace the files as Kubernetes does: by changing a link to their folder."""

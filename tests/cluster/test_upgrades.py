@@ -113,9 +113,12 @@ def final_rows(programs, hosts):  # noqa: F811
     return rows
 
 
+RELEASES = ["637d940", "5b34d7f", "ddf9d21", "68a0a07", "d7f0e3a"]
+
+
 @pytest.fixture(
     scope="module",
-    params=usually(["637d940", "5b34d7f", "ddf9d21", "68a0a07", "d7f0e3a"], "d7f0e3a"),
+    params=usually(RELEASES, "d7f0e3a"),
 )
 def commit(request):
     return request.param
@@ -153,6 +156,7 @@ def test_an_upgrade_to_a_strict_class_under_kills(programs, released, seed):  # 
 
 
 @pytest.mark.parametrize("programs", ["directory"], indirect=True)
+@pytest.mark.parametrize("commit", usually(RELEASES, "637d940", "d7f0e3a"), indirect=True)
 def test_a_strict_worker_refuses_the_old_ones_of_both_releases(programs, released, commit):  # noqa: F811
     earlier = Host(programs, "a", app(1, is_strict=False), "app/1", released).wait_for()
     old = Host(programs, "b", app(1), "app/1").wait_for()

@@ -17,8 +17,8 @@ from dengine_sm.conformance._suite import CHECKS
 
 MISTAKES = [name for name in BANKS if BANKS[name].clause]
 REPEATS = """
-    CopiesADeepNote ConvertsAnyDigits StoresBytesAsJson RoundsInfinity RoundsAnyDecimal
-    AddsAMonthToAnyDate BurnsANumberOnABadNote CachesAnOverdraft ChecksNoNumbers
+    CopiesADeepNote ConvertsAnyDigits StoresBytesAsJson RoundsAnyDecimal
+    BurnsANumberOnABadNote CachesAnOverdraft ChecksNoNumbers
 """.split()  # noqa: SIM905 - many names
 """Their search is long, and the part of the check that finds them finds another machine, too."""
 
@@ -31,6 +31,14 @@ def test_a_mistake_is_found(name, tmp_path, fork_server):
 
     with pytest.raises(pytest.fail.Exception, match=bank.finding):
         CHECKS[bank.clause](None, trial)
+
+
+def test_a_kill_is_not_tested_if_no_other_process_can_load_the_machine(tmp_path):
+    subject = attrs.evolve(bank_subject("DurableBank"), load=None)
+    trial = Trial(subject, "quick", tmp_path)
+
+    with pytest.raises(pytest.skip.Exception, match=r"not tested: another process .* module level"):
+        CHECKS["CRASH-1"](None, trial)
 
 
 @pytest.mark.slow

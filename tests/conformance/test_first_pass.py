@@ -205,13 +205,20 @@ def test_in_a_suite_a_known_failure_hides_no_test_and_a_class_declares_for_itsel
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("options", "expected"),
     [
         ("-k 'Excused and (start_3 or apply_2 or det_2)'", "PASSED XFAIL PASSED"),
-        ("-k 'AnotherMistake and (start_3 or apply_5 or det_2)'", "PASSED SKIPPED FAILED"),
-        ("-n 1 -k '(Clock or Skips) and (start_3 or det_2)'", "PASSED FAILED PASSED SKIPPED"),
+        pytest.param(
+            "-k 'AnotherMistake and (start_3 or apply_5 or det_2)'",
+            "PASSED SKIPPED FAILED",
+            marks=pytest.mark.exhaustive,
+        ),
+        pytest.param(
+            "-n 1 -k '(Clock or Skips) and (start_3 or det_2)'",
+            "PASSED FAILED PASSED SKIPPED",
+            marks=pytest.mark.exhaustive,
+        ),
     ],
 )
 def test_only_a_test_that_has_failed_hides_others(options, expected, tmp_path):
@@ -219,7 +226,6 @@ def test_only_a_test_that_has_failed_hides_others(options, expected, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
 def test_a_worker_reports_a_mistake_that_an_excused_one_would_hide(tmp_path):
     (tmp_path / "test_mine.py").write_text(SUITE + LEAP_DAY)
 

@@ -150,7 +150,7 @@ class TestApplicationOnSQLite(StateMachineTests):
     survives = Survives.KILL
     workload = machine_workload(Impure)
     # `TestApplication` or SQLite's own run has these, and APPLY-3 fills the disk here.
-    repeats = "apply_[1245]|crash_4|snap_[15]|read_[123]|share_|det_"
+    repeats = "apply_[1245]|crash_4|snap_[15]|read_[12]|share_|det_"
 
     @pytest.fixture
     def open_state_machine(self):

@@ -34,7 +34,7 @@ from dengine_sm.log.shared import SharedLog
 @pytest.mark.slow
 class TestTally(StateMachineTests):
     workload = WORKLOAD
-    repeats = "apply_[145]|snap_[12]"  # the machines of test_custom.py and the manual pass them
+    repeats = "apply_[145]|snap_2"  # the machines of test_custom.py and the manual pass them
 
     @pytest.fixture
     def open_state_machine(self):

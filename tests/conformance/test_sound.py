@@ -18,7 +18,7 @@ from dengine_sm.conformance._suite import StateMachineTests
 @pytest.mark.slow
 class TestJournal(StateMachineTests):
     survives = Survives.POWER_LOSS
-    repeats = "^(?!test_crash_3)"  # the plugins' engines pass the other checks
+    repeats = "^(?!test_crash_3|test_snap_4)"  # the plugins' engines pass the other checks
 
     @pytest.fixture
     def open_state_machine(self):

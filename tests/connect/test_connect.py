@@ -460,6 +460,23 @@ async def test_a_key_value_node_and_its_client_refuse_other_threads(data: Path) 
         assert await client.get(b"k") is None
 
 
+@pytest.mark.slow
+async def test_a_forked_child_and_its_parent_both_reach_their_server(data: Path) -> None:
+    def sell_around_a_fork() -> int:
+        with connect(Tickets, server.address) as tickets:
+            tickets.execute(Tickets.sell, 1)
+
+            forking = multiprocessing.get_context("fork")
+            child = forking.Process(target=tickets.execute, args=(Tickets.sell, 1))
+            child.start()
+            child.join()
+
+            return tickets.execute(Tickets.sell, 1)
+
+    async with node_in(data) as node, NodeServer(node) as server:
+        assert await asyncio.to_thread(sell_around_a_fork) == 3
+
+
 async def test_a_node_refuses_a_forked_child(data: Path) -> None:
     def work() -> None:
         with pytest.raises(RuntimeError, match="the node belongs"):

@@ -83,7 +83,8 @@ CALLERS = [f"{kind}:{way}" for kind in ("typed", "custom") for way in WAYS]
 
 @pytest.mark.parametrize("log", usually(LOGS, "nats"))
 @pytest.mark.parametrize(
-    "caller", usually([*CALLERS, "cli:status", "cli:history"], "typed:serve", "cli:status")
+    "caller",
+    usually([*CALLERS, "cli:status", "cli:history"], "typed:serve", "custom:call", "cli:status"),
 )
 def test_ctrl_c_ends_the_wait_for_a_log_that_never_answers(python, log, caller):
     with socket.create_server(("127.0.0.1", 0)) as silent:

@@ -195,8 +195,7 @@ def test_serve_gives_up_on_a_primary_worker_that_refuses_connections(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "backend",
-    ["sqlite", *(pytest.param(one, marks=pytest.mark.exhaustive) for one in ("lmdb", "rocksdb"))],
+    "backend", ["sqlite", "lmdb", pytest.param("rocksdb", marks=pytest.mark.exhaustive)]
 )
 def test_serve_names_the_cause_with_any_number_of_descriptors(tmp_path, backend):
     append(tmp_path, backend=backend)

@@ -38,6 +38,7 @@ class OwnHandler(BytesCounter):
         [f"{how} {to}" for how in ("async", "blocking") for to in ("server", "worker", "own")],
         "async server",
         "blocking worker",
+        "blocking own",
     ),
 )
 @pytest.mark.parametrize("machine", usually([Shop, OwnHandler], Shop))

@@ -15,8 +15,7 @@ from support.variants import short_checks, with_repeats
 PROGRAMS = Path(__file__).with_name("programs")
 NAMES = sorted(str(path.relative_to(PROGRAMS)) for path in PROGRAMS.glob("*/*.py"))
 COSTLY = {f"117e0d6/{name}.py" for name in ("backups", "commands_by_url", "monitoring", "moves")}
-COSTLY |= {"f783c63/backup_target.py"}  # the target of 0.4.0 runs the same kit
-COSTLY |= {f"637d940/{name}.py" for name in ("handover", "kit_earlier", "kit_upgrades")}
+COSTLY |= {"637d940/handover.py"}
 COSTLY |= {"5b34d7f/kit_examples.py"}
 COSTLY |= {f"ddf9d21/{name}.py" for name in ("answers", "kit_lines", "refusals")}
 COSTLY |= {f"68a0a07/{name}.py" for name in ("arrays", "kit_lines", "kit_verdict", "recipes")}

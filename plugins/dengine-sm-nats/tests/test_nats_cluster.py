@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 from dengine_sm_nats.cluster import cluster
+from dengine_sm_nats.servers import monitor
 from support.cli import cli
 
 from dengine_sm.errors import StorageError
@@ -88,6 +89,21 @@ def test_cluster_up_stores_a_machine_in_the_backend(tmp_path: Path, port: int) -
 
     assert json.loads(observed) == "hello"
     assert first["backend"] == second["backend"] == "Registers on sqlite"
+
+
+@pytest.mark.slow
+def test_cluster_up_without_nodes_waits_for_healthy_servers(tmp_path: Path, port: int) -> None:
+    up = [*PROGRAM, "cluster", "up", "--dir", str(tmp_path), "--port", str(port), "--json"]
+
+    with subprocess.Popen([*up, "--nodes", "0"], stdout=subprocess.PIPE) as cluster:
+        try:
+            *servers, last = [json.loads(cluster.stdout.readline()) for _ in range(4)]
+            health = [monitor(one["monitoring"], "/healthz").get("status") for one in servers]
+        finally:
+            cluster.terminate()
+
+    assert last["event"] == "ready"
+    assert health == ["ok"] * 3
 
 
 def test_cluster_up_changes_nothing_of_a_running_cluster(tmp_path: Path) -> None:

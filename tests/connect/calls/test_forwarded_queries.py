@@ -15,7 +15,6 @@ from releases.processes import Release
 from support.applications import IMPORTS
 from support.polling import until, until_async
 from support.site import site, source
-from support.variants import usually
 
 from dengine_sm import ClientError, CommandFailed, connect
 from dengine_sm._connect.calls.command_socket import CommandClient, send_batch
@@ -233,7 +232,7 @@ def test_a_query_outlasts_the_death_of_its_primary_worker(tmp_path, shared, over
         assert (answer.result(), sent) == ("7", 1)
 
 
-@pytest.mark.parametrize("commit", usually(["601bf51", "117e0d6"], "117e0d6"))
+@pytest.mark.parametrize("commit", ["601bf51", "117e0d6"])
 def test_the_primary_worker_of_a_release_takes_no_query_for_a_command(tmp_path, shared, commit):
     Release.from_history(tmp_path / "release", commit)
     with (

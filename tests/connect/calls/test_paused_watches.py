@@ -11,7 +11,6 @@ from support.logs import LOGS, LogServer
 from support.polling import until_async
 from support.ports import free_port
 from support.urls import url as url
-from support.variants import usually
 
 from dengine_sm import ClientError, CommitLogError, DEngineError, NodeConfig, connect, connect_async
 from dengine_sm._connect.calls import router
@@ -101,7 +100,7 @@ async def test_a_watch_outlasts_an_outage_of_the_log(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", usually([connect, connect_async], connect))
+@pytest.mark.parametrize("way", [connect, connect_async])
 async def test_a_watch_of_a_machine_outlasts_a_slow_and_then_failing_failover(
     opened, url, monkeypatch, way
 ):

@@ -142,7 +142,7 @@ def test_a_duplicate_from_during_the_build_leaves_the_service_alone(
 
 
 @pytest.mark.parametrize("has_queried", [False, True])
-@usually_on("directory sqlite")
+@usually_on("directory sqlite", "url file")
 def test_the_build_goes_on_when_the_service_stops(worker, service, gate, later, has_queried):
     new = worker(site(UNIQUE), host=None if has_queried else True)
     if has_queried:

@@ -161,7 +161,7 @@ def test_a_reader_leaves_jobs_and_deploys_to_the_service(programs):
     assert programs.start("service", VERSION_2, "host=True")(QUOTE) == 50
 
 
-@usually_on("directory")
+@usually_on("directory", "postgres")
 def test_the_next_start_of_a_service_with_only_timers_deploys(programs):
     service = programs.start("service", PERIODIC)
     assert service(QUOTES) == 0

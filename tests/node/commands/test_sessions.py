@@ -85,3 +85,12 @@ async def test_a_refusal_ends_the_waiting_only_if_nothing_is_in_doubt(tmp_path: 
         with pytest.raises(CommitLogError):
             await unsure.propose(Put(b"a", b"2"))
         assert await node.read(b"a") == b"1"
+
+
+@pytest.mark.usefixtures("virtual_time")
+async def test_the_outcome_stays_unknown_if_every_answer_is_lost() -> None:
+    async def propose(command: bytes) -> ApplyResult:
+        raise ProposalOutcomeUnknown("lost")
+
+    with pytest.raises(ProposalOutcomeUnknown, match="the outcome was not known within 30 s"):
+        await Session(1, propose).propose(Put(b"a", b"1"))
