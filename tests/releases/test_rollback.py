@@ -2,6 +2,7 @@
 
 import importlib
 import json
+import secrets
 
 import pytest
 from releases.processes import Release
@@ -57,7 +58,7 @@ def test_it_shares_a_log_with_a_new_node(old, postgres_dsn, tmp_path, monkeypatc
     monkeypatch.syspath_prepend(DATA)  # both nodes know the module and its task by one name
     cls = importlib.import_module("library").Library
     monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "new"))
-    with connect(cls, url := f"{postgres_dsn}?schema=library") as library:
+    with connect(cls, url := f"{postgres_dsn}?schema=library_{secrets.token_hex(4)}") as library:
         library.once("new").execute(cls.lend, 0)
         monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "old"))
 
