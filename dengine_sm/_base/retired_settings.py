@@ -55,6 +55,8 @@ def retired(**settings: Retired) -> Callable[[type[T]], type[T]]:
         members = {name: getattr(cls, name) for name in ("__module__", "__qualname__", "__doc__")}
         members |= {name: _OldValue(name, setting) for name, setting in settings.items()}
         members |= {"__init__": init, "_retired": known}
+        if line := vars(cls).get("__firstlineno__"):  # `inspect` needs it since Python 3.13.
+            members["__firstlineno__"] = line
         # The result is a subclass, because the slots of the class have no room for the old values.
         return cast("type[T]", type(cls.__name__, (cls,), members))
 
