@@ -202,6 +202,7 @@ USUAL = [
     (postgres, Frame, "purge"),
     (etcd, Album, "purge"),
     (etcd, "keys", "purge"),
+    (postgres, "keys", "lower"),
 ]
 STORES = etcd, postgres, nats_keeping, nats_account, nats_server
 

@@ -95,8 +95,8 @@ async def test_a_command_that_is_too_large_is_refused_alone(url):
             assert error.is_lasting and error.outcome_known and " takes " in str(error)
 
 
-@pytest.mark.exhaustive
-@both_kinds
+@pytest.mark.parametrize("log", usually(["postgres", "etcd", "nats"], "etcd"), indirect=True)
+@pytest.mark.parametrize("machine", usually(COMMANDS, Counter))
 async def test_a_close_does_not_wait_for_silent_servers(log, url, machine, monkeypatch):
     monkeypatch.setattr("dengine_sm.node._core._FINISH_S", NEVER_S)
     try:

@@ -11,6 +11,7 @@ from support.logs import LOGS, LogServer
 from support.polling import until_async
 from support.ports import free_port
 from support.urls import url as url
+from support.variants import usually
 
 from dengine_sm import ClientError, CommitLogError, DEngineError, NodeConfig, connect, connect_async
 from dengine_sm._connect.calls import router
@@ -73,10 +74,13 @@ async def test_a_watch_outlasts_a_stopped_service_until_it_is_closed(opened, tmp
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("log", LOGS)
+@pytest.mark.parametrize("log", usually(LOGS, "etcd", "nats"))
 @pytest.mark.parametrize(
-    ("machine", "add", "read"), [(Declared, b"add 1", b"total"), (Shop, Shop.add, Shop.read)]
+    ("machine", "add", "read"),
+    [
+        pytest.param(Declared, b"add 1", b"total", marks=pytest.mark.exhaustive),
+        (Shop, Shop.add, Shop.read),
+    ],
 )
 async def test_a_watch_outlasts_an_outage_of_the_log(
     opened, tmp_path, paused, log, machine, add, read

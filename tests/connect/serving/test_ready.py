@@ -15,7 +15,7 @@ from support.logs import LOGS, LogServer
 from support.polling import until
 from support.sums import Hundreds, Sum
 from support.urls import url as url
-from support.variants import spread
+from support.variants import spread, usually
 
 from dengine_sm import ClientError, connect, connect_async
 from dengine_sm.config import BackupSection
@@ -117,9 +117,8 @@ def test_beside_a_primary_worker_of_0_6_0(tmp_path, tmp_path_factory, monkeypatc
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("log", LOGS)
-@pytest.mark.parametrize("machine", [Sum, Inventory])
+@pytest.mark.parametrize("log", usually(LOGS, "etcd"))
+@pytest.mark.parametrize("machine", usually([Sum, Inventory], Inventory))
 def test_no_worker_is_ready_in_an_outage_of_the_log(machine, log, tmp_path, monkeypatch):
     def verdicts():
         with suppress(ClientError):  # until the node has noticed the outage

@@ -65,7 +65,8 @@ def wait_for_job_of(programs, name):  # noqa: F811
         pytest.param("directory", "", id="directory", marks=pytest.mark.exhaustive),
         pytest.param("directory", "backup=BACKUP", id="auto_restore"),
         pytest.param("postgres", "", id="postgres"),
-        *[pytest.param(log, "", id=log, marks=pytest.mark.exhaustive) for log in ("etcd", "nats")],
+        pytest.param("etcd", "", id="etcd"),
+        pytest.param("nats", "", id="nats", marks=pytest.mark.exhaustive),
     ],
     indirect=["programs"],
 )

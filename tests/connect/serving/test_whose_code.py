@@ -200,7 +200,7 @@ def test_a_rolling_upgrade_from_0_4_0(programs, tmp_path_factory):
     assert notebook(QUOTES) == 5
 
 
-@usually_on("directory")
+@usually_on("directory", "postgres")
 def test_a_worker_that_only_runs_jobs_is_the_service(programs):
     def enqueue(source, delay_s):
         script = programs.start("enqueue", source)
