@@ -98,6 +98,30 @@ def test_the_base_of_the_broken_engines_is_sound(trial_of):
     assert trial.findings == {}
 
 
+def test_space_that_is_freed_late_by_chance_is_not_blamed_on_a_reader(trial_of):
+    delays = iter([False, True] * 4)  # Every second state is the one with a reader.
+
+    class SometimesCompactsLate(engines.DictEngine):
+        is_late = None
+
+        def __init__(self, directory):
+            super().__init__(directory)
+            self.garbage = directory / "garbage"
+
+        def write(self, rows):
+            if self.is_late is None and b"a" in rows:
+                self.is_late = next(delays, False)
+                self.garbage.write_bytes(b"x" * (2 << 20) if self.is_late else b"")
+            super().write(rows)
+
+    trial = trial_of(SometimesCompactsLate)
+
+    PARTS["idle_readers"][1](trial)
+
+    assert trial.findings == {}
+    assert list(delays) == []
+
+
 @pytest.mark.slow
 def test_the_base_of_the_layered_engines_is_sound(trial_of):
     trial = trial_of(layered.Layers)

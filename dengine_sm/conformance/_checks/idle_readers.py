@@ -5,13 +5,29 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import NamedTuple, TypeVar
 
-from dengine_sm.conformance._subject.case import Case
+from dengine_sm.conformance._subject.case import Case, Chunks
 from dengine_sm.conformance._subject.example_commands import at_once
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.storage._store import directory_bytes
+
+Write = TypeVar("Write")
+
+_ROUNDS = 5
+"""How many comparisons in a row have to show the growth.
+
+If an engine frees space in the background, its peak size varies severalfold between equal runs.
+"""
+
+
+class _Peak(NamedTuple):
+    """The largest size that the files have reached during a number of writes."""
+
+    size_bytes: int
+    writes: int
 
 
 def files_stay_small(trial: Trial) -> None:
@@ -19,50 +35,76 @@ def files_stay_small(trial: Trial) -> None:
 
     The same writes are made with and without such a thread.
     """
-
-    def open_engine(directory: Path) -> Any:
-        engine = case.open_engine(directory).engine
-
-        def read() -> None:
-            with closing(engine.view()) as view:
-                next(iter(view.scan(b"", None)))
-            engine.get(b"a")
-
-        return engine.write, read
-
-    def open_machine(directory: Path) -> Any:
-        driver = case.open(directory)
-        return driver.apply, lambda: (case.snapshot(driver), driver.state())
-
     if trial.has_engine:
-        with trial.case() as case:
-            rows = [dict.fromkeys([b"a", b"b"], trial.rng.randbytes(64 << 10)) for _ in range(2)]
-            _compare(case, open_engine, rows * 64)
+        rows = [dict.fromkeys([b"a", b"b"], trial.rng.randbytes(64 << 10)) for _ in range(2)]
+        _compare(trial, (), partial(_peak_of_engine, rows * 64))
     elif trial.subject.is_durable:
         # SQLite's write-ahead log has up to 1,000 pages anyway, and a chunk adds at least one.
         count = trial.if_fast(trial.effort(2600, 5000, 50_000))
-        with trial.case(at_once(*zip(trial.rng.choices(trial.commands, k=count)))) as case:
-            _compare(case, open_machine, case.chunks)
+        chunks = at_once(*zip(trial.rng.choices(trial.commands, k=count)))
+        _compare(trial, chunks, _peak_of_machine)
 
 
-def _compare(case: Case, open_state: Callable[[Path], Any], writes: Sequence[Any]) -> None:
-    """Make the writes with and without an idle reader, and compare the peak sizes of the files.
+def _compare(trial: Trial, chunks: Chunks, measure: Callable[[Case, bool], _Peak]) -> None:
+    """Compare the peak sizes of the files; `measure` is told whether to add an idle reader."""
+    for number in range(1, _ROUNDS + 1):
+        has_grown = False
 
-    `open_state` opens a directory, and returns a function that writes and a function that reads.
-    """
-    peaks = []
-    for has_reader in (False, True):
-        write, read = open_state(directory := case.trial.directory())
-        sizes, step = [], len(writes) // 32
-        with ThreadPoolExecutor(1) as reader:
-            for number, one in enumerate(writes, 1):
-                write(one)
-                if has_reader and number == step:
-                    reader.submit(read).result()
-                if number % step == 0:
-                    sizes.append(directory_bytes(directory))
-        peaks.append(max(sizes))
-    if peaks[1] > peaks[0] * 3 // 2 + (1 << 20):
-        case.history = ["a thread reads, and then stays idle", f"{len(writes)} writes follow"]
-        expected = f"about {peaks[0]} bytes, as without the reader"
-        case.add("size of the files beside an idle reader", expected, f"{peaks[1]} bytes")
+        # Each round has its own case, which closes its two states and reports any exception.
+        with trial.case(chunks) as case:
+            alone = measure(case, False).size_bytes
+            beside_reader, writes = measure(case, True)
+            has_grown = beside_reader > alone * 3 // 2 + (1 << 20)
+
+            if has_grown and number == _ROUNDS:
+                case.history = ["a thread reads, and then stays idle", f"{writes} writes follow"]
+                expected = f"about {alone} bytes, as without the reader"
+                observed = f"{beside_reader} bytes"
+                case.add("size of the files beside an idle reader", expected, observed)
+
+        if not has_grown:
+            return
+
+
+def _peak_of_engine(writes: Sequence[dict[bytes, bytes]], case: Case, has_reader: bool) -> _Peak:
+    directory = case.trial.directory()
+    engine = case.open_engine(directory).engine
+
+    def read() -> None:
+        with closing(engine.view()) as view:
+            next(iter(view.scan(b"", None)))
+        engine.get(b"a")
+
+    return _peak(directory, writes, engine.write, read if has_reader else None)
+
+
+def _peak_of_machine(case: Case, has_reader: bool) -> _Peak:
+    directory = case.trial.directory()
+    driver = case.open(directory)
+
+    def read() -> None:
+        case.snapshot(driver)
+        driver.state()
+
+    return _peak(directory, case.chunks, driver.apply, read if has_reader else None)
+
+
+def _peak(
+    directory: Path,
+    writes: Sequence[Write],
+    write: Callable[[Write], object],
+    read: Callable[[], None] | None,
+) -> _Peak:
+    """Make the writes. After the first few, another thread calls `read`, and stays idle."""
+    step = len(writes) // 32
+    sizes = []
+
+    with ThreadPoolExecutor(1) as reader:
+        for number, one in enumerate(writes, 1):
+            write(one)
+            if read and number == step:
+                reader.submit(read).result()
+            if number % step == 0:
+                sizes.append(directory_bytes(directory))
+
+    return _Peak(max(sizes), len(writes))
