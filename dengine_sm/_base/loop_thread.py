@@ -17,6 +17,7 @@ from dengine_sm._base.loop_guard import running_loop, settle
 from dengine_sm._base.selector import new_selector
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm._base.threads import Worker, start_in_empty_context
+from dengine_sm._base.unfrozen_time import unfrozen_s
 from dengine_sm.errors import ClientError
 
 T = TypeVar("T")
@@ -89,6 +90,10 @@ class _EventLoop(_BaseLoop):
     def __init__(self) -> None:
         super().__init__(skips_polls=True)
         self.user_loop: _UserLoop | None = None
+
+    def time(self) -> float:
+        """Return the time for the loop's timers, which would never expire on a frozen clock."""
+        return unfrozen_s()
 
     def close(self) -> None:
         super().close()

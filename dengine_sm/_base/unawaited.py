@@ -14,6 +14,8 @@ from functools import partial, update_wrapper
 from types import MethodType
 from typing import Any, NamedTuple, TypeVar, cast
 
+from dengine_sm._base.unfrozen_time import unfrozen_s
+
 F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 _BEGIN_S, _POLL_S = 0.5, 0.002
@@ -72,9 +74,9 @@ class TaskCalls:
         collector, which reveals the forgotten coroutines that only a reference cycle keeps alive. A
         coroutine that survives is still in use, for example by an event loop that will run it.
         """
-        end_s = time.monotonic() + _BEGIN_S
+        end_s = unfrozen_s() + _BEGIN_S
         while self._has_waiting_command():
-            if time.monotonic() > end_s:
+            if unfrozen_s() > end_s:
                 gc.collect()
                 return
             time.sleep(_POLL_S)

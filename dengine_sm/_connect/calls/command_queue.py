@@ -21,7 +21,6 @@ import time
 from collections.abc import Coroutine, Iterable
 from contextlib import suppress
 from contextvars import Context
-from inspect import isbuiltin
 from itertools import count, islice, takewhile
 from typing import Any, cast
 
@@ -270,8 +269,7 @@ class CommandQueue:
         the queue already has a full batch.
         """
         with self._lock:
-            # On a clock that a test has replaced, as freezegun does, the timer may never expire.
-            if len(self._waiting) >= MAX_BATCH_COMMANDS or not isbuiltin(time.monotonic):
+            if len(self._waiting) >= MAX_BATCH_COMMANDS:
                 return
             self._arrived, self._expected = self._loop.create_future(), len(self._waiting) + count
             self._is_asleep = True

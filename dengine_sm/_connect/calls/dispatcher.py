@@ -10,6 +10,7 @@ from typing import Any, Protocol
 
 from dengine_sm._base.loop_thread import LoopThread, limit_of, too_late
 from dengine_sm._base.overload.gate import Gate
+from dengine_sm._base.unfrozen_time import unfrozen_s
 from dengine_sm._base.waiters import Deadlines
 from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.command_socket import SocketPool
@@ -194,13 +195,13 @@ class Dispatcher(LoopThread):
         Those calls may be waiting for the node that `successor` starts. The wait is limited, and
         ends early if that start fails.
         """
-        end_s, worker = time.monotonic() + self._limit_s, successor.worker
+        end_s, worker = unfrozen_s() + self._limit_s, successor.worker
         while self.awaited or self.router.has_calls or self._has_direct_calls():
-            is_over = time.monotonic() > end_s or not successor.is_alive()
+            is_over = unfrozen_s() > end_s or not successor.is_alive()
             if is_over or worker is None or worker.own.failure:
                 return
             if worker.node or worker.own.primary:
-                end_s = min(end_s, time.monotonic() + _REACH_S)
+                end_s = min(end_s, unfrozen_s() + _REACH_S)
             time.sleep(_POLL_S)
 
     def close(self) -> None:
@@ -225,8 +226,8 @@ class Dispatcher(LoopThread):
         return _INTERRUPTED_S if worker.is_start_interrupted else None
 
     def _finish_direct_calls(self) -> None:
-        end_s = time.monotonic() + FINISH_S
-        while self._has_direct_calls() and time.monotonic() < end_s:
+        end_s = unfrozen_s() + FINISH_S
+        while self._has_direct_calls() and unfrozen_s() < end_s:
             time.sleep(_POLL_S)
 
     def _has_direct_calls(self) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context
@@ -11,6 +10,7 @@ from typing import Any
 
 from dengine_sm._base.loop_guard import running_loop
 from dengine_sm._base.loop_thread import SHARED_LOOP, loop_for_user
+from dengine_sm._base.unfrozen_time import unfrozen_s
 
 _CLEANUP_S, _POLL_S = 2.0, 0.005
 
@@ -84,8 +84,8 @@ class TaskLoop:
         """Let cancelled tasks end on a shared loop, before the program closes their clients."""
         if self._shared is None:
             return
-        end_s = time.monotonic() + _CLEANUP_S
+        end_s = unfrozen_s() + _CLEANUP_S
         while self._shared.is_running() and self._running:
-            if time.monotonic() > end_s:
+            if unfrozen_s() > end_s:
                 return
             await asyncio.sleep(_POLL_S)

@@ -193,7 +193,7 @@ class Committer:
         Without this wait, busy callers form two groups that wait for each other.
         """
         expected, began_s = len(self._requests) + count, self._began_s
-        # On a clock that a test has replaced, as freezegun does, the timer may never expire.
+        # A `Node` runs in the user's event loop, where no timer expires under freezegun.
         if count and 1 < expected < MAX_BATCH_COMMANDS and isbuiltin(time.monotonic):
             self._expected, self._wake = expected, self._loop.create_future()
             timer = self._loop.call_later(_GATHER_S, self._wake_up)

@@ -177,6 +177,57 @@ def test_a_machine_connects_and_runs_its_timers_and_tasks(tmp_path):
         assert diary.query(Diary.stored, day) == EXPECTED
 
 
+class Errand(NamedTuple):
+    has_begun: threading.Event
+    may_end: threading.Event
+
+
+ERRANDS = []
+
+
+@task(shutdown_grace=dt.timedelta(seconds=0.05))
+def run_errand() -> None:
+    errand = ERRANDS[-1]
+    errand.has_begun.set()
+    errand.may_end.wait()
+
+
+class Errands(Machine, strict=True):
+    @command
+    def begin(self) -> None:
+        after_commit(run_errand)
+
+    @command
+    def begin_soon(self) -> None:
+        self.call_later(dt.timedelta(seconds=0.2), Errands.begin)
+
+
+@pytest.fixture
+def errand():
+    ERRANDS.append(Errand(threading.Event(), threading.Event()))
+    yield ERRANDS[-1]
+    ERRANDS[-1].may_end.set()
+
+
+@freeze_time(MOMENT)
+def test_the_grace_of_a_running_task_ends(tmp_path, errand):
+    with connect(Errands, tmp_path).serve() as errands:
+        errands.execute(Errands.begin)
+        assert errand.has_begun.wait(60)
+
+    errand.has_begun.clear()
+    with connect(Errands, tmp_path).serve():
+        assert errand.has_begun.wait(60)
+
+
+def test_a_timer_that_was_set_on_a_frozen_clock_runs_after_the_thaw(tmp_path, errand):
+    with connect(Errands, tmp_path).serve() as errands:
+        with freeze_time(MOMENT):
+            errands.execute(Errands.begin_soon)
+
+        assert errand.has_begun.wait(60)
+
+
 IMPORTED_WHILE_FROZEN = """
 import sys
 from freezegun import freeze_time

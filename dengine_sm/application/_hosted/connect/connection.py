@@ -25,6 +25,7 @@ from typing import (
 from dengine_sm._base.overload.shed import LIMIT, is_spared
 from dengine_sm._base.threads import in_daemon
 from dengine_sm._base.unawaited import watched_call, watched_command
+from dengine_sm._base.unfrozen_time import unfrozen_s
 from dengine_sm._connect.base_connection import AsyncBase, BaseConnection, BlockingBase
 from dengine_sm._connect.declared_service import AsyncServing
 from dengine_sm._connect.opener import Opener
@@ -148,8 +149,8 @@ class _Base(BaseConnection, Generic[M]):
 
     def _deploy_pauses(self) -> Iterator[float]:
         """Yield the pause before each retry of a query that waits for a deploy."""
-        end_s = time.monotonic() + self._timeout_s - _DEPLOY_PAUSE_S
-        while time.monotonic() < end_s and not self._opener.is_readonly:
+        end_s = unfrozen_s() + self._timeout_s - _DEPLOY_PAUSE_S
+        while unfrozen_s() < end_s and not self._opener.is_readonly:
             yield _DEPLOY_PAUSE_S
 
     def _result(self, call: Operation[Any, Any, R], result: ApplyResult) -> R:

@@ -36,6 +36,7 @@ from dengine_sm._base.loop_thread import too_late
 from dengine_sm._base.nested_queries import NESTED, BlockedError, Nested, holding
 from dengine_sm._base.signals import raise_interruption
 from dengine_sm._base.threads import QueryThreads
+from dengine_sm._base.unfrozen_time import unfrozen_s
 from dengine_sm._connect.calls.unreachable_log import add_cause
 from dengine_sm._connect.election.worker import WorkerState
 from dengine_sm._connect.target import Directory
@@ -454,9 +455,9 @@ class LocalReader:
             return bytes
 
     def _poll(self, read: Callable[[], bytes], seen: bytes) -> None:
-        end_s = time.monotonic() + _RETRY_S
+        end_s = unfrozen_s() + _RETRY_S
         with suppress(OSError):
-            while not self.is_closed and time.monotonic() < end_s:
+            while not self.is_closed and unfrozen_s() < end_s:
                 time.sleep(_POLL_S)
                 if read() != seen:
                     break

@@ -1,0 +1,14 @@
+"""A monotonic clock for the library's own waits, which have to end also if a test stops time."""
+
+import time
+from inspect import isbuiltin
+
+
+def unfrozen_s() -> float:
+    """Return the real `time.monotonic()`, even while a tool such as freezegun replaces it."""
+    monotonic = time.monotonic
+    if isbuiltin(monotonic):
+        return float(monotonic())
+
+    # `time.monotonic` reads the first of these clocks on macOS, and the second elsewhere.
+    return time.clock_gettime(getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC))
