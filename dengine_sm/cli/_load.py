@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 import os
 import re
 from collections.abc import Iterator
@@ -108,8 +109,8 @@ def load(
     role `write:dengine-sm/load/`.
 
     Invalid lines are reported and skipped, with exit code 1. They include a put without a value, a
-    line in another encoding, and a line whose key and value exceed the node's `max_request_bytes`
-    or 18 MiB. A line of any length is read in bounded memory.
+    line in another encoding, a line whose key and value exceed the node's `max_request_bytes`, and
+    a put of over 18 MiB. These limits also bound the memory for a line of any length.
 
     A CSV file, a malformed or larger array, and the dump of an application are refused with exit
     code 2. Copy an application with `backup` and `restore`.
@@ -148,6 +149,18 @@ def _bookmark_of(file: LoadFile) -> bytes:
     return _BOOKMARK + digest.encode() + (b"" if file.items is None else b"/items")
 
 
+async def _max_request_bytes(client: Client) -> float:
+    """Return the node's limit, or infinity if it does not tell, as up to release 0.10.0."""
+    from dengine_sm.api.node_pb2 import StatusRequest, StatusResponse
+    from dengine_sm.client._client import call_service
+
+    try:
+        status = await call_service(client, StatusRequest(), StatusResponse, writes=False)
+    except ClientError:  # The node may still take writes. Otherwise the next batch reports why.
+        return math.inf
+    return status.max_request_bytes or math.inf
+
+
 @attrs.define
 class _Load:
     """Sends a file's lines in batches. Each batch also stores how far the file is loaded."""
@@ -180,9 +193,13 @@ class _Load:
 
     async def run(self, client: Client, until_line: int | None, batch_lines: int) -> None:
         size_bytes, number = 0, self.lines
+        max_request_bytes = 0.0
+
         for number, text in self.file.read(self.lines, until_line):
+            if not (isinstance(text, bytes) or max_request_bytes):  # Only a long line needs it.
+                max_request_bytes = await _max_request_bytes(client)
             try:
-                command = command_of(text)
+                command = command_of(text, max_request_bytes)
             except (ValueError, ConfigError, RecursionError) as exc:
                 self._refuse(number, str(exc))
                 continue

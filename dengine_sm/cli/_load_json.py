@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
+from decimal import MAX_EMAX, MIN_EMIN, Context, Decimal
 
 WINDOW = 1 << 20
 """The length of the longest value that is parsed at once, in characters."""
@@ -21,6 +22,14 @@ _STRING_PART = re.compile(
     r'(?:[^"\\\n]{1,256}|\\u[dD][89abAB]\w\w\\u[dD][c-fC-F]\w\w|\\u\w{4}|\\.){1,1024}'
 )
 """Matches far less than a window, so it never splits an escape or a surrogate pair."""
+_NUMBER_START = re.compile(r"-?(?:[1-9]|0(?![0-9]))")
+_DIGITS = re.compile(r"[0-9]{1,8192}")
+_ROUNDING = Context(prec=800, Emin=MIN_EMIN, Emax=MAX_EMAX, traps=[])
+"""Keeps as many digits of a number as any float has."""
+_SIMPLE_ITEMS = re.compile(
+    r'(?: ?(?:-?(?:0|[1-9][0-9]{0,99})(?:\.[0-9]+)?|"[\w ]*"|null|true|false|{}|\[]),){1,256}'
+)
+"""Matches short items of an array, which would take many times longer to skip one by one."""
 
 
 class MalformedError(ValueError):
@@ -70,7 +79,7 @@ class JsonReader:
         self._fill()
         try:
             value, end = _DECODER.raw_decode(self._text, self._index)
-        except json.JSONDecodeError:
+        except ValueError:  # also for the many digits before the point of a number that is cut off
             return UNREAD
         if end - self._index > WINDOW:
             return UNREAD
@@ -94,6 +103,28 @@ class JsonReader:
         if not self._text.startswith('"', self._index):
             raise MalformedError("Unterminated string starting at", start)
         self._index += 1
+
+    def long_number(self) -> float:
+        """Read the next value, which has to be a number with a fraction or an exponent."""
+        start = self.offset
+        if not _NUMBER_START.match(self._text, self._index):
+            raise MalformedError("Expecting value", start)
+
+        is_negative = bool(self._take("-"))
+        number = self._append_digits(Decimal(0))
+        point = self.offset
+
+        if self._take("."):
+            number = self._append_digits(number)
+            number = _ROUNDING.scaleb(number, point + 1 - self.offset)
+        if self._take("eE"):
+            sign = -1 if self._take("+-") == "-" else 1
+            exponent = int(min(self._append_digits(Decimal(0)), Decimal(MAX_EMAX)))
+            number = _ROUNDING.scaleb(number, sign * exponent)
+
+        if self.offset == point:  # `json.loads` refuses such an integer too
+            raise MalformedError("Too many digits in an integer", start)
+        return -float(number) if is_negative else float(number)
 
     def items(self, brackets: str = "[]") -> Iterator[None]:
         """Stop before each item of an array, which the caller has to read or skip."""
@@ -123,11 +154,39 @@ class JsonReader:
         if first == '"':
             for _ in self.string_parts():
                 pass
-        elif first in ("[", "{"):
-            for _member in self.items() if first == "[" else self.names():
+        elif first == "[":
+            for _item in self.items():
+                if found := _SIMPLE_ITEMS.match(self._text, self._index):
+                    self._index = found.end()
+                self.skip_value()
+        elif first == "{":
+            for _name in self.names():
                 self.skip_value()
         else:
-            raise MalformedError("Expecting value", self.offset)
+            self.long_number()
+
+    def _append_digits(self, number: Decimal) -> Decimal:
+        """Read at least one digit, and return the number with these digits at its end."""
+        start = self.offset
+        self._fill()
+
+        while found := _DIGITS.match(self._text, self._index):
+            number = _ROUNDING.add(_ROUNDING.scaleb(number, len(found[0])), Decimal(found[0]))
+            self._index = found.end()
+            self._fill()
+
+        if self.offset == start:
+            raise MalformedError("Expecting a digit", start)
+        return number
+
+    def _take(self, chars: str) -> str:
+        """Read the next character if it is one of `chars`; otherwise return an empty string."""
+        char = self._text[self._index : self._index + 1]
+        if char not in chars:
+            return ""
+
+        self._index += len(char)
+        return char
 
     def _whole_escapes(self) -> str:
         """Return the next text of a string, cut outside any escape. It is empty at the end."""

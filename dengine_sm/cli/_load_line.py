@@ -1,6 +1,6 @@
 """Converts a line of `load` to its command.
 
-A long line is read field by field, and refused at the first field that no put or delete can have.
+A long line is read field by field, and refused at the first name that no put or delete can have.
 Its length alone says nothing, because white space and escapes do not reach the request.
 """
 
@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import base64
 import codecs
+import io
 import json
 import re
 from collections.abc import Iterator
 from itertools import chain
-from typing import Literal
+from tempfile import SpooledTemporaryFile
+from typing import IO, Literal
 
 import attrs
 
@@ -23,11 +25,15 @@ from dengine_sm.cli._load_json import UNREAD, JsonReader, MalformedError
 from dengine_sm.kv import Delete, Put, encode_command
 
 _MAX_COMMAND_BYTES = 18 << 20
-"""The size limit of one line's command. A larger command does not fit into a request."""
+"""The size limit of a put. A delete has only the node's limit for requests."""
 _MAX_STRING_BYTES = _MAX_COMMAND_BYTES * 4 // 3
-"""The size of the largest command as base64."""
+"""The size of the largest put as base64."""
 _ANY_SPACE = re.compile(r"\s*")
 """The white space that may surround a line, which is more than JSON allows within it."""
+_MAX_WORD = 2048
+"""No valid string other than a key or a value is this long, once its padding is shortened."""
+_LONG_SPACE = re.compile(r"(\s{256})\s+")
+"""Matches padding that can be shortened without making a word valid or invalid."""
 _ONE_PER_LINE = (
     "Write one put or delete on each line; jq -c '.items[]' does that for {\"items\": [...]}"
 )
@@ -45,25 +51,39 @@ class _Line:
     """The time of the operation. It is accepted but ignored, since the log has its own times."""
 
 
-@attrs.frozen
+@attrs.define
 class _String:
     """The key or the value of a long line."""
 
-    data: bytearray
-    """The string in UTF-8, which is incomplete if it exceeds `_MAX_STRING_BYTES`."""
-    size_bytes: int
+    buffer: IO[bytes]
+    """The string in UTF-8, which is incomplete if it exceeds `max_bytes`."""
+    max_bytes: float
+    size_bytes: int = 0
+
+    def read(self, reader: JsonReader) -> None:
+        self.buffer.seek(0)  # If a name is repeated, its last value counts.
+        self.size_bytes = 0
+
+        for part in reader.string_parts():
+            encoded = part.encode(errors="surrogatepass")
+            self.size_bytes += len(encoded)
+            if self.size_bytes <= self.max_bytes:
+                self.buffer.write(encoded)
 
     def text(self) -> str:
-        return self.data.decode(errors="surrogatepass")
+        self.buffer.seek(0)
+        return self.buffer.read(self.size_bytes).decode(errors="surrogatepass")
 
 
-def command_of(text: LineText) -> bytes:
+def command_of(text: LineText, max_request_bytes: float = 0) -> bytes:
     """Return the encoded command of a line, or empty bytes for a blank line.
+
+    A delete may be larger than any put if the node's `max_request_bytes` allows that.
 
     Raises:
         ValueError, ConfigError, RecursionError: the line is not a valid put or delete.
     """
-    line = _parse(text) if isinstance(text, bytes) else _parse_long(text)
+    line = _parse(text) if isinstance(text, bytes) else _parse_long(text, max_request_bytes)
     if line is None:
         return b""
 
@@ -95,10 +115,10 @@ def _parse(text: bytes) -> _Line | None:
         raise ValueError(f"expected a JSON object: {exc.msg}, column {exc.colno}") from None
 
 
-def _parse_long(pieces: Iterator[bytes]) -> _Line | None:
+def _parse_long(pieces: Iterator[bytes], max_request_bytes: float) -> _Line | None:
     reader = JsonReader(_decoded(pieces))
     try:
-        return _read_line(reader) if reader.peek(_ANY_SPACE) else None
+        return _read_line(reader, max_request_bytes) if reader.peek(_ANY_SPACE) else None
     except (ValueError, RecursionError) as exc:
         for _ in pieces:  # if the file is damaged within the line, the line must not count as done
             pass
@@ -108,50 +128,60 @@ def _parse_long(pieces: Iterator[bytes]) -> _Line | None:
         raise ValueError(f"{problem}. {_ONE_PER_LINE}") from None
 
 
-def _read_line(reader: JsonReader) -> _Line:
-    fields = {name: _read_field(reader, name) for name in reader.names()}
-    reader.expect_end(_ANY_SPACE)
+def _read_line(reader: JsonReader, max_request_bytes: float) -> _Line:
+    # A key that is too long for a put waits in a file, since `op` may come after it.
+    with SpooledTemporaryFile(_MAX_STRING_BYTES) as key_buffer:
+        key = _String(key_buffer, max(_MAX_STRING_BYTES, max_request_bytes * 4 / 3))
+        value = _String(io.BytesIO(), _MAX_STRING_BYTES)
+        line = _read_fields(reader, {"key": key, "value": value})
 
-    # `structure` does not get the long strings, because its error message would copy them often.
-    strings = {name: value for name, value in fields.items() if isinstance(value, _String)}
-    line = structure(_Line, fields | dict.fromkeys(strings, ""), where="")
-    key = strings["key"]
-    value = strings.get("value") if line.op == "put" else None
+        has_value = line.op == "put" and line.value is not None
+        size_bytes = key.size_bytes + (value.size_bytes if has_value else 0)
+        max_bytes: float = _MAX_STRING_BYTES
+        if line.op == "delete":
+            max_bytes = key.max_bytes if line.key_base64 else max(max_bytes, max_request_bytes)
+        if size_bytes > max_bytes:
+            raise _too_large(size_bytes)
 
-    size_bytes = key.size_bytes + (value.size_bytes if value else 0)
-    if size_bytes > _MAX_STRING_BYTES:
-        raise _too_large(size_bytes)
-    return attrs.evolve(line, key=key.text(), value=value.text() if value else None)
+        return attrs.evolve(line, key=key.text(), value=value.text() if has_value else None)
 
 
-def _read_field(reader: JsonReader, name: str) -> object:
+def _read_fields(reader: JsonReader, strings: dict[str, _String]) -> _Line:
+    """Read and check a line. Its key and value go into `strings`, and are empty in the result."""
     accepted = attrs.fields_dict(_Line)
-    if name not in accepted:
-        problem = f"unknown name {name[:80]!r}; accepted: {', '.join(accepted)}"
-        raise ValueError(f"{problem}. {_ONE_PER_LINE}")
-    if name in ("key", "value") and reader.peek() == '"':
-        return _read_string(reader)
+    fields: dict[str, object] = {}
+
+    for name in reader.names():
+        if name not in accepted:
+            problem = f"unknown name {name[:80]!r}; accepted: {', '.join(accepted)}"
+            raise ValueError(f"{problem}. {_ONE_PER_LINE}")
+
+        if name in strings and reader.peek() == '"':
+            strings[name].read(reader)
+            fields[name] = ""  # An error message of `structure` would copy a long string often.
+        else:
+            fields[name] = _read_shortened(reader)
+
+    reader.expect_end(_ANY_SPACE)
+    return structure(_Line, fields, where="")
+
+
+def _read_shortened(reader: JsonReader) -> object:
+    """Read a value, and return a short one that has the same meaning or is invalid as well."""
+    first = reader.peek()
+    if first in ("[", "{"):
+        reader.skip_value()
+        return ["..."] if first == "[" else {"...": "..."}
+
+    if first == '"':
+        word = ""
+        for part in reader.string_parts():
+            if len(word) < _MAX_WORD:
+                word = _LONG_SPACE.sub(r"\1", word + part)
+        return word
 
     value = reader.small_value()
-    if value is UNREAD:
-        advice = "Only a key or a value that is written as a string may exceed 1 MiB"
-        raise ValueError(f"{name}: malformed or too large, column {reader.offset + 1}. {advice}")
-    # No field takes an array or an object, so the error message needs only a hint of it.
-    if isinstance(value, list):
-        return ["..."]
-    return {"...": "..."} if isinstance(value, dict) else value
-
-
-def _read_string(reader: JsonReader) -> _String:
-    data = bytearray()
-    size_bytes = 0
-
-    for part in reader.string_parts():
-        encoded = part.encode(errors="surrogatepass")
-        size_bytes += len(encoded)
-        if size_bytes <= _MAX_STRING_BYTES:
-            data += encoded
-    return _String(data, size_bytes)
+    return reader.long_number() if value is UNREAD else value
 
 
 def _decoded(pieces: Iterator[bytes]) -> Iterator[str]:

@@ -117,7 +117,9 @@ class NodeServer:
         self._traffic = Traffic()
         self._monitoring = Monitoring(node, self._traffic)
         self._commands, self._feed, self._space = Commands(node), Feed(node), Space(node)
-        self._calls = Calls(node, self._commands, self._feed, self._space, max_answer_bytes)
+        self._calls = Calls(
+            node, self._commands, self._feed, self._space, max_request_bytes, max_answer_bytes
+        )
         self._unary: dict[str, rpc.Handler] = {}
         self._streaming: dict[str, rpc.StreamHandler] = {}
         self._server: rpc.Server | None = None

@@ -299,6 +299,20 @@ def test_defrag_reports_the_sizes(node: RunningNode) -> None:
 
 
 @pytest.mark.slow
+def test_only_the_node_limits_the_key_of_a_delete(node: RunningNode, tmp_path: Path) -> None:
+    file = tmp_path / "delete.ndjson"
+    file.write_text(json.dumps({"key": "k" * (25 << 20), "op": "delete"}))
+    config = tmp_path / "node.toml"
+    config.write_text('[server]\nmax_request_bytes = "26MiB"')
+
+    with running(tmp_path / "data", "--config", str(config)) as generous:
+        events = generous.events("load", file, "--json")
+
+    assert events[-1] == {"event": "done", "lines": 1, "sent": 1, "refused": 0}
+    assert f"{25 << 20} bytes do not fit into a request" in node.call("load", file).stderr
+
+
+@pytest.mark.slow
 def test_a_load_goes_on_at_another_address(tmp_path: Path) -> None:
     with running(tmp_path / "data") as first:
         first.call("load", HISTORY, "--until-line", "700")

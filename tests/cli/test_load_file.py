@@ -29,8 +29,15 @@ def outcomes(file, done=0, until=None):
     return found
 
 
+@pytest.fixture(autouse=True, scope="module")
+def lazy_imports(tmp_path_factory):
+    """Read a small file first, so that no test counts the memory of importing cattrs or rich."""
+    file = tmp_path_factory.mktemp("load") / "file"
+    file.write_text(f"[{PUT}, {{}}]", "utf-16")
+    outcomes(file)
+
+
 def outcomes_and_peak_bytes(file, done=0):
-    command_of(PUT.encode())  # imports cattrs
     tracemalloc.start()
     try:
         return outcomes(file, done), tracemalloc.get_traced_memory()[1]
@@ -85,7 +92,7 @@ def test_lines_longer_than_a_piece_are_loaded_whole(tmp_path, monkeypatch, encod
     ("layout", "filler", "expected"),
     [
         ('{"items": [%s{}]}', "{},", "jq -c '.items[]'"),
-        ('{"op": "put", "key": "a", "value": [%s0]}', "0,", "value: malformed or too large"),
+        ('{"op": "put", "key": "a", "value": [%s0]}', "0,", "value: expected str"),
         ('{"op": "put", "key": "a", "value": "%s"}', "x", "1000001 bytes do not fit"),
         ('{"op": "delete", "key": "%s"}', "x", "1000000 bytes do not fit"),
         ('{"op": "put", "key": "%s', "x", "Unterminated string starting at, column 22"),
@@ -95,6 +102,13 @@ def test_lines_longer_than_a_piece_are_loaded_whole(tmp_path, monkeypatch, encod
         ("%s", "{}\r", "Extra data, column 4"),
         ("%s", " ", b""),
         ('{"op": "delete",%s"key": "a"}', " ", encode_command(Delete(b"a"))),
+        ('{"op": "delete%s", "key": "a"}', " ", encode_command(Delete(b"a"))),
+        ('{"op": "delete%sd", "key": "a"}', " ", "op: expected 'put' or 'delete'"),
+        ('{"op": "%s", "key": "a"}', "x", "op: expected 'put' or 'delete'"),
+        ('{"op": "delete", "key": "a", "t": 1.%s}', "3", encode_command(Delete(b"a"))),
+        ('{"op": "delete", "key": "a", "t": %s}', "3", "Too many digits in an integer"),
+        ('{"op": "delete", "key": [%s0], "key": "a"}', "0,", encode_command(Delete(b"a"))),
+        ('{"op": "delete", "key": "%s", "key": "a"}', "x", encode_command(Delete(b"a"))),
         ('{"value": "%s", "op": "delete", "key": "a"}', "x", encode_command(Delete(b"a"))),
     ],
 )
@@ -161,7 +175,11 @@ def test_the_largest_command_is_loaded_from_base64(tmp_path):
     ],
 )
 def test_a_line_means_the_same_in_pieces(text, is_valid):
-    pieces = (text[start : start + 4] for start in range(0, len(text), 4))
+    assert_same_in_pieces(text, 4, is_valid)
+
+
+def assert_same_in_pieces(text, size, is_valid):
+    pieces = (text[start : start + size] for start in range(0, len(text), size))
 
     if is_valid:
         assert command_of(text) == command_of(pieces)
@@ -169,6 +187,50 @@ def test_a_line_means_the_same_in_pieces(text, is_valid):
         for form in (text, pieces):
             with pytest.raises((ValueError, ConfigError)):
                 command_of(form)
+
+
+@pytest.mark.parametrize(
+    ("field", "filler", "is_valid"),
+    [
+        ('"ttl_ms": 250.%s', "0", True),
+        ('"ttl_ms": 25%se-49999', "0", True),
+        ('"ttl_ms": 0.%s25E+50003', "0", True),
+        ('"ttl_ms": 2.5e%s2', "0", True),
+        ('"ttl_ms": 249.%s', "9", True),
+        ('"ttl_ms": 249.%s', "5", False),
+        ('"ttl_ms": "5s%s"', " ", False),
+        ('"t": -1e%s', "9", True),
+        ('"t": 0%s.5', "1", False),
+        ('"t": %s.', "1", False),
+        ('"t": 1.%se', "1", False),
+        ('"value_base64": "%syes"', "\\t", True),
+        ('"value_base64": "y%ses"', " ", False),
+        ('"t": [%s1], "t": 1', '"a", -1.5,', True),
+        ('"t": [%s], "t": 1', "1,", False),
+        ('"t": [%s01,1], "t": 1', "1,", False),
+    ],
+)
+@pytest.mark.usefixtures("small_limits")
+def test_a_long_field_means_the_same_in_pieces(field, filler, is_valid):
+    text = b'{"op": "put", "key": "a", "value": "YQ==", %s}' % (field % (filler * 50_000)).encode()
+
+    assert_same_in_pieces(text, 1000, is_valid)
+
+
+@pytest.mark.parametrize("is_base64", [False, True])
+@pytest.mark.usefixtures("small_limits")
+def test_only_a_delete_may_be_as_large_as_the_node_allows(is_base64):
+    key = b"k" * 60_000
+    written = (base64.b64encode(key) if is_base64 else key).decode()
+
+    def line(op):
+        fields = {"key": written, "key_base64": is_base64, "value": "", "op": op}
+        return iter([json.dumps(fields).encode()])
+
+    assert command_of(line("delete"), 60_100) == encode_command(Delete(key))
+    for op, max_request_bytes in ("delete", 59_900), ("put", 60_100):
+        with pytest.raises(ValueError, match="do not fit"):
+            command_of(line(op), max_request_bytes)
 
 
 @pytest.mark.usefixtures("small_limits")
