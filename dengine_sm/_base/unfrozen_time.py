@@ -12,3 +12,11 @@ def unfrozen_s() -> float:
 
     # `time.monotonic` reads the first of these clocks on macOS, and the second elsewhere.
     return time.clock_gettime(getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC))
+
+
+def clock_lead_s() -> float:
+    """Return how far a test has set `time.monotonic()` ahead of the real clock; normally 0.
+
+    Compare only readings from one event loop, since freezegun may show a thread the real clock.
+    """
+    return 0.0 if isbuiltin(time.monotonic) else time.monotonic() - unfrozen_s()

@@ -48,6 +48,8 @@ class Attempt:
     is_recorded: bool
     """Whether the reports of a cluster name the attempt as running."""
     began_s: float = math.inf
+    clock_lead_s: float | None = None
+    """The lead of a test's clock when the node's event loop first saw the attempt."""
     timeout_s: float = math.inf
     pending: PendingTask | None = None
     """What `current_task` returns, once the task's row is read."""
@@ -66,6 +68,12 @@ class Attempt:
     def code(self) -> int:
         """The digest of the function's code, as `code_in` returns it."""
         return code_of_lane(self.lane)
+
+    def skipped_s(self, clock_lead_s: float) -> float:
+        """Return the time that a test has skipped during the attempt; it counts for the timeout."""
+        if self.clock_lead_s is None:
+            self.clock_lead_s = clock_lead_s
+        return max(0.0, clock_lead_s - self.clock_lead_s)
 
 
 def code_of_lane(lane: Lane) -> int:

@@ -210,14 +210,30 @@ def errand():
 
 
 @freeze_time(MOMENT)
-def test_the_grace_of_a_running_task_ends(tmp_path, errand):
+def test_the_grace_of_a_running_task_ends(tmp_path, errand, caplog):
     with connect(Errands, tmp_path).serve() as errands:
         errands.execute(Errands.begin)
         assert errand.has_begun.wait(60)
 
+    assert "it ran for more than" not in caplog.text
     errand.has_begun.clear()
     with connect(Errands, tmp_path).serve():
         assert errand.has_begun.wait(60)
+
+
+def test_a_task_times_out_only_when_the_frozen_clock_is_moved(tmp_path, errand, caplog):
+    with freeze_time(MOMENT) as clock, connect(Errands, tmp_path).serve() as errands:
+        for _ in range(2):  # The runner checks the first task's time before it starts the second.
+            errand.has_begun.clear()
+            errands.execute(Errands.begin)
+            assert errand.has_begun.wait(60)
+        assert "it ran for more than" not in caplog.text
+
+        errand.has_begun.clear()
+        clock.tick(301)
+
+        assert errand.has_begun.wait(60)
+        assert "it ran for more than 300 s" in caplog.text
 
 
 def test_a_timer_that_was_set_on_a_frozen_clock_runs_after_the_thaw(tmp_path, errand):
