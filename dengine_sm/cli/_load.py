@@ -110,7 +110,8 @@ def load(
 
     Invalid lines are reported and skipped, with exit code 1. They include a put without a value, a
     line in another encoding, a line whose key and value exceed the node's `max_request_bytes`, and
-    a put of over 18 MiB. These limits also bound the memory for a line of any length.
+    a put of over 18 MiB. A directory takes requests of 256 MiB. These limits also bound the memory
+    for a line of any length.
 
     A CSV file, a malformed or larger array, and the dump of an application are refused with exit
     code 2. Copy an application with `backup` and `restore`.
