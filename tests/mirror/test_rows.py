@@ -29,6 +29,16 @@ def test_a_member_of_a_union_keeps_its_type_and_digits(copy, data):
         assert found == [(first,), ("1.0",), (str(2**60),), (str(2**70),)]
 
 
+def test_a_bool_or_a_literal_beside_a_float_gets_no_point(copy, data):
+    fields = "a: list[bool | int | float]; b: list[Literal[1] | float]"
+    served(shop(fields, f"{HEAD}, Literal"), data, "self.a.append(True); self.b.append(1)")
+
+    copy.once(data)
+
+    for table in "ab":
+        assert copy.sql(f"SELECT CAST(value AS text) FROM {table}") == [("1",)]
+
+
 def test_a_decimal_in_sqlite_is_explained_once(copy, data, caplog):
     fields = "a: list[Decimal | None]; b: list[int | Decimal]; c: list[Annotated[Decimal, Secret]]"
     served(shop(fields, HEAD), data)

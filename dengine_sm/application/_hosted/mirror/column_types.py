@@ -16,9 +16,6 @@ Types = Mapping[str, tuple[str, Callable[[Any, Warn], Any] | None]]
 The function turns a value of `export` into a value of that type, and warns if the two differ.
 """
 
-INT_OR_FLOAT = "int or float"
-"""The kind of a union of numbers that has both."""
-
 _MOST_DIGITS, _MOST_DECIMALS = 131_072, 16_383
 """The limits of `numeric`, before and after the point."""
 _JSON_TOKEN = re.compile(r'"(?:[^"\\]++|\\.)*+"|-?\d+')
@@ -58,11 +55,6 @@ def _number(value: Any, warn: Warn) -> Any:
     return value
 
 
-def _int_or_float(value: object, warn: Warn) -> object:
-    """Write 2 as the equal 2.0, which the format has, but keep the digits of a large int."""
-    return float(value) if type(value) is int and abs(value) <= 1 << 53 else _number(value, warn)
-
-
 def _instant(text: str, warn: Warn) -> Any:
     try:
         return datetime.fromisoformat(text).astimezone(UTC)  # PostgreSQL refuses some offsets.
@@ -95,13 +87,12 @@ SQLITE: Types = {
     "float": ("REAL", _float),
     "timedelta": ("REAL", None),
     "bytes": ("BLOB", None),
-    **dict.fromkeys(["number", INT_OR_FLOAT, "mixed"], ("", None)),
+    **dict.fromkeys(["number", "mixed"], ("", None)),
 }
 POSTGRES: Types = {
     "str": ("text", _text),
     # An `int` has no limit, and a view keeps a column from changing its type for a large one.
     **dict.fromkeys(["int", "Decimal", "number"], ("numeric", _number)),
-    INT_OR_FLOAT: ("numeric", _int_or_float),
     "bool": ("boolean", None),
     "float": ("float8", _float),
     "bytes": ("bytea", None),

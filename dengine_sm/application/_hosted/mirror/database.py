@@ -42,6 +42,8 @@ class Database(Protocol):
     """What messages call the destination; it has no password."""
     types: Types
     most_columns: int
+    widens_ints: bool
+    """Whether the 2 of `int | float` is written as the equal 2.0, as in the copies of 0.10.0."""
     altering_blocks_readers: bool
     is_pooled: bool
     """Whether a claim holds only during each transaction."""

@@ -73,6 +73,7 @@ class Postgres:
 
     # A row has to fit a page of 8 KiB, in which each value can take up to 24 bytes.
     types, most_columns, altering_blocks_readers = POSTGRES, 300, True
+    widens_ints = True
 
     def __init__(self, url: str, schema: str | None) -> None:
         parsed = postgres_url.parse(url)

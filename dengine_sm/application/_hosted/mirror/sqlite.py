@@ -49,6 +49,7 @@ class Sqlite:
     """A `Database` in WAL mode, in which readers never wait for the mirror."""
 
     types, most_columns, altering_blocks_readers = SQLITE, MOST_COLUMNS - 1, False
+    widens_ints = False
     is_pooled = False
 
     qualified = staticmethod(quoted)

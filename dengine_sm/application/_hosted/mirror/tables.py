@@ -10,7 +10,6 @@ from typing import Any
 from dengine_sm._base.log_once import warn_once
 from dengine_sm.application._containers.containers import StoredItem
 from dengine_sm.application._containers.layout import field_key
-from dengine_sm.application._hosted.mirror.column_types import INT_OR_FLOAT
 from dengine_sm.application._hosted.mirror.database import Database, logger
 from dengine_sm.application._hosted.mirror.json_names import removed_names
 from dengine_sm.application._inspect import tabular
@@ -38,7 +37,9 @@ class MirroredField:
         self, field: StoredField, rows: Rows, table: str, database: Database, order: Sequence[str]
     ) -> None:
         self.field, self._rows, self.table = field, rows, table
-        self._mapping = tabular.Columns(field, most=database.most_columns, order=order)
+        self._mapping = tabular.Columns(
+            field, most=database.most_columns, order=order, widens_ints=database.widens_ints
+        )
         self.order = self._mapping.fields
         warn = partial(warn_once, logger.name, "%s: %s", source=database.name)
         if table != field.name:
@@ -55,11 +56,8 @@ class MirroredField:
         for at, (name, (wanted, shape)) in enumerate(zip(names[1:], shapes, strict=True)):
             if name != wanted:
                 warn(table, f"the field {wanted!r} is the column {name!r}")
+            self.columns[name], adapt = types.get(tabular.kind_of(shape), types["str"])
             self.kinds[name] = tabular.member_kinds(shape)
-            kind = tabular.kind_of(shape)
-            if kind == "number" and self.kinds[name] >= {"int", "float"}:
-                kind = INT_OR_FLOAT
-            self.columns[name], adapt = types.get(kind, types["str"])
             if adapt:
                 self._adapters.append((at, adapt, partial(warn, f"{table}.{name}")))
 
