@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
+from freezegun import freeze_time
 from support.etcd import run_etcd
 from support.polling import until
 
@@ -307,6 +308,20 @@ def test_a_node_that_is_cut_off_stops_answering_after_the_bound(cluster, monkeyp
         with pytest.raises(ClientError, match=r"no result within|cable is cut"):
             notes.query(Notes.count)
     assert notes.query(Notes.count) == 0
+
+
+@pytest.mark.parametrize("role", ["primary", "worker", "readonly"])
+def test_a_barrier_from_a_frozen_clock_does_not_count_after_the_thaw(cluster, monkeypatch, role):
+    cluster("a")
+    notes = cluster("b" if role == "primary" else "a", readonly=role == "readonly")
+    with freeze_time():
+        assert is_local(notes)
+
+    with monkeypatch.context() as patch:
+        cut_off(patch)
+        patch.setattr(notes._local()._barriers, "_timeout_s", 0.2)
+        with pytest.raises(ClientError, match=r"no result within|cable is cut"):
+            notes.query(Notes.count)
 
 
 def test_a_read_only_connection_creates_and_writes_nothing(cluster, monkeypatch):

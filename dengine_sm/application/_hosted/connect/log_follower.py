@@ -91,6 +91,9 @@ class LogFollower:
 
         `began_s` is when the query began; the timeout counts from that time.
         """
+        if self._barrier_s > began_s and self._barrier_s > time.monotonic():
+            self._barrier_s = -math.inf  # A test has set the clock back, as when a freeze ends.
+
         if self._barrier_s <= since_s:
             with holding(self._lock):
                 if self._barrier_s <= since_s:

@@ -105,6 +105,9 @@ class PrimaryLink:
         """
         if self._asker == threading.get_ident():
             raise BlockedError  # a signal handler would take the answer to the interrupted request
+        if self._barrier_s > began_s and self._barrier_s > time.monotonic():
+            self._barrier_s = -math.inf  # A test has set the clock back, as when a freeze ends.
+
         while self._barrier_s <= since_s:
             with (own := _Barrier()).lock:
                 if (other := self._choose(own, since_s, began_s)) is own:
