@@ -88,6 +88,7 @@ class World:
                 hosts=self.hosts,
                 etcd_minor=5,
                 others=others,
+                counts={},
                 members=dict(self.members) if self.has_majority() else None,
             )
             yield
@@ -164,7 +165,7 @@ def test_no_order_of_kills_and_wipes_gives_a_second_cluster_or_an_old_vote():
         world.run(world.kill, world.lose_wal, world.lose_record, world.wipe, *[world.remove] * 3)
         steps += world.steps
 
-    assert min(steps[one] for one in (*Step, Store, Wait)) > 20
+    assert min(steps[one] for one in {*Step, Store, Wait} - {Step.REFUSE}) > 20
 
 
 def test_kills_alone_end_in_one_working_cluster_also_during_a_join():
@@ -194,7 +195,13 @@ def view_of(c=None, has_wal=False, members=None, **own):
     others = {"b": greeting_of(record_of("b"), HOSTS), "c": c or greeting_of(record_of("c"), HOSTS)}
     record = record_of("a", **own)
     return View(
-        record=record, has_wal=has_wal, hosts=HOSTS, etcd_minor=5, others=others, members=members
+        record=record,
+        has_wal=has_wal,
+        hosts=HOSTS,
+        etcd_minor=5,
+        others=others,
+        members=members,
+        counts={},
     )
 
 

@@ -5,6 +5,7 @@ Raft is etcd's job. This package adds one rule, that an empty disk never inherit
 
     addresses, options            the URL
     secret, directory, greeting   the format `peers/1`
+    counts                        what tells an old copy of a disk from its original
     rules                         whether a host founds, joins, resumes or waits
     program, cluster              running etcd; asking the keepers and members
     host, quota, member           one host's checked settings, and its member

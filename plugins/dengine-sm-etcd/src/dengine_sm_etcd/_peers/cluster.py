@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple, Self
 
@@ -16,8 +16,8 @@ from dengine_sm_etcd._endpoint import send
 from dengine_sm_etcd._peers import greeting
 from dengine_sm_etcd._peers.addresses import Port, host_at, port_of, url_of
 from dengine_sm_etcd._peers.greeting import Greeting, Silence
-from dengine_sm_etcd._peers.options import SIZES, PeersLogOptions, route_to
-from dengine_sm_etcd._peers.rules import Member
+from dengine_sm_etcd._peers.options import PeersLogOptions, route_to
+from dengine_sm_etcd._peers.rules import Answers, Member, obstacle_to_removal, voters_of
 from dengine_sm_etcd._peers.secret import Secret
 
 ANSWER_S = 3.0
@@ -45,6 +45,8 @@ class HostStatus:
     etcd_version: str | None = None
     signs_with: str | None = None
     trusts: tuple[str, ...] = ()
+    listed: bool = True
+    """False for a voter that the URL leaves out."""
 
 
 class Cluster:
@@ -90,6 +92,10 @@ class Cluster:
             return Silence(f"its own URL lists it as {answer.host}", is_foreign=True)
         return answer
 
+    async def greet_all(self, hosts: Collection[str]) -> Answers:
+        """Ask the keepers of some hosts at the same time."""
+        return dict(zip(hosts, await asyncio.gather(*map(self.greet, hosts)), strict=True))
+
     async def votes(self, host: str, timeout_s: float | None = None) -> bool:
         """Tell whether a host has a voting member that reaches a majority now."""
         try:  # The read is linearizable, and a learner refuses it.
@@ -118,8 +124,31 @@ class Cluster:
         return None
 
     async def survey(self) -> list[HostStatus]:
-        """Describe each listed host."""
-        return await asyncio.gather(*map(self._status, self._options.hosts))
+        """Describe each listed host, and then each voter that the list leaves out."""
+        rows = await asyncio.gather(*map(self.status_of, self._options.hosts))
+
+        for number, row in enumerate(rows):
+            if row.votes:
+                try:
+                    voters = voters_of(await self.members(row.host))
+                except RpcError:  # the cluster must not look healthy while its voters are unknown
+                    problem = _no_answer_from(row.host)
+                    rows[number] = attrs.evolve(row, state="starting", votes=False, problem=problem)
+                else:
+                    left_out = sorted(voters.difference(self._options.hosts))
+                    return [*rows, *await asyncio.gather(*map(self._status_of_unlisted, left_out))]
+        return rows
+
+    async def _status_of_unlisted(self, host: str) -> HostStatus:
+        row = attrs.evolve(await self.status_of(host), listed=False)
+        if row.votes:
+            return row
+
+        advice = (
+            "The URL leaves it out, but it counts for the majority: start it again, or run "
+            f"'dengine-sm peers remove URL {host}'"
+        )
+        return attrs.evolve(row, problem=f"{row.problem}. {advice}")
 
     async def role(self, host: str) -> str:
         """Return "leader" or "follower"; empty if the host does not vote."""
@@ -129,34 +158,40 @@ class Cluster:
                 return "leader" if status.leader == status.header.member_id else "follower"
         return ""
 
-    async def _status(self, host: str) -> HostStatus:
+    async def status_of(self, host: str) -> HostStatus:
+        """Describe one host, without asking any other."""
         answer, role = await asyncio.gather(self.greet(host), self.role(host))
         if isinstance(answer, Silence):
             state = role or ("foreign" if answer.is_foreign else "unreachable")
             return HostStatus(host=host, state=state, votes=bool(role), problem=answer.problem)
 
-        silent = f"its member reaches no majority, or does not answer on port {port_of(host)}"
+        problem = "" if role else answer.problem or _no_answer_from(host)
         return HostStatus(
             host=host,
             state=role or ("starting" if answer.has_member else "waiting"),
             votes=bool(role),
-            problem=answer.warning if role else answer.problem or silent,
+            problem="; ".join(filter(None, [problem, answer.warning])),
             etcd_version=".".join(map(str, answer.etcd_version)),
             signs_with=next(iter(answer.authorities), None),
             trusts=answer.authorities,
         )
 
-    async def add_learner(self, host: str, quorum: Quorum) -> None:
-        """Make a host a new learner, in place of its earlier learner; may raise `RpcError`."""
+    async def add_learner(self, host: str, quorum: Quorum) -> list[str]:
+        """Make a host a new learner, in place of its earlier one; return the hosts of all members.
+
+        Raises:
+            RpcError: the cluster does not answer, or another host has just become its learner.
+        """
         via = quorum.voting[0]
         if earlier := quorum.members.get(host):
             assert earlier.is_learner  # a keeper never removes a voter
             await self.call(via, pb.MemberRemoveRequest(ID=earlier.id), _CHANGE_S)
 
         request = pb.MemberAddRequest(peerURLs=[url_of(host, Port.RAFT)], isLearner=True)
-        await self.call(via, request, _CHANGE_S)
+        added = await self.call(via, request, _CHANGE_S)
         # The new etcd asks any member for its id, so all of them should know it.
         await self.voting(quorum.voting)
+        return [host_at(one.peerURLs[0]) for one in added.members]
 
     async def remove(self, host: str) -> None:
         """Remove a member that does not run, or raise `ClientError`."""
@@ -186,23 +221,16 @@ class Cluster:
         )
 
     async def _check_removal(self, host: str, members: Mapping[str, Member]) -> None:
-        if host not in members:
-            raise _refusal(f"{host} is no member; the members are {','.join(sorted(members))}")
+        answers, voting = await asyncio.gather(self.greet_all(members), self.voting(members))
+        obstacle = obstacle_to_removal(
+            host, hosts=self._options.hosts, members=members, voting=voting, answers=answers
+        )
+        if obstacle:
+            raise _refusal(obstacle)
 
-        answer, voting = await asyncio.gather(self.greet(host), self.voting(members))
-        if host in voting or (isinstance(answer, Greeting) and answer.has_member):
-            raise _refusal(f"the member of {host} is running; to replace it, stop its keeper first")
-        if members[host].is_learner:
-            return
 
-        voters = sum(not one.is_learner for one in members.values())
-        if voters not in SIZES:
-            raise _refusal(
-                "a member was removed already, and its successor does not vote yet; start that "
-                "host, and wait until 'dengine-sm peers status URL' shows it as a follower"
-            )
-        if 2 * len(voting) < voters:
-            raise _refusal(f"only {','.join(voting) or 'none'} of {voters} members can be reached")
+def _no_answer_from(host: str) -> str:
+    return f"its member reaches no majority, or does not answer on port {port_of(host)}"
 
 
 def problems(hosts: Iterable[HostStatus]) -> str:

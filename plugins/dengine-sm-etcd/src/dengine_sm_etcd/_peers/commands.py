@@ -120,7 +120,7 @@ def member(options: PeersLogOptions) -> None:
 @_url_argument
 @_json_option
 def status(options: PeersLogOptions, as_json: bool) -> None:
-    """Show each host; exit with 0 only if all of them vote.
+    """Show each listed host and other voter; exit with 0 only if all of them vote.
 
     A leader and a follower vote. A host is starting while its member runs without voting, waiting
     while only its keeper runs, foreign if it has another secret or name, and otherwise unreachable.
@@ -146,6 +146,8 @@ def _table(hosts: Sequence[HostStatus]) -> str:
 
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    if left_out := [one.host for one in hosts if not one.listed]:
+        lines.append(f"voters that the URL leaves out: {', '.join(left_out)}")
     lines += [f"{one.host}: {one.problem}" for one in hosts if one.problem]
     return "\n".join([*lines, f"{sum(one.votes for one in hosts)} of {len(hosts)} hosts vote"])
 
@@ -155,10 +157,13 @@ def _table(hosts: Sequence[HostStatus]) -> str:
 @click.argument("host", type=normalized)
 @_json_option
 def remove(options: PeersLogOptions, host: str, as_json: bool) -> None:
-    """Remove the member of a HOST that is lost, or has lost its disk.
+    """Remove the member of a HOST that is lost, has lost its disk, or leaves.
 
     That host, or a successor with the new list, then joins with an empty directory. It refuses a
     member that runs, and a second removal before the successor votes. It revokes no secret.
+
+    To shrink five hosts to three, first restart those three with their new list. With that URL,
+    then stop and remove the other two, one after the other.
     """
 
     async def change() -> None:
@@ -167,10 +172,14 @@ def remove(options: PeersLogOptions, host: str, as_json: bool) -> None:
 
     asyncio.run(change())
     warning = "this revokes no secret: if others may have that host's disk, change the secret"
-    text = (
-        f"removed the member of {host}. With an empty directory, that host joins again. For a "
-        "successor, start it with the new list, and then restart the others with that list."
-    )
+    text = f"removed the member of {host}. "
+    if host in options.hosts:
+        text += (
+            "With an empty directory, that host joins again. For a successor, start it with the "
+            "new list, and then restart the others with that list."
+        )
+    else:
+        text += "Keep that host off; 'dengine-sm peers status URL' shows what is left to do."
     _print(as_json, {"removed": host, "warning": warning}, f"{text}\nwarning: {warning}")
 
 

@@ -3,6 +3,7 @@
     PEERS                  the `Record` as JSON, followed by its CRC-32
     SUPERVISED             exists once `dengine-sm peers member` has run here; that command locks it
     etcd/                  the member's data
+    etcd/member/COUNTS     see `counts.py`; it is beside the WAL, so that a copy has both
     etcd-new/              a founder's data while it is being prepared
     etcd-lost-TIME/        what was left of a member without its WAL
     workers-DIGEST         locked by each process that wants a keeper with certain settings
@@ -28,6 +29,8 @@ from dengine_sm.errors import CorruptionError, StorageFormatError
 from dengine_sm.files import read_file, storage_errors, sync_path, write_file
 
 FORMAT = "peers/1"
+KEEP_ALL = "keep all of their directories, and see 'dengine-sm peers salvage --help'"
+"""The advice for a problem that most hosts have, because their files may be the last copies."""
 _POLL_S = 0.05
 
 
@@ -49,7 +52,7 @@ class Record:
     has_run: bool = False
     """Whether a member may have voted under this disk id."""
     is_rolled_back: bool = False
-    """Whether a leader has found that the member lacks writes which it has acknowledged."""
+    """Whether a leader or another keeper has seen a later state of this disk."""
     authorities: tuple[str, ...] = ()
     """The fingerprints of the secret file's lines, at the keeper's latest start."""
     etcd_minor: int | None = None
@@ -78,6 +81,7 @@ class Directory:
         self.record = path / "PEERS"
         self.supervised = path / "SUPERVISED"
         self.member = path / "etcd"
+        self.counts = self.member / "member" / "COUNTS"
         self.new_member = path / "etcd-new"
 
     def is_owned(self) -> bool:
@@ -127,8 +131,9 @@ class Directory:
     def remedy(self, host: str) -> str:
         """Return how to replace a member whose files cannot be used."""
         return (
-            f"To replace this member, stop its application and keeper, move everything out of "
-            f"{self.path}, run 'dengine-sm peers remove URL {host}', and start them again"
+            "If most hosts still vote, replace this member: stop its application and keeper, move "
+            f"everything out of {self.path}, run 'dengine-sm peers remove URL {host}', and start "
+            f"them again. If most disks were restored or damaged, {KEEP_ALL}"
         )
 
     def workers_file(self, digest: str) -> Path:

@@ -43,7 +43,9 @@ class Greeting:
     problem: str = ""
     """Why the member does not vote."""
     warning: str = ""
-    """What an operator should know about a member that votes."""
+    """What else an operator should know."""
+    counts: dict[str, int] | None = None
+    """The highest count that the keeper knows of each disk id; None from a keeper of 0.11.0."""
 
 
 @attrs.frozen

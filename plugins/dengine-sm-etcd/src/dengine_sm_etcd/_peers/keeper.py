@@ -90,6 +90,7 @@ class _Keeper:
         if (secret := self._options.secret_file) and secret.stat().st_mode & stat.S_IROTH:
             logger.warning("all users may read %s; run 'chmod 600' on it", secret)
 
+        self._member.read_counts()
         asyncio.run(self._run())
         logger.info("%s: its keeper has stopped", self._options.me)
 

@@ -7,27 +7,30 @@ import logging
 import signal
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
+from typing import NoReturn
 
 import attrs
 
-from dengine_sm.errors import DEngineError
+from dengine_sm.errors import DEngineError, StorageError
 from dengine_sm.etcd.messages import pb
 from dengine_sm.files import remove_directory, sync_path, sync_tree
 from dengine_sm.rpc import RpcError
 from dengine_sm_etcd._peers import program
 from dengine_sm_etcd._peers.addresses import Port, joined, name_of, port_of, url_of
 from dengine_sm_etcd._peers.cluster import Cluster, Quorum
+from dengine_sm_etcd._peers.counts import Counts
 from dengine_sm_etcd._peers.directory import Directory, Record, new_disk_id, wal_files
 from dengine_sm_etcd._peers.greeting import Greeting
 from dengine_sm_etcd._peers.host import checked_record, listening_ip
 from dengine_sm_etcd._peers.options import PeersLogOptions, route_to
 from dengine_sm_etcd._peers.program import Etcd, Launch
 from dengine_sm_etcd._peers.quota import RAISE_QUOTA, make_room
-from dengine_sm_etcd._peers.rules import Step, Store, View, Wait, decide, difference
+from dengine_sm_etcd._peers.rules import Step, Store, View, Wait, decide, difference, is_old_copy
 from dengine_sm_etcd._peers.secret import Secret, new_line, read_secret
 
 _LOOK_S = 0.3
 _IDLE_S = 1.0
+_COUNT_S = 5.0
 _LONGEST_PAUSE_S = 5.0
 _PREPARE_POLL_S = 0.02
 _FIRST_ENTRIES_BYTES = 64 << 10
@@ -69,6 +72,7 @@ class OwnMember:
         self._cluster = Cluster(options, self.secret)
         self._failures = 0
         """How many starts have failed since the member last answered."""
+        self._has_started_member = False
         self._problem = "its keeper is starting"
         self._warning = ""
 
@@ -90,6 +94,10 @@ class OwnMember:
         self._has_member = self._directory.has_wal()
         self._store(attrs.evolve(record, authorities=self.secret.authorities))
 
+    def read_counts(self) -> None:
+        """Load the counts, which may log a warning. The first greeting needs them."""
+        self._counts = Counts(self._directory.counts, self._record.disk_id)
+
     def _store(self, record: Record) -> None:
         if record != self._record:
             self._directory.write(record)
@@ -108,6 +116,7 @@ class OwnMember:
             has_member=self._has_member,
             problem=self._problem,
             warning=self._warning,
+            counts=self._counts.known,
         )
 
     def _report(self, problem: str, *, has_member: bool, warning: str = "") -> None:
@@ -134,6 +143,8 @@ class OwnMember:
 
     async def _step(self) -> None:
         view, quorum = await self._look()
+        await self._counts.update(view.others.values(), votes=False)
+
         match decide(view):
             case Store(record):
                 self._store(record)
@@ -143,27 +154,39 @@ class OwnMember:
             case Step.RENEW:
                 self._directory.set_member_aside()
                 self._store(self._record.renewed())
+                self.read_counts()
             case Step.PREPARE:
                 await self._prepare()
             case Step.JOIN:
                 assert quorum is not None
                 remove_directory(self._directory.member)  # of an earlier attempt; it has no WAL
-                await self._cluster.add_learner(self._host, quorum)
-                await self._run_etcd(program.joining(self._options.hosts))
-            case Step.RESUME if self._record.is_rolled_back:  # a later leader would not notice
-                raise _RefusedError(
-                    f"{self._directory.path} is damaged or an old copy: it lacks acknowledged "
-                    f"writes. {self._directory.remedy(self._host)}"
-                )
+                members = await self._cluster.add_learner(self._host, quorum)
+                await self._run_etcd(program.joining(members))
+            case Step.REFUSE:
+                self._refuse_old_copy()
             case Step.RESUME:
                 await self._run_etcd(program.resuming(self._host))
+
+    def _refuse_old_copy(self) -> NoReturn:
+        # The record keeps the verdict, because at a later start all who know may be silent.
+        with suppress(StorageError):
+            self._store(attrs.evolve(self._record, is_rolled_back=True))
+
+        has_run = self._has_started_member
+        when = "Its member has run meanwhile, so" if has_run else "If its member has run meanwhile,"
+        raise _RefusedError(
+            f"{self._directory.path} is damaged or an old copy: another host has seen a later "
+            f"state of it. {when} first run 'dengine-sm peers status URL --verify'. "
+            f"{self._directory.remedy(self._host)}"
+        )
 
     async def _look(self) -> tuple[View, Quorum | None]:
         record = self._record
         is_founder = record.founders.get(self._host) == record.disk_id
         may_join = record.founders and not (record.has_run or is_founder)
+        counts = self._counts.known
         answers, quorum = await asyncio.gather(
-            asyncio.gather(*map(self._cluster.greet, self._others)),
+            self._cluster.greet_all(self._others),
             self._cluster.quorum(self._others if may_join else []),
         )
 
@@ -172,8 +195,9 @@ class OwnMember:
             has_wal=self._directory.has_wal(),
             hosts=self._options.hosts,
             etcd_minor=self._program.minor,
-            others=dict(zip(self._others, answers, strict=True)),
+            others=answers,
             members=quorum.members if quorum else None,
+            counts=counts,
         )
         return view, quorum
 
@@ -234,16 +258,20 @@ class OwnMember:
             return
 
         async with self._running(self._launch(origin), self.secret) as etcd:
-            tending = asyncio.create_task(self._tend())
+            self._has_started_member = True
+            duties = [asyncio.create_task(self._tend()), asyncio.create_task(self._count())]
             try:
-                await asyncio.wait([tending, etcd.ended], return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait([*duties, etcd.ended], return_when=asyncio.FIRST_COMPLETED)
             except asyncio.CancelledError:
-                tending.cancel()
+                for duty in duties:
+                    duty.cancel()
                 await self._hand_over()
                 await etcd.terminate()
                 raise
-            if not tending.cancel():
-                tending.result()
+
+            ended = [duty for duty in duties if not duty.cancel()]
+            for duty in ended:
+                duty.result()
         self._explain_end(etcd)
 
     def _explain_end(self, etcd: Etcd) -> None:
@@ -257,8 +285,7 @@ class OwnMember:
 
         minor = self._record.etcd_minor or 0
         if etcd.is_rolled_back:
-            self._record = attrs.evolve(self._record, is_rolled_back=True)  # also on a full disk
-            directory.write(self._record)
+            self._refuse_old_copy()
         elif self._record.has_run and not directory.has_wal():
             logger.warning("%s: the files of its member have vanished", self._host)
         elif -etcd.ended.result() in (signal.SIGKILL, signal.SIGTERM):
@@ -274,6 +301,20 @@ class OwnMember:
             )
         else:
             raise _StartError(f"{etcd.cause}. If this lasts, its files are damaged. {remedy}")
+
+    async def _count(self) -> None:
+        """Exchange counts while the member runs; raise if they show that this is an old copy."""
+        loop = asyncio.get_running_loop()
+        while True:
+            began_s = loop.time()
+            answers = await self._cluster.greet_all(self._others)
+            if is_old_copy(self._record.disk_id, self._counts.known, answers):
+                self._refuse_old_copy()
+
+            # Only a used disk id is replaced if the counts are lost together with the WAL.
+            votes = self._record.has_run and await self._cluster.votes(self._host)
+            await self._counts.update(answers.values(), votes=votes)
+            await asyncio.sleep(began_s + (_COUNT_S if votes else _IDLE_S) - loop.time())
 
     async def _tend(self) -> None:
         """Look after the running member; return if its WAL vanishes."""
@@ -299,7 +340,10 @@ class OwnMember:
         members = await self._cluster.members(self._host)
         # A removed host is missing from the members, which its own row of the status shows.
         if not members.keys() <= set(self._options.hosts):
-            warning = f"{difference(members, self._options.hosts)}; restart it with the members"
+            warning = (
+                f"{difference(members, self._options.hosts)}; restart it with the members, or to "
+                "shrink the cluster, stop and remove the other hosts"
+            )
         if not await make_room(self._cluster, self._host, self._options.quota_bytes):
             warning = f"live data fills its quota; {RAISE_QUOTA}"
         self._report("", has_member=True, warning=warning)

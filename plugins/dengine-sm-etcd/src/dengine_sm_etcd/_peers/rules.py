@@ -6,11 +6,13 @@ Three facts make that so, wherever a keeper is killed and whichever files are lo
 2. A founder's vote belongs to its disk id. The id is marked as used after its WAL exists, and
    before its member meets another. A used id without a WAL is replaced.
 3. Any other disk becomes a member only as a new learner, which a majority has accepted.
+
+An old copy of a disk has the id of its original. It is recognized by the counts of `counts.py`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -18,6 +20,16 @@ import attrs
 
 from dengine_sm_etcd._peers.directory import Record
 from dengine_sm_etcd._peers.greeting import Greeting, Silence
+from dengine_sm_etcd._peers.options import SIZES
+
+_FIVE_AGAIN = (
+    "If a disk was lost during a change of size, use the list of five again, with which every "
+    "listed host can join"
+)
+
+
+Answers = Mapping[str, Greeting | Silence]
+"""What the keepers have answered, by host."""
 
 
 class Member(NamedTuple):
@@ -35,10 +47,12 @@ class View:
     has_wal: bool
     hosts: tuple[str, ...]
     etcd_minor: int
-    others: Mapping[str, Greeting | Silence]
+    others: Answers
     """The answer of each other listed host."""
     members: Mapping[str, Member] | None
     """The members by host, as a majority has confirmed them; None without a majority."""
+    counts: Mapping[str, int]
+    """The counts by disk id that the keeper knew before it asked the others."""
 
 
 class Step(Enum):
@@ -52,6 +66,8 @@ class Step(Enum):
     """Start as a new learner, in place of this host's earlier learner if there is one."""
     RESUME = auto()
     """Start the member from its WAL."""
+    REFUSE = auto()
+    """Never start a member on this disk again, because it is an old copy."""
 
 
 @attrs.frozen
@@ -71,30 +87,47 @@ class Wait:
 def decide(view: View) -> Step | Store | Wait:
     """Return the next step of a keeper."""
     record = view.record
+    if not view.has_wal and (record.has_run or _is_init_used_up(view)):
+        return Step.RENEW
+    if record.is_rolled_back or is_old_copy(record.disk_id, view.counts, view.others):
+        return Step.REFUSE
+
     if view.has_wal and not record.has_run:
         return Store(attrs.evolve(record, has_run=True))
     if view.has_wal:
-        return _wait_for_upgrade(view) or Step.RESUME
-    if record.has_run:
-        return Step.RENEW
+        return _wait_for_others(view) or Step.RESUME
 
     if not record.founders:
         return _find_cluster(view)
     if record.founders.get(record.host) == record.disk_id:
         return Step.PREPARE
-    return _wait_for_upgrade(view) or _join(view)
+    return _wait_for_others(view) or _join(view)
 
 
-def _greetings(view: View) -> list[Greeting]:
-    return [one for one in view.others.values() if isinstance(one, Greeting)]
+def _greetings(answers: Answers) -> list[Greeting]:
+    return [one for one in answers.values() if isinstance(one, Greeting)]
 
 
-def _find_cluster(view: View) -> Step | Store | Wait:
+def _is_init_used_up(view: View) -> bool:
+    """Tell whether the directory is a copy from before the founding that its `init` allowed."""
     record = view.record
-    greetings = _greetings(view)
+    founded_on = [one.founders.get(record.host) for one in _greetings(view.others)]
+    return record.may_found and record.disk_id in founded_on
+
+
+def is_old_copy(disk_id: str, counts: Mapping[str, int], others: Answers) -> bool:
+    """Tell whether another keeper knows a higher count of a disk than its own keeper does."""
+    return any(_is_behind(disk_id, counts, one.counts or {}) for one in _greetings(others))
+
+
+def _is_behind(disk_id: str, counts: Mapping[str, int], witnessed: Mapping[str, int]) -> bool:
+    return disk_id in counts and counts[disk_id] < witnessed.get(disk_id, 0)
+
+
+def _find_cluster(view: View) -> Store | Wait:
+    record = view.record
+    greetings = _greetings(view.others)
     for one in greetings:
-        if record.may_found and one.founders.get(record.host) == record.disk_id:
-            return Step.RENEW  # this `init` was used up, so the directory is an old copy
         if one.founders:
             return Store(attrs.evolve(record, founders=one.founders, init=""))
 
@@ -131,8 +164,15 @@ def _obstacle_to_founding(view: View, answer: Greeting | Silence) -> str:
     return ""
 
 
-def _wait_for_upgrade(view: View) -> Wait | None:
-    for one in _greetings(view):
+def _wait_for_others(view: View) -> Wait | None:
+    for one in _greetings(view.others):
+        # That keeper may have started its member while this one was silent.
+        if one.has_member and _is_behind(one.disk_id, one.counts or {}, view.counts):
+            return Wait(
+                f"it waits until {one.host} has stopped its member, which runs on an old copy of "
+                "its disk; if this lasts, stop that host's keeper"
+            )
+
         minor = one.etcd_version[1]
         if one.has_member and view.etcd_minor > minor + 1:
             return Wait(
@@ -154,12 +194,89 @@ def _join(view: View) -> Step | Wait:
             "it is a member, but its directory has no data. Check data= and the volume; if the "
             f"data is lost, run 'dengine-sm peers remove URL {host}', and the host joins again"
         )
-    if {*view.members, host} != set(view.hosts):
+
+    for other, member in view.members.items():
+        if member.is_learner and other != host:
+            return Wait(
+                f"it waits until the learner of {other} has joined. If that host is gone, run "
+                f"'dengine-sm peers remove URL {other}'"
+            )
+    return _wait_for_list(view, view.members) or Step.JOIN
+
+
+def _wait_for_list(view: View, members: Mapping[str, Member]) -> Wait | None:
+    if {*members, view.record.host} == set(view.hosts):
+        return None
+
+    cause = f"it cannot join, because {difference(members, view.hosts)}"
+    if not members.keys() <= set(view.hosts):
         return Wait(
-            f"it cannot join, because {difference(view.members, view.hosts)}. Correct the list, or "
-            "run 'dengine-sm peers remove URL HOST' for the host that it replaces"
+            f"{cause}. Correct the list, or run 'dengine-sm peers remove URL HOST' for the host "
+            f"that it replaces. {_FIVE_AGAIN}"
         )
-    return Step.JOIN
+
+    voters = voters_of(members)
+    if 2 * len(voters & _with_list(view.hosts, view.others)) <= len(voters):
+        return Wait(
+            f"{cause}, and too few of their keepers answer with that list. Correct the list, or do "
+            "a rolling restart of the members with it; then every listed host can join"
+        )
+    return None
+
+
+def _with_list(hosts: tuple[str, ...], answers: Answers) -> set[str]:
+    return {one.host for one in _greetings(answers) if one.hosts == hosts}
+
+
+def voters_of(members: Mapping[str, Member]) -> set[str]:
+    """Return the hosts whose members count for the majority, whether they run or not."""
+    return {host for host, member in members.items() if not member.is_learner}
+
+
+def obstacle_to_removal(
+    host: str,
+    *,
+    hosts: tuple[str, ...],
+    members: Mapping[str, Member],
+    voting: Collection[str],
+    answers: Answers,
+) -> str:
+    """Return why an operator may not remove the member of a host; empty if nothing forbids it.
+
+    Args:
+        host: whose member is to be removed.
+        hosts: the list in the operator's URL.
+        members: as a majority has confirmed them.
+        voting: the hosts that vote now.
+        answers: of the keepers of all members.
+    """
+    if host not in members:
+        return f"{host} is no member; the members are {','.join(sorted(members))}"
+
+    answer = answers[host]
+    if host in voting or (isinstance(answer, Greeting) and answer.has_member):
+        return f"the member of {host} is running; stop its keeper first"
+    if members[host].is_learner:
+        return ""
+
+    voters = len(voters_of(members))
+    is_surplus = set(hosts) <= _with_list(hosts, answers).intersection(voting)
+    if voters not in SIZES and not is_surplus:
+        cause = (
+            "a member was removed already, and its successor does not vote yet; start that "
+            "host, and wait until 'dengine-sm peers status URL' shows it as a follower"
+        )
+        if voters < min(SIZES):
+            return cause
+        return (
+            f"the cluster has {voters} voters. Unless it is changing its size, {cause}. To shrink "
+            "it, the URL must list the three hosts that stay, and all three must vote and have "
+            f"that list. {_FIVE_AGAIN}: start the fifth host with an empty directory first"
+        )
+
+    if 2 * len(voting) < voters:
+        return f"only {','.join(voting) or 'none'} of {voters} members can be reached"
+    return ""
 
 
 def difference(members: Mapping[str, Member], hosts: tuple[str, ...]) -> str:

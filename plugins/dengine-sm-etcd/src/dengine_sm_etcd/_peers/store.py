@@ -141,7 +141,7 @@ class PeersStore(EtcdStore):
         return status
 
     def count_missing(self) -> int:
-        """Return how many of the listed hosts did not vote at the latest survey."""
+        """Return how many listed hosts and other voters did not vote at the latest survey."""
         return sum(not one.votes for one in self._hosts)
 
     async def measure_space(self) -> Space:
