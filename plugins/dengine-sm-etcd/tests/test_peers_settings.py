@@ -244,7 +244,7 @@ def test_an_unsafe_etcd_is_refused(version, message, tmp_path):
 def test_a_missing_etcd_says_how_to_install_it(peers):
     printed = cli("peers", "init", peers.url(0), code=3, env={"PATH": str(peers.root)}).output
 
-    assert "apt-get install etcd-server" in printed
+    assert "a supported release from https://etcd.io" in printed
     assert not peers.secret.exists()
 
 

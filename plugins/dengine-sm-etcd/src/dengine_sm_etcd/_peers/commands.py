@@ -19,6 +19,7 @@ from dengine_sm_etcd._peers.options import PeersLogOptions
 
 if TYPE_CHECKING:
     from dengine_sm_etcd._peers.cluster import Cluster, HostStatus
+    from dengine_sm_etcd._peers.verify import Comparison
 
 _SALVAGE_STEPS = (
     "Stop all applications and keepers.",
@@ -49,6 +50,10 @@ def _numbered(steps: Sequence[str]) -> str:
 
 def _print(as_json: bool, facts: Mapping[str, object], text: str) -> None:
     click.echo(json.dumps(facts) if as_json else text)
+
+
+def _tell(progress: str) -> None:
+    click.echo(progress, err=True)
 
 
 def _cluster(options: PeersLogOptions) -> Cluster:
@@ -85,6 +90,7 @@ def init(options: PeersLogOptions, as_json: bool) -> None:
     empty cluster.
     """
     from dengine_sm_etcd._peers.host import initialize
+    from dengine_sm_etcd._peers.program import program_at, program_path
 
     host = initialize(options).host
     others = " and ".join(name_of(one) for one in options.hosts if one != host)
@@ -96,7 +102,11 @@ def init(options: PeersLogOptions, as_json: bool) -> None:
     ]
     facts = {"host": host, "secret_file": str(options.secret_file), "next_steps": steps}
     text = f"wrote {options.secret_file}; {host} founds the cluster once all hosts run. Next:"
-    _print(as_json, facts, f"{text}\n{_numbered(steps)}")
+    text += f"\n{_numbered(steps)}"
+
+    if warning := program_at(program_path()).warning:
+        text += f"\nwarning: {warning}"
+    _print(as_json, {**facts, "warning": warning}, text)
 
 
 @peers.command(epilog=_example('dengine-sm peers member "$LOG"'))
@@ -116,16 +126,24 @@ def member(options: PeersLogOptions) -> None:
     run_supervised(options)
 
 
-@peers.command(epilog=_example('dengine-sm peers status "$LOG" --json'))
+@peers.command(
+    epilog=_example(
+        'dengine-sm peers status "$LOG" --json', 'dengine-sm peers status "$LOG" --verify'
+    )
+)
 @_url_argument
+@click.option("--verify", "verifies", is_flag=True, help="Also compare the members' data.")
 @_json_option
-def status(options: PeersLogOptions, as_json: bool) -> None:
+def status(options: PeersLogOptions, verifies: bool, as_json: bool) -> None:
     """Show each listed host and other voter; exit with 0 only if all of them vote.
 
     A leader and a follower vote. A host is starting while its member runs without voting, waiting
     while only its keeper runs, foreign if it has another secret or name, and otherwise unreachable.
     The last two columns have a fingerprint for each line of the secret file that the keeper has
     read. This command starts no keeper.
+
+    With --verify, each member hashes all of its data while it serves. The command prints which
+    members agree, and exits with 0 only if all of them do.
     """
 
     async def survey() -> list[HostStatus]:
@@ -133,9 +151,40 @@ def status(options: PeersLogOptions, as_json: bool) -> None:
             return await cluster.survey()
 
     hosts = asyncio.run(survey())
-    all_vote = all(one.votes for one in hosts)
-    _print(as_json, {"all_vote": all_vote, "hosts": [*map(attrs.asdict, hosts)]}, _table(hosts))
-    sys.exit(0 if all_vote else 1)
+    passes = all(one.votes for one in hosts)
+    facts: dict[str, object] = {"all_vote": passes, "hosts": [*map(attrs.asdict, hosts)]}
+    text = _table(hosts)
+
+    if verifies:
+        if not as_json:
+            _tell("comparing the members' data")
+        comparison = asyncio.run(_compare(options, hosts))
+        passes = comparison.result == "agree"
+        verdict = {"result": comparison.result, "advice": comparison.advice}
+        facts["verify"] = verdict | attrs.asdict(comparison)
+        text += f"\n{_agreement(comparison)}"
+
+    _print(as_json, facts, text)
+    sys.exit(0 if passes else 1)
+
+
+async def _compare(options: PeersLogOptions, hosts: Sequence[HostStatus]) -> Comparison:
+    from dengine_sm_etcd._peers.verify import verify
+
+    async with _cluster(options) as cluster:
+        return await verify(cluster, hosts)
+
+
+def _agreement(comparison: Comparison) -> str:
+    lines = []
+    for group in comparison.groups:
+        verb = "agree" if len(group) > 1 else "differs from all others"
+        lines.append(f"{', '.join(group)} {verb} at revision {comparison.revision}")
+
+    lines += [f"{host}: not compared: {why}" for host, why in comparison.not_compared.items()]
+    if comparison.advice:
+        lines.append(f"warning: {comparison.advice}")
+    return "\n".join(lines)
 
 
 def _table(hosts: Sequence[HostStatus]) -> str:
@@ -203,7 +252,7 @@ def salvage(options: PeersLogOptions, file: str, machine: str | None, as_json: b
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the copy is deleted
     arguments = ["--machine", machine, "--", file] if machine else ["--", file]
     try:
-        position = work.salvage(options, arguments, lambda text: click.echo(text, err=True))
+        position = work.salvage(options, arguments, _tell)
     except CalledProcessError as exc:
         advice = "check the log's name in the URL, and add --machine for a custom state machine"
         click.echo(f"error: the backup of the copy has failed; {advice}", err=True)

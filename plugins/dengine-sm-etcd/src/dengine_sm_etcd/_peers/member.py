@@ -129,6 +129,7 @@ class OwnMember:
 
     async def run(self) -> None:
         """Start the member whenever it may run, until this is cancelled."""
+        self._warn_of_program()
         async with self._cluster:
             while True:
                 try:
@@ -140,6 +141,11 @@ class OwnMember:
                     self._failures += 1
                     self._report(f"its member cannot run: {exc}", has_member=False)
                     await asyncio.sleep(min(self._failures * _IDLE_S, _LONGEST_PAUSE_S))
+
+    def _warn_of_program(self) -> None:
+        """Log a known fault of etcd. It stays out of the greeting, where it would cause alerts."""
+        if self._program.warning:
+            logger.warning("%s: %s", self._host, self._program.warning)
 
     async def _step(self) -> None:
         view, quorum = await self._look()
@@ -255,6 +261,7 @@ class OwnMember:
         self._program = await asyncio.to_thread(program.program_at, decided_for.path)
         self._program.require_for(self._directory.path, self._record.etcd_minor)
         if self._program != decided_for:
+            self._warn_of_program()
             return
 
         async with self._running(self._launch(origin), self.secret) as etcd:
@@ -296,8 +303,7 @@ class OwnMember:
             raise _StartError(f"this etcd is too old for its data; install 3.{minor} again")
         elif 0 < minor < self._program.minor:
             raise _StartError(
-                f"{etcd.cause}. The upgrade has failed: run the newest patch of etcd 3.{minor} on "
-                "all hosts first"
+                f"{etcd.cause}. The upgrade has failed: {program.before_upgrade(minor)}"
             )
         else:
             raise _StartError(f"{etcd.cause}. If this lasts, its files are damaged. {remedy}")

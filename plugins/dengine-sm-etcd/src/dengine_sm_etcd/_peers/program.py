@@ -25,10 +25,11 @@ from dengine_sm_etcd._peers.secret import PemFiles
 
 _OLDEST = 3, 4, 23
 _CORRUPTING = {(3, 5, 0), (3, 5, 1), (3, 5, 2)}
-_INSTALL = (
-    "put a release from https://etcd.io on PATH, or install your distribution's, as with "
-    "'apt-get install etcd-server'"
-)
+_FRESH_READS_FROM = {4: 42, 5: 28, 6: 9}
+"""By minor release, the first patch that gives no stale read after its process was paused."""
+_UPGRADES_FROM = {5: 26, 6: 11}
+"""By minor release, the oldest patch from which etcd supports an upgrade to the next one."""
+_INSTALL = "put a supported release from https://etcd.io on PATH"
 _VERSION_S = 30.0
 _STOP_S = 2.0
 _LONGEST_CAUSE = 300
@@ -54,6 +55,19 @@ class Program(NamedTuple):
         """The second number of the version."""
         return self.version[1]
 
+    @property
+    def warning(self) -> str:
+        """What an operator should know about this release; empty if it has no known fault."""
+        patch = self.version[2]
+        fixed = _FRESH_READS_FROM.get(self.minor, 0)
+        if patch >= fixed:
+            return ""
+        return (
+            f"{self.path} is etcd 3.{self.minor}.{patch}, which can give a stale read after its "
+            f"process was paused. For production, use 3.{self.minor}.{fixed} or a later patch "
+            "from https://etcd.io"
+        )
+
     def require_for(self, data: Path, minor: int | None) -> None:
         """Raise `ConfigError` if this release is too far from the one that wrote a directory."""
         if minor is not None and abs(self.minor - minor) > 1:
@@ -61,6 +75,12 @@ class Program(NamedTuple):
                 f"{data} was last used with etcd 3.{minor}, but {self.path} is 3.{self.minor}. No "
                 f"minor release can be skipped: install 3.{minor} again, or 3.{minor + 1}"
             )
+
+
+def before_upgrade(minor: int) -> str:
+    """Return what has to be done before the upgrade from a minor release to the next one."""
+    oldest = f" (at least 3.{minor}.{_UPGRADES_FROM[minor]})" if minor in _UPGRADES_FROM else ""
+    return f"run the newest patch of etcd 3.{minor}{oldest} on all hosts first"
 
 
 def program_path() -> str:

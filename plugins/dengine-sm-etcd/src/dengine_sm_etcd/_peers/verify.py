@@ -1,0 +1,137 @@
+"""Compares the data of the members by their hashes, because etcd's database has no checksums."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+import attrs
+
+from dengine_sm.etcd.messages import pb
+from dengine_sm.rpc import RpcError
+from dengine_sm_etcd._peers.cluster import Cluster, HostStatus
+
+_ROUNDS = 5
+_PAUSE_S = 0.5
+_HASH_S = 60.0
+"""A member reads all of its data for a hash."""
+_CURRENT = 0
+"""As a revision, this stands for the newest one of each member."""
+_NO_VOTE = "it does not vote"
+_SALVAGE_FIRST = (
+    "The minority may be right. Before any 'dengine-sm peers remove', stop the applications. On "
+    "one host of each side, stop the keeper, and run 'dengine-sm peers salvage URL FILE'. Keep "
+    "those files, and remove a member only once you know that the others have all writes"
+)
+
+
+class Span(NamedTuple):
+    """The part of etcd's history that a hash covers. Hashes of unequal spans say nothing."""
+
+    compact_revision: int
+    revision: int
+
+
+class Digest(NamedTuple):
+    """The hash of one member's data."""
+
+    span: Span
+    hash: int
+
+
+@attrs.frozen(kw_only=True)
+class Comparison:
+    """Which members have the same data."""
+
+    revision: int | None
+    """At which the members were compared; None unless at least two were."""
+    groups: list[list[str]]
+    """The hosts that agree with each other, the largest group first."""
+    not_compared: dict[str, str]
+    """The reason for each other host."""
+
+    @property
+    def result(self) -> str:
+        """One of "agree", "differ" and "not compared"."""
+        if len(self.groups) > 1:
+            return "differ"
+        return "not compared" if self.not_compared else "agree"
+
+    @property
+    def advice(self) -> str:
+        """What an operator should do about a difference; empty if there is no sign of one."""
+        if self.result == "differ":
+            return f"the members have different data. {_SALVAGE_FIRST}"
+        if {*self.not_compared.values()} - {_NO_VOTE}:
+            return f"if a member is never compared, its data may differ. {_SALVAGE_FIRST}"
+        return ""
+
+
+def compared(answers: Mapping[str, Digest | str]) -> Comparison:
+    """Compare the digests of the most common span; a text is the reason for a missing digest."""
+    spans = Counter(one.span for one in answers.values() if isinstance(one, Digest))
+    common = next((span for span, count in spans.most_common(1) if count > 1), None)
+
+    by_hash = defaultdict(list)
+    not_compared = {}
+    for host, answer in answers.items():
+        if isinstance(answer, str):
+            not_compared[host] = answer
+        elif answer.span == common:
+            by_hash[answer.hash].append(host)
+        else:
+            not_compared[host] = (
+                f"it is at revision {answer.span.revision}, with the compact_revision "
+                f"{answer.span.compact_revision}"
+            )
+
+    return Comparison(
+        revision=common.revision if common else None,
+        groups=sorted(by_hash.values(), key=len, reverse=True),
+        not_compared=not_compared,
+    )
+
+
+async def verify(cluster: Cluster, hosts: Sequence[HostStatus]) -> Comparison:
+    """Compare the members that vote, with retries; return the most telling attempt."""
+    voting = [one.host for one in hosts if one.votes]
+    absent = {one.host: _NO_VOTE for one in hosts if not one.votes}
+
+    attempts = []
+    for _ in range(_ROUNDS):
+        attempts += await _round(cluster, voting, absent)
+        if len(voting) < 2 or attempts[-1].not_compared == absent:
+            break
+        await asyncio.sleep(_PAUSE_S)
+
+    return max(attempts, key=lambda one: (len(one.groups), -len(one.not_compared)))
+
+
+async def _round(cluster: Cluster, voting: list[str], absent: dict[str, str]) -> list[Comparison]:
+    # An idle cluster may be compacted up to its newest revision. If a request named that one, etcd
+    # would refuse it, or answer from a cache.
+    current = await _digests(cluster, voting, _CURRENT)
+    revisions = {one.span.revision for one in current.values() if isinstance(one, Digest)}
+    if len(revisions) < 2:
+        return [compared(current | absent)]
+
+    # At a lower revision than the highest, a member that has lost the last writes would agree.
+    highest = await _digests(cluster, voting, max(revisions))
+    return [compared(current | absent), compared(highest | absent)]
+
+
+async def _digests(cluster: Cluster, hosts: list[str], revision: int) -> dict[str, Digest | str]:
+    async def ask(host: str) -> Digest | str:
+        if not await cluster.votes(host):  # this also makes the member catch up
+            return _NO_VOTE
+        try:
+            answer = await cluster.call(host, pb.HashKVRequest(revision=revision), _HASH_S)
+        except RpcError as exc:
+            return exc.message
+
+        span = Span(answer.compact_revision, revision or answer.header.revision)
+        return Digest(span, answer.hash)
+
+    return dict(zip(hosts, await asyncio.gather(*map(ask, hosts)), strict=True))
