@@ -1,161 +1,17 @@
-"""The decision to found, join, resume or wait, in a model of hosts that are killed and wiped.
+"""The rules of a keeper: in random runs of `peers_model.py`, and one by one."""
 
-A keeper of the model is a generator that pauses between any two effects, so that a kill, a wipe or
-another keeper's step can come there, and every greeting can be out of date.
-"""
-
-import itertools
 import os
-import random
 from collections import Counter
 
 import attrs
 import pytest
+from dengine_sm_etcd._peers import rules
 from dengine_sm_etcd._peers.directory import Record
-from dengine_sm_etcd._peers.greeting import Greeting, Silence
+from dengine_sm_etcd._peers.greeting import Silence
 from dengine_sm_etcd._peers.rules import Member, Step, Store, View, Wait, decide
+from peers_model import FIVE, SECRET, THREE, World, greeting_of
 
 SEEDS = range(150 * int(os.environ.get("DENGINE_SM_EFFORT", "1")))
-SECRET = "fingerprint"
-
-
-@attrs.frozen(eq=False)
-class Wal:
-    member_id: object
-
-
-def greeting_of(record, hosts, minor=5, **changes):
-    return Greeting(
-        host=record.host,
-        hosts=hosts,
-        disk_id=record.disk_id,
-        founders=record.founders,
-        authorities=record.authorities,
-        etcd_version=(3, minor, 30),
-        may_found=record.may_found,
-        **changes,
-    )
-
-
-class World:
-    def __init__(self, seed):
-        self.random = random.Random(seed)
-        self.hosts = tuple("abcde"[: self.random.choice([3, 5])])
-        self.ids = map(str, itertools.count())
-        self.records = {"a": self.new_record("a", init=SECRET)}
-        self.wals = {}
-        self.keepers = {}
-        self.told = {}
-        self.running = {}
-        self.founders = None
-        self.members = {}
-        self.voted_with = {}
-        self.steps = Counter()
-
-    def new_record(self, host, **changes):
-        return Record(host=host, disk_id=next(self.ids), authorities=(SECRET,), **changes)
-
-    def voting(self):
-        return [
-            host
-            for host, wal in self.running.items()
-            if self.members.get(host) == Member(wal.member_id, False)
-        ]
-
-    def has_majority(self):
-        return 2 * len(self.voting()) > sum(not one.is_learner for one in self.members.values())
-
-    def store(self, record):
-        self.records[record.host] = self.told[record.host] = record
-        if record.founders and self.founders is None:
-            self.founders = record.founders
-            self.members = {host: Member(f"founder {host}", False) for host in self.hosts}
-        assert record.founders in ({}, self.founders), "a second cluster"
-
-    def keeper(self, host):
-        if host in self.wals and host not in self.records:
-            return  # a damaged directory is refused
-        self.store(self.records.get(host) or self.new_record(host))
-        while True:
-            others = {}
-            for other in (one for one in self.hosts if one != host):
-                told = self.told.get(other)
-                others[other] = greeting_of(told, self.hosts) if told else Silence("down")
-                yield
-            view = View(
-                record=self.told[host],
-                has_wal=host in self.wals,
-                hosts=self.hosts,
-                etcd_minor=5,
-                others=others,
-                counts={},
-                members=dict(self.members) if self.has_majority() else None,
-            )
-            yield
-            yield from self.carry_out(decide(view), view.record)
-
-    def carry_out(self, step, record):
-        host = record.host
-        self.steps[step if isinstance(step, Step) else type(step)] += 1
-        match step:
-            case Store(changed):
-                self.store(changed)
-            case Step.RENEW:
-                self.store(record.renewed())
-            case Step.PREPARE:
-                self.wals[host] = Wal(f"founder {host}")
-            case Step.JOIN if self.has_majority():
-                earlier = self.members.pop(host, None)
-                assert earlier is None or earlier.is_learner, "a keeper has removed a voter"
-                yield
-                self.members[host] = learner = Member(next(self.ids), True)
-                yield
-                self.wals[host] = Wal(learner.id)
-                yield from self.run_member(host)
-            case Step.RESUME if host in self.wals:
-                yield from self.run_member(host)
-
-    def run_member(self, host):
-        self.running[host] = wal = self.wals[host]
-        assert self.voted_with.setdefault(wal.member_id, wal) is wal, "an inherited vote"
-        yield
-        while self.wals.get(host) is wal:
-            if self.has_majority() and self.members.get(host) == Member(wal.member_id, True):
-                self.store(attrs.evolve(self.told[host], has_run=True))
-                yield
-                self.members[host] = Member(wal.member_id, False)
-            yield
-        del self.running[host]
-
-    def advance(self, host):
-        if next(self.keepers.setdefault(host, self.keeper(host)), "ended"):
-            self.kill(host)
-
-    def kill(self, host):
-        for of_the_process in (self.keepers, self.told, self.running):
-            of_the_process.pop(host, None)
-
-    def lose_wal(self, host):
-        self.wals.pop(host, None)
-
-    def lose_record(self, host):
-        self.records.pop(host, None)
-
-    def wipe(self, host):
-        self.kill(host)
-        self.lose_wal(host)
-        self.lose_record(host)
-
-    def remove(self, host):
-        is_whole = sum(not one.is_learner for one in self.members.values()) == len(self.hosts)
-        if is_whole and self.has_majority() and host not in self.running:
-            del self.members[host]
-
-    def run(self, *faults, steps=600):
-        rate = self.random.choice([0.02, 0.05, 0.2]) if faults else 0
-        for _ in range(steps):
-            act = self.random.choice(faults) if self.random.random() < rate else self.advance
-            act(self.random.choice(self.hosts))
 
 
 def test_no_order_of_kills_and_wipes_gives_a_second_cluster_or_an_old_vote():
@@ -168,18 +24,138 @@ def test_no_order_of_kills_and_wipes_gives_a_second_cluster_or_an_old_vote():
     assert min(steps[one] for one in {*Step, Store, Wait} - {Step.REFUSE}) > 20
 
 
+@pytest.mark.slow
+def test_without_a_new_code_no_order_of_kills_and_wipes_gives_a_second_cluster():
+    founded = 0
+    for seed in SEEDS[::2]:
+        world = World(seed, init="")
+        assert world.settle(world.kill, world.wipe) == (), seed
+
+        world.run(world.kill, world.wipe, world.lose_record, *[world.found] * 4, steps=300)
+        founded += bool(world.founders)
+
+        for host in world.lists:
+            world.wipe(host)
+        world.code = world.code or "never shown"
+        assert world.settle(world.found) == (), seed
+
+    assert founded > 20
+
+
+def test_found_on_several_hosts_gives_one_cluster():
+    for seed in SEEDS[::5]:
+        world = World(seed, init="")
+        world.settle()
+
+        world.found("b")
+        world.found("c")
+
+        assert world.settle(world.kill, world.found) == world.lists["a"], seed
+
+
 def test_kills_alone_end_in_one_working_cluster_also_during_a_join():
     for seed in SEEDS[::3]:
         world = World(seed)
-        world.run(world.kill, steps=world.random.randrange(200))
-        world.run(steps=400)
-        assert sorted(world.voting()) == [*world.hosts], seed
+        assert world.settle(world.kill) == world.lists["a"], seed
 
         world.wipe("a")
         world.remove("a")
-        world.run(world.kill, steps=world.random.randrange(200))
-        world.run(steps=400)
-        assert sorted(world.voting()) == [*world.hosts], seed
+        assert world.settle(world.kill) == world.lists["a"], seed
+
+
+def test_without_a_restore_no_keeper_refuses():
+    for seed in SEEDS[::2]:
+        world = World(seed)
+        faults = world.kill, world.cut, world.fill, world.change_release, world.damage_counts
+        for _ in range(2):
+            assert world.settle(*faults) == world.lists["a"], seed
+
+
+@pytest.mark.slow
+def test_a_copy_of_any_stage_never_meets_another_member_in_any_order_of_starts():
+    steps = Counter()
+    for seed in SEEDS[::3]:
+        world = World(seed)
+        hosts = world.lists["a"]
+        host = world.random.choice(hosts)
+        world.advance(host)
+        world.run(steps=world.random.randrange(150))
+        copy = attrs.evolve(world.disks[host], is_restored=True)
+        world.settle()
+
+        for one in hosts:
+            world.kill(one)
+        world.disks[host] = copy
+        for _ in range(world.random.randrange(20)):  # all others are silent meanwhile
+            world.advance(host)
+        assert {*world.settle(world.kill)} == {*hosts} - {host}, seed
+
+        world.wipe(host)
+        assert (world.remove(host), world.settle()) == ("", hosts), seed
+        steps += world.steps
+
+    assert steps[Step.REFUSE] > 20
+
+
+def roll(world, hosts):
+    for host in THREE:
+        world.start(host, hosts)
+        world.run(steps=30)
+
+
+@pytest.mark.slow
+def test_three_hosts_grow_to_five_and_shrink_again_under_faults():
+    for seed in SEEDS[::5]:
+        world = World(seed, THREE)
+        faults = world.kill, world.cut, world.fill
+        world.settle()
+        world.start("d", FIVE)
+        world.start("e", FIVE)
+        assert world.settle(*faults) == THREE, seed
+
+        roll(world, FIVE)
+        assert world.settle(*faults) == FIVE, seed
+
+        roll(world, THREE)
+        for host in "de":
+            world.settle(*faults)
+            world.switch_off(host)
+            assert world.remove(host) == "", seed
+        assert world.settle(*faults) == tuple(sorted(world.members)) == THREE, seed
+
+
+@pytest.mark.parametrize("is_growing", [True, False])
+def test_the_list_of_five_repairs_a_disk_that_is_lost_among_four_voters(is_growing):
+    for seed in SEEDS[::15]:
+        world = World(seed, THREE if is_growing else FIVE)
+        world.settle()
+        roll(world, FIVE if is_growing else THREE)
+        world.start("d", FIVE)
+        world.settle()
+        if not is_growing:
+            world.switch_off("e")
+            world.remove("e")
+            world.wipe("e")
+
+        world.wipe("c")
+        assert "the list of five again" in world.remove("c"), seed
+
+        world.start("e", FIVE)
+        world.start("c", FIVE)
+        world.settle(world.kill)
+        assert (world.remove("c"), world.settle(world.kill)) == ("", FIVE), seed
+
+
+def test_hosts_that_were_removed_at_the_same_time_all_join_again():
+    for seed in SEEDS[::10]:
+        world = World(seed, FIVE)
+        world.settle()
+
+        for host in world.random.sample(FIVE, 2):
+            world.wipe(host)
+            del world.members[host]
+
+        assert world.settle(world.kill) == FIVE, seed
 
 
 HOSTS = "a", "b", "c"
@@ -201,7 +177,9 @@ def view_of(c=None, has_wal=False, members=None, **own):
         etcd_minor=5,
         others=others,
         members=members,
-        counts={},
+        voting=(),
+        codes=(),
+        counts={"a": 5, "c": 5},
     )
 
 
@@ -243,3 +221,127 @@ def test_a_copy_from_before_the_founding_gets_a_new_id():
 )
 def test_a_host_that_waits_says_why(reason, view):
     assert reason in decide(view).reason
+
+
+def counting(has_member=True, **counts):
+    """Return the greeting of the host c; `view_of` has stored 5 for both a and c."""
+    record = record_of("c", founders=FOUNDERS)
+    return greeting_of(record, HOSTS, has_member=has_member, counts=counts or None)
+
+
+@pytest.mark.parametrize(
+    ("answer", "expected"),
+    [
+        (counting(a=6, c=5), Step.REFUSE),
+        (counting(a=6, c=5, has_member=False), Step.REFUSE),
+        (counting(a=6, c=4), Step.REFUSE),
+        (counting(a=5, c=5), Step.RESUME),
+        (counting(old=9, c=5), Step.RESUME),
+        (counting(a=5), Step.RESUME),
+        (counting(), Step.RESUME),
+        (counting(c=4, has_member=False), Step.RESUME),
+        (Silence("its third port is closed"), Step.RESUME),
+    ],
+)
+def test_only_a_higher_count_of_its_own_disk_id_makes_a_keeper_refuse(answer, expected):
+    assert decide(view_of(answer, has_wal=True, has_run=True)) is expected
+
+
+def test_a_keeper_judges_its_disk_after_a_renewal_and_before_any_wait():
+    assert decide(view_of(counting(a=6), has_run=True)) is Step.RENEW
+    assert decide(view_of(counting(a=6), founders=FOUNDERS)) is Step.REFUSE
+
+
+def test_a_keeper_waits_for_a_host_whose_member_runs_on_an_old_copy():
+    view = view_of(counting(c=4), has_wal=True, has_run=True)
+
+    assert "until c has stopped its member" in decide(view).reason
+
+
+def voters(hosts):
+    return {host: Member(ord(host), False) for host in hosts}
+
+
+def keepers_with(**lists):
+    return {
+        host: greeting_of(record_of(host, founders=FOUNDERS), hosts) if hosts else Silence("down")
+        for host, hosts in lists.items()
+    }
+
+
+@pytest.mark.parametrize(
+    ("members", "others", "expected"),
+    [
+        (voters("bcde"), keepers_with(b=THREE, c=None), "JOIN"),
+        (voters("bcd"), keepers_with(b=FIVE, c=FIVE, d=None), "JOIN"),
+        (voters("bcd"), keepers_with(b=FIVE, c=THREE, d=None, e=FIVE), "too few of their keepers"),
+        (voters("bc"), keepers_with(b=FIVE, c=THREE), "too few of their keepers"),
+        (voters("bcf"), keepers_with(b=FIVE, c=FIVE), "the list of five again"),
+        (voters("bcd") | {"e": Member(9, True)}, keepers_with(b=FIVE, c=FIVE), "remove URL e"),
+        (voters("bcd") | {"a": Member(9, True)}, keepers_with(b=FIVE, c=FIVE), "JOIN"),
+    ],
+)
+def test_a_host_joins_with_a_list_that_it_completes_or_most_members_have(members, others, expected):
+    view = attrs.evolve(view_of(founders=FOUNDERS), hosts=FIVE, members=members, others=others)
+
+    assert expected in str(decide(view))
+
+
+@pytest.mark.parametrize(
+    ("hosts", "voting", "list_of_c", "is_allowed"),
+    [
+        (THREE, "abc", THREE, True),
+        (THREE, "abcd", THREE, False),
+        (THREE, "ab", THREE, False),
+        (THREE, "abc", FIVE, False),
+        (THREE, "abc", None, False),
+        (FIVE, "abc", FIVE, False),
+    ],
+)
+def test_a_fourth_voter_goes_only_if_the_other_three_are_ready(
+    hosts, voting, list_of_c, is_allowed
+):
+    answers = keepers_with(a=hosts, b=hosts, c=list_of_c, d=None)
+
+    obstacle = rules.obstacle_to_removal(
+        "d", hosts=hosts, members=voters("abcd"), voting=voting, answers=answers
+    )
+
+    assert (obstacle == "") == is_allowed
+
+
+CODE = rules.code_of({"a": "a", "b": "b", "c": "c"})
+
+
+def test_the_code_follows_the_advice_to_check_the_volumes():
+    before, after = decide(view_of()).reason.split(f"'dengine-sm peers found URL {CODE}'")
+
+    assert ("the volumes first" in before, "an empty cluster" in after) == (True, True)
+
+
+@pytest.mark.parametrize(
+    ("answer", "expected"),
+    [
+        (Silence("down"), "it needs c (down)"),
+        (greeting_of(record_of("c"), FIVE), "the lists differ"),
+        (greeting_of(record_of("c").renewed(), HOSTS), "present disks"),
+        (greeting_of(record_of("c", founders=FOUNDERS), HOSTS), "c knows of a cluster"),
+    ],
+)
+def test_found_takes_only_the_code_of_empty_disks_with_one_list(answer, expected):
+    answers = {host: greeting_of(record_of(host), HOSTS) for host in HOSTS}
+
+    assert rules.obstacle_to_code(CODE, HOSTS, answers) == ""
+    assert expected in rules.obstacle_to_code(CODE, HOSTS, answers | {"c": answer})
+
+
+def test_an_empty_disk_stores_the_founders_of_the_voting_hosts_before_it_joins():
+    earlier = {"a": "x", "b": "y", "c": "c"}
+    others = keepers_with(b=HOSTS) | {"c": greeting_of(record_of("c", founders=earlier), HOSTS)}
+    view = attrs.evolve(view_of(founders=earlier, members=TWO_VOTERS), others=others, voting="b")
+    adopted = record_of("a", founders=FOUNDERS)
+
+    assert decide(view) == Store(adopted)
+    assert decide(attrs.evolve(view, record=adopted)) is Step.JOIN
+    assert "b and c vote with different" in decide(attrs.evolve(view, voting="bc")).reason
+    assert "other founders on c," in rules.warning_on_founders(adopted, others)

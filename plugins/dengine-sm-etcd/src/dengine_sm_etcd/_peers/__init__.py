@@ -10,6 +10,6 @@ Raft is etcd's job. This package adds one rule, that an empty disk never inherit
     program, cluster              running etcd; asking the keepers and members
     host, quota, member           one host's checked settings, and its member
     keeper, launcher              the keeper's process, and how an application starts it
-    salvage, verify               the work of two commands
+    founding, salvage, verify     the work of three commands
     store, commands               the `LogStore`, and `dengine-sm peers`
 """

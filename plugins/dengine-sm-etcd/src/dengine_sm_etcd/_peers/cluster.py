@@ -215,7 +215,7 @@ class Cluster:
                     await asyncio.sleep(_PAUSE_S)
 
         causes = problems(await self.survey())
-        raise _refusal(
+        raise refusal(
             f"only a majority can remove a member, and none answers: {causes}. If most disks "
             "are lost for good, see 'dengine-sm peers salvage --help'"
         )
@@ -226,7 +226,7 @@ class Cluster:
             host, hosts=self._options.hosts, members=members, voting=voting, answers=answers
         )
         if obstacle:
-            raise _refusal(obstacle)
+            raise refusal(obstacle)
 
 
 def _no_answer_from(host: str) -> str:
@@ -238,5 +238,6 @@ def problems(hosts: Iterable[HostStatus]) -> str:
     return " | ".join(f"{one.host}: {one.problem}" for one in hosts if one.problem)
 
 
-def _refusal(text: str) -> ClientError:
+def refusal(text: str) -> ClientError:
+    """Return the error of a command that has changed nothing."""
     return ClientError(text, code="FAILED_PRECONDITION")

@@ -27,7 +27,8 @@ _SALVAGE_STEPS = (
     "Run salvage on each surviving host, and take the file with the highest position. Do so for "
     "each log of the cluster.",
     "Choose a new URL, with a new secret_file and empty directories. Run 'dengine-sm peers init "
-    "NEW_URL' on one host, and copy the secret to the others.",
+    "NEW_URL' on one host, and copy the secret to the others. In containers, run 'dengine-sm peers "
+    "found' after the next step instead.",
     "Run 'dengine-sm peers member NEW_URL' on each host, under a supervisor: applications start no "
     "keeper there until you delete the file SUPERVISED.",
     "Run 'dengine-sm cluster seed FILE --target NEW_URL', and then start the applications with it. "
@@ -109,6 +110,27 @@ def init(options: PeersLogOptions, as_json: bool) -> None:
     _print(as_json, {**facts, "warning": warning}, text)
 
 
+@peers.command(epilog=_example('dengine-sm peers found "$LOG" 3fa9c1d07b52'))
+@_url_argument
+@click.argument("code")
+@_json_option
+def found(options: PeersLogOptions, code: str, as_json: bool) -> None:
+    """Begin an empty cluster on a secret that exists, as in containers.
+
+    Make the secret with 'openssl rand -hex 32', and start all keepers. Once all of them wait on
+    empty directories, 'dengine-sm peers status URL' shows the CODE of those disks. Check that they
+    are the right volumes, and run this command beside one keeper, with that keeper's URL.
+
+    It waits until all hosts vote, and is safe to repeat. A wiped disk changes the code. Never let a
+    script read the code and pass it on: after a loss of the disks, that would hide the loss.
+    """
+    from dengine_sm_etcd._peers import founding
+
+    is_new = asyncio.run(founding.found(options, code.strip().lower(), _tell))
+    text = "founded an empty cluster" if is_new else "this code has founded the cluster already"
+    _print(as_json, {"hosts": options.hosts, "is_new": is_new}, f"{text}; all of its hosts vote")
+
+
 @peers.command(epilog=_example('dengine-sm peers member "$LOG"'))
 @_url_argument
 def member(options: PeersLogOptions) -> None:
@@ -128,13 +150,16 @@ def member(options: PeersLogOptions) -> None:
 
 @peers.command(
     epilog=_example(
-        'dengine-sm peers status "$LOG" --json', 'dengine-sm peers status "$LOG" --verify'
+        'dengine-sm peers status "$LOG" --json',
+        'dengine-sm peers status "$LOG" --me',
+        'dengine-sm peers status "$LOG" --verify',
     )
 )
 @_url_argument
+@click.option("--me", "only_me", is_flag=True, help="Ask only this host, as a readiness probe.")
 @click.option("--verify", "verifies", is_flag=True, help="Also compare the members' data.")
 @_json_option
-def status(options: PeersLogOptions, verifies: bool, as_json: bool) -> None:
+def status(options: PeersLogOptions, only_me: bool, verifies: bool, as_json: bool) -> None:
     """Show each listed host and other voter; exit with 0 only if all of them vote.
 
     A leader and a follower vote. A host is starting while its member runs without voting, waiting
@@ -144,13 +169,16 @@ def status(options: PeersLogOptions, verifies: bool, as_json: bool) -> None:
 
     With --verify, each member hashes all of its data while it serves. The command prints which
     members agree, and exits with 0 only if all of them do.
+
+    With --me and a keeper's URL, it exits with 0 only if this host's member votes. That takes a
+    majority, so it is no liveness probe.
     """
+    if only_me and verifies:
+        raise click.UsageError("--verify compares all members, so it cannot be used with --me")
+    if only_me and not options.data:
+        raise click.UsageError("--me needs the URL of this host's keeper, which has data=")
 
-    async def survey() -> list[HostStatus]:
-        async with _cluster(options) as cluster:
-            return await cluster.survey()
-
-    hosts = asyncio.run(survey())
+    hosts = asyncio.run(_survey(options, only_me))
     passes = all(one.votes for one in hosts)
     facts: dict[str, object] = {"all_vote": passes, "hosts": [*map(attrs.asdict, hosts)]}
     text = _table(hosts)
@@ -166,6 +194,15 @@ def status(options: PeersLogOptions, verifies: bool, as_json: bool) -> None:
 
     _print(as_json, facts, text)
     sys.exit(0 if passes else 1)
+
+
+async def _survey(options: PeersLogOptions, only_me: bool) -> list[HostStatus]:
+    from dengine_sm_etcd._peers.host import on_this_host
+
+    async with _cluster(options) as cluster:
+        if only_me:
+            return [await cluster.status_of(on_this_host(options).me)]
+        return await cluster.survey()
 
 
 async def _compare(options: PeersLogOptions, hosts: Sequence[HostStatus]) -> Comparison:
@@ -241,8 +278,9 @@ def salvage(options: PeersLogOptions, file: str, machine: str | None, as_json: b
     """Write a backup FILE from this host alone, if the majority is lost.
 
     Stop the applications and the keeper first. The command only reads the directory, and needs room
-    for a copy of it in TMPDIR. The newest writes may be missing from the backup, because only a
-    majority has them all. It prints the backup's position, and the steps to a new cluster.
+    for a copy of it in TMPDIR, or beside FILE if there is no temporary directory. The newest writes
+    may be missing from the backup, because only a majority has them all. It prints the backup's
+    position, and the steps to a new cluster.
     """
     from dengine_sm_etcd._peers import salvage as work
 
@@ -250,9 +288,8 @@ def salvage(options: PeersLogOptions, file: str, machine: str | None, as_json: b
         raise click.UsageError("expected a file, because the position goes to standard output")
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the copy is deleted
-    arguments = ["--machine", machine, "--", file] if machine else ["--", file]
     try:
-        position = work.salvage(options, arguments, _tell)
+        position = work.salvage(options, file, machine, _tell)
     except CalledProcessError as exc:
         advice = "check the log's name in the URL, and add --machine for a custom state machine"
         click.echo(f"error: the backup of the copy has failed; {advice}", err=True)

@@ -2,6 +2,7 @@
 
     PEERS                  the `Record` as JSON, followed by its CRC-32
     SUPERVISED             exists once `dengine-sm peers member` has run here; that command locks it
+    FOUND-CODE             exists once `dengine-sm peers found` has run here with that code
     etcd/                  the member's data
     etcd/member/COUNTS     see `counts.py`; it is beside the WAL, so that a copy has both
     etcd-new/              a founder's data while it is being prepared
@@ -18,6 +19,7 @@ import fcntl
 import json
 import os
 import secrets
+import stat
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -85,10 +87,28 @@ class Directory:
         self.new_member = path / "etcd-new"
 
     def is_owned(self) -> bool:
-        """Tell whether this process may write here."""
+        """Tell whether the directory belongs to the user of this process."""
         with suppress(OSError):
             return self.path.stat().st_uid == os.geteuid()
         return False
+
+    def is_shared_volume(self) -> bool:
+        """Tell whether root owns the directory and lets this user write, as with a pod's volume."""
+        with suppress(OSError):
+            status = self.path.stat()
+            is_of_group = status.st_gid in (os.getegid(), *os.getgroups())
+            permission = stat.S_IWGRP if is_of_group else stat.S_IWOTH
+            return status.st_uid == 0 and bool(status.st_mode & permission)
+        return False
+
+    def codes(self) -> set[str]:
+        """Return the codes that an operator has given to `dengine-sm peers found` here."""
+        return {one.name.removeprefix("FOUND-") for one in self.path.glob("FOUND-*")}
+
+    def add_code(self, code: str) -> None:
+        """Let the keeper found a cluster on the disks that have this code."""
+        with storage_errors(self.path, "write"):
+            (self.path / f"FOUND-{code}").touch(0o600)
 
     def has_wal(self) -> bool:
         """Tell whether the member has its write-ahead log, which holds its vote."""

@@ -10,8 +10,8 @@ import attrs
 
 from dengine_sm.errors import ConfigError
 from dengine_sm.files import is_clutter, storage_errors, sync_path
-from dengine_sm_etcd._peers.addresses import local_ip, name_of, resolved
-from dengine_sm_etcd._peers.directory import Directory, Record, new_disk_id
+from dengine_sm_etcd._peers.addresses import joined, local_ip, name_of, port_of, resolved
+from dengine_sm_etcd._peers.directory import KEEP_ALL, Directory, Record, new_disk_id
 from dengine_sm_etcd._peers.options import PeersLogOptions
 from dengine_sm_etcd._peers.program import program_at, program_path
 from dengine_sm_etcd._peers.secret import Secret, new_line
@@ -36,11 +36,14 @@ def directory_of(options: PeersLogOptions) -> Directory:
     return Directory(options.data)
 
 
-def owned_directory(options: PeersLogOptions) -> Directory:
+def writable_directory(options: PeersLogOptions) -> Directory:
     """Return the directory for writing, or raise `ConfigError`."""
     directory = directory_of(options)
-    if not directory.is_owned():
-        raise ConfigError(f"data: {directory.path} belongs to another user; run this as its owner")
+    if not (directory.is_owned() or directory.is_shared_volume()):
+        raise ConfigError(
+            f"data: {directory.path} belongs to another user; run this as its owner. A volume of "
+            "root needs a group of this user that may write to it, as a pod's fsGroup gives it"
+        )
     return directory
 
 
@@ -86,6 +89,18 @@ def listening_ip(options: PeersLogOptions) -> str:
     return ip
 
 
+def where_listening(options: PeersLogOptions, ip: str) -> str:
+    """Describe the address on which the host `me` listens, with advice if it had a choice."""
+    text = f"its keeper listens on {joined(ip, port_of(options.me))} and the next two ports"
+    name = name_of(options.me)
+    if not options.bind and (unused := sorted({*resolved(name)} - {ip})):
+        text += (
+            f". The name {name} also has {', '.join(unused)}; if the other hosts use such an "
+            "address, add bind=THAT_ADDRESS to the URL"
+        )
+    return text
+
+
 def checked_record(directory: Directory, host: str, secret: Secret) -> Record | None:
     """Return the directory's record, unless it is of another host or another cluster."""
     record = directory.read(host)
@@ -98,19 +113,22 @@ def checked_record(directory: Directory, host: str, secret: Secret) -> Record | 
     if record.host != host:
         raise ConfigError(
             f"data: {directory.path} is the directory of {record.host}, but this host is {host}. "
-            "Each host needs its own; a host with a new address begins with an empty one"
+            "Check data=, me= and the volume. One host with a new address begins with another, "
+            "empty directory. If most hosts have new addresses, give them their old ones back, or "
+            f"{KEEP_ALL}"
         )
     if record.founders and set(record.authorities).isdisjoint(secret.authorities):
         raise ConfigError(
             f"data: {directory.path} belongs to a cluster with another secret than secret_file. "
-            "Add that secret's line to the file; a new cluster needs empty directories"
+            "Add that secret's line to the file. If this holds for most hosts and that secret is "
+            f"lost, {KEEP_ALL}, which needs no secret"
         )
     return record
 
 
 def initialize(options: PeersLogOptions) -> Record:
     """Write a new secret, and allow this host to found one cluster with it."""
-    directory = owned_directory(options)
+    directory = writable_directory(options)
     options = on_this_host(options)
     listening_ip(options)
     program_at(program_path())
@@ -119,11 +137,15 @@ def initialize(options: PeersLogOptions) -> Record:
     assert path is not None  # the options require it
     if os.path.lexists(path):
         raise ConfigError(
-            f"secret_file: {path} exists, and no two clusters may share a secret. Run init only "
-            "once, on one host; a new cluster needs a new secret_file"
+            f"secret_file: {path} exists, and init writes a new one, so that no two clusters share "
+            "a secret. Run init only once, on one host. To use a secret that you have made "
+            "yourself, see 'dengine-sm peers found --help'"
         )
     if not all(map(is_clutter, os.listdir(directory.path))):
-        raise ConfigError(f"data: {directory.path} is used; a new cluster needs an empty directory")
+        raise ConfigError(
+            f"data: {directory.path} is used, and a new cluster needs an empty directory. Choose "
+            "another one, because this one may have the last copy of a log"
+        )
 
     line = new_line()
     record = Record(host=options.me, disk_id=new_disk_id(), init=Secret([line]).authorities[0])

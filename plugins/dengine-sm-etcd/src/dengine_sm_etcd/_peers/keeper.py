@@ -13,7 +13,6 @@ import math
 import os
 import signal
 import socket
-import stat
 import sys
 import time
 from contextlib import closing
@@ -25,9 +24,10 @@ from dengine_sm.files import storage_errors
 from dengine_sm_etcd._peers import greeting, program
 from dengine_sm_etcd._peers.addresses import Port, family_of, joined, port_of
 from dengine_sm_etcd._peers.directory import is_open_as, lock
-from dengine_sm_etcd._peers.host import on_this_host, owned_directory
+from dengine_sm_etcd._peers.host import on_this_host, where_listening, writable_directory
 from dengine_sm_etcd._peers.member import OwnMember, logger
 from dengine_sm_etcd._peers.options import PeersLogOptions
+from dengine_sm_etcd._peers.secret import warning_on_mode
 
 LINGER_S = 10.0
 """How long a keeper waits for a new worker, or at SIGTERM for its workers to end."""
@@ -48,7 +48,7 @@ class _Keeper:
     """
 
     def __init__(self, options: PeersLogOptions, digest: str | None) -> None:
-        self.directory = owned_directory(options)
+        self.directory = writable_directory(options)
         self._options = on_this_host(options)
         self._digest = digest
         self._member = OwnMember(self._options, self.directory)
@@ -87,8 +87,9 @@ class _Keeper:
         _log_to(logger, handler)
         _log_to(program.output, _rotating(self.directory.path / "etcd.log"))
 
-        if (secret := self._options.secret_file) and secret.stat().st_mode & stat.S_IROTH:
-            logger.warning("all users may read %s; run 'chmod 600' on it", secret)
+        logger.info("%s: %s", self._options.me, where_listening(self._options, self._member.ip))
+        if warning := warning_on_mode(self._options.secret_file):
+            logger.warning("%s", warning)
 
         self._member.read_counts()
         asyncio.run(self._run())

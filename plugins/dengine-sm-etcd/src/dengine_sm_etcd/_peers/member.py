@@ -25,7 +25,17 @@ from dengine_sm_etcd._peers.host import checked_record, listening_ip
 from dengine_sm_etcd._peers.options import PeersLogOptions, route_to
 from dengine_sm_etcd._peers.program import Etcd, Launch
 from dengine_sm_etcd._peers.quota import RAISE_QUOTA, make_room
-from dengine_sm_etcd._peers.rules import Step, Store, View, Wait, decide, difference, is_old_copy
+from dengine_sm_etcd._peers.rules import (
+    Answers,
+    Step,
+    Store,
+    View,
+    Wait,
+    decide,
+    difference,
+    is_old_copy,
+    warning_on_founders,
+)
 from dengine_sm_etcd._peers.secret import Secret, new_line, read_secret
 
 _LOOK_S = 0.3
@@ -75,6 +85,7 @@ class OwnMember:
         self._has_started_member = False
         self._problem = "its keeper is starting"
         self._warning = ""
+        self._founders_warning = ""
 
     def _read_record(self) -> Record | None:
         record = checked_record(self._directory, self._host, self.secret)
@@ -115,7 +126,7 @@ class OwnMember:
             may_found=self._record.may_found,
             has_member=self._has_member,
             problem=self._problem,
-            warning=self._warning,
+            warning=self._founders_warning or self._warning,
             counts=self._counts.known,
         )
 
@@ -186,13 +197,22 @@ class OwnMember:
             f"{self._directory.remedy(self._host)}"
         )
 
+    async def _greet_others(self) -> Answers:
+        answers = await self._cluster.greet_all(self._others)
+
+        warning = warning_on_founders(self._record, answers)
+        if warning and warning != self._founders_warning:
+            logger.warning("%s: %s", self._host, warning)
+        self._founders_warning = warning
+        return answers
+
     async def _look(self) -> tuple[View, Quorum | None]:
         record = self._record
         is_founder = record.founders.get(self._host) == record.disk_id
         may_join = record.founders and not (record.has_run or is_founder)
         counts = self._counts.known
         answers, quorum = await asyncio.gather(
-            self._cluster.greet_all(self._others),
+            self._greet_others(),
             self._cluster.quorum(self._others if may_join else []),
         )
 
@@ -203,7 +223,9 @@ class OwnMember:
             etcd_minor=self._program.minor,
             others=answers,
             members=quorum.members if quorum else None,
+            voting=quorum.voting if quorum else (),
             counts=counts,
+            codes=self._directory.codes(),
         )
         return view, quorum
 
@@ -313,7 +335,7 @@ class OwnMember:
         loop = asyncio.get_running_loop()
         while True:
             began_s = loop.time()
-            answers = await self._cluster.greet_all(self._others)
+            answers = await self._greet_others()
             if is_old_copy(self._record.disk_id, self._counts.known, answers):
                 self._refuse_old_copy()
 

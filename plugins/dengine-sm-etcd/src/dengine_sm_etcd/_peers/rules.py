@@ -2,7 +2,8 @@
 
 Three facts make that so, wherever a keeper is killed and whichever files are lost:
 
-1. One write stores the founders and uses up the `init`, so a secret has only one set of founders.
+1. An operator allows one set of founders. Either one write stores them and uses up the `init`, or
+   the code that was given to `found` names exactly their disks.
 2. A founder's vote belongs to its disk id. The id is marked as used after its WAL exists, and
    before its member meets another. A used id without a WAL is replaced.
 3. Any other disk becomes a member only as a new learner, which a majority has accepted.
@@ -12,6 +13,7 @@ An old copy of a disk has the id of its original. It is recognized by the counts
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Collection, Mapping
 from enum import Enum, auto
 from typing import NamedTuple
@@ -51,8 +53,12 @@ class View:
     """The answer of each other listed host."""
     members: Mapping[str, Member] | None
     """The members by host, as a majority has confirmed them; None without a majority."""
+    voting: Collection[str]
+    """The other hosts that have just shown that they vote; only a host that may join asks."""
     counts: Mapping[str, int]
     """The counts by disk id that the keeper knew before it asked the others."""
+    codes: Collection[str]
+    """What an operator has given to `dengine-sm peers found` on this host."""
 
 
 class Step(Enum):
@@ -101,7 +107,7 @@ def decide(view: View) -> Step | Store | Wait:
         return _find_cluster(view)
     if record.founders.get(record.host) == record.disk_id:
         return Step.PREPARE
-    return _wait_for_others(view) or _join(view)
+    return _wait_for_others(view) or _adopt_voters_founders(view) or _join(view)
 
 
 def _greetings(answers: Answers) -> list[Greeting]:
@@ -131,37 +137,95 @@ def _find_cluster(view: View) -> Store | Wait:
         if one.founders:
             return Store(attrs.evolve(record, founders=one.founders, init=""))
 
-    obstacles = [
-        f"{host} ({obstacle})"
-        for host, answer in view.others.items()
-        if (obstacle := _obstacle_to_founding(view, answer))
-    ]
-    if obstacles:
-        return Wait(f"it has no data yet, and waits for {' and '.join(obstacles)}")
+    if obstacles := _obstacles_to_founding(view.others, view.hosts, view.etcd_minor):
+        return Wait(f"it has no data yet, and waits for {obstacles}")
 
     if founder := next((one.host for one in greetings if one.may_found), ""):
         return Wait(f"it waits until {founder} has founded the cluster")
-    if not record.may_found:
-        return Wait(
-            "no host has data, and none may found a cluster. Check data= and the volumes; if all "
-            "disks are lost, run 'dengine-sm peers init' with a new secret_file and an empty "
-            "directory, and seed the log from a backup"
-        )
+
     founders = {record.host: record.disk_id} | {one.host: one.disk_id for one in greetings}
+    code = code_of(founders)
+    if not record.may_found and code not in view.codes:
+        return Wait(
+            "no host has data, and none may found a cluster. Check data= and the volumes first. If "
+            f"this is the first start or all disks are lost, 'dengine-sm peers found URL {code}' "
+            "on one host begins an empty cluster"
+        )
     return Store(attrs.evolve(record, founders=founders, init=""))
 
 
-def _obstacle_to_founding(view: View, answer: Greeting | Silence) -> str:
-    if isinstance(answer, Silence):
-        return answer.problem
-    if answer.hosts != view.hosts:
-        return f"the lists differ: that host has {','.join(answer.hosts)}"
-    if answer.etcd_version[1] != view.etcd_minor:
+def code_of(disks: Mapping[str, str]) -> str:
+    """Return the code of the hosts' disk ids. A wiped disk has a new id, and so a new code."""
+    listed = ",".join(disks[host] for host in sorted(disks))
+    return hashlib.sha256(listed.encode()).hexdigest()[:12]
+
+
+def obstacle_to_code(code: str, hosts: tuple[str, ...], answers: Answers) -> str:
+    """Return why `found` refuses a code, given the answers of all hosts; empty if it does not."""
+    greetings = _greetings(answers)
+    etcd_minor = greetings[0].etcd_version[1] if greetings else 0
+    if obstacles := _obstacles_to_founding(answers, hosts, etcd_minor):
+        return f"it needs {obstacles}"
+
+    for one in greetings:
+        if one.founders and code_of(one.founders) != code:
+            return (
+                f"{one.host} knows of a cluster already; see 'dengine-sm peers status URL'. For a "
+                "new cluster, stop all keepers, and start them on other, empty directories"
+            )
+    if code != code_of({one.host: one.disk_id for one in greetings}):
         return (
-            f"it has etcd 3.{answer.etcd_version[1]} instead of 3.{view.etcd_minor}, and a new "
-            "cluster needs the same minor release everywhere"
+            "the code is not that of the hosts' present disks. Check the volumes, and see "
+            "'dengine-sm peers status URL'"
         )
     return ""
+
+
+def _obstacles_to_founding(answers: Answers, hosts: tuple[str, ...], etcd_minor: int) -> str:
+    return " and ".join(
+        f"{host} ({obstacle})"
+        for host, answer in answers.items()
+        if (obstacle := _obstacle_to_founding(answer, hosts, etcd_minor))
+    )
+
+
+def _obstacle_to_founding(answer: Greeting | Silence, hosts: tuple[str, ...], minor: int) -> str:
+    if isinstance(answer, Silence):
+        return answer.problem
+    if answer.hosts != hosts:
+        return f"the lists differ: that host has {','.join(answer.hosts)}"
+    if answer.etcd_version[1] != minor:
+        return (
+            f"it has etcd 3.{answer.etcd_version[1]} instead of 3.{minor}, and a new cluster "
+            "needs the same minor release everywhere"
+        )
+    return ""
+
+
+def warning_on_founders(record: Record, others: Answers) -> str:
+    """Return a warning if another keeper belongs to a second cluster with the same secret."""
+    hosts = [one.host for one in _greetings(others) if one.founders not in ({}, record.founders)]
+    if not (record.founders and hosts):
+        return ""
+    return (
+        f"it has met other founders on {' and '.join(hosts)}, so two clusters have this secret. "
+        "Check the lists and the volumes, and keep the directories of both clusters"
+    )
+
+
+def _adopt_voters_founders(view: View) -> Store | Wait | None:
+    """An empty disk may have got its founders from a host of an earlier cluster."""
+    voting = [one for one in _greetings(view.others) if one.founders and one.host in view.voting]
+    for one in voting:
+        if one.founders != voting[0].founders:
+            return Wait(
+                f"it cannot join, because {voting[0].host} and {one.host} vote with different "
+                "founders. List only the hosts of one cluster"
+            )
+
+    if voting and voting[0].founders != view.record.founders:
+        return Store(attrs.evolve(view.record, founders=voting[0].founders))
+    return None
 
 
 def _wait_for_others(view: View) -> Wait | None:

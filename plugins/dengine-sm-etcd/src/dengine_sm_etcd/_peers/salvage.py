@@ -36,12 +36,15 @@ _START_S = 120.0
 _POLL_S = 0.1
 
 
-def salvage(options: PeersLogOptions, arguments: Sequence[str], tell: Callable[[str], None]) -> int:
+def salvage(
+    options: PeersLogOptions, file: str, machine: str | None, tell: Callable[[str], None]
+) -> int:
     """Run `dengine-sm backup` on a copy of this host's member, and return the backup's log index.
 
     Args:
         options: name the directory, which is only read, and the log.
-        arguments: for that command, without the target.
+        file: the path of the backup.
+        machine: the class of a custom state machine, as MODULE:CLASS.
         tell: shows the progress.
 
     Raises:
@@ -56,7 +59,8 @@ def salvage(options: PeersLogOptions, arguments: Sequence[str], tell: Callable[[
         if record := directory.read(options.me):
             installed.require_for(directory.path, record.etcd_minor)
 
-    with tempfile.TemporaryDirectory(prefix="dengine-sm-salvage-") as scratch:
+    arguments = ["--machine", machine, "--", file] if machine else ["--", file]
+    with _scratch_directory(Path(file)) as scratch:
         copy = Path(scratch, "etcd")
         _copy(directory, copy, tell)
 
@@ -73,6 +77,16 @@ def salvage(options: PeersLogOptions, arguments: Sequence[str], tell: Callable[[
             origin=program.alone(host),
         )
         return asyncio.run(_back_up(options, launch, arguments))
+
+
+def _scratch_directory(file: Path) -> tempfile.TemporaryDirectory[str]:
+    try:
+        parent = Path(tempfile.gettempdir())
+    except FileNotFoundError:  # a container with a read-only root may have none
+        parent = file.absolute().parent
+
+    with storage_errors(parent, "create a directory for the member's copy"):
+        return tempfile.TemporaryDirectory(prefix="dengine-sm-salvage-", dir=parent)
 
 
 def _copy(directory: Directory, copy: Path, tell: Callable[[str], None]) -> None:
@@ -126,6 +140,7 @@ async def _run_backup(name: str, launch: Launch, files: PemFiles, arguments: Seq
     environment = {
         key: value for key, value in os.environ.items() if not key.startswith("DENGINE_SM__LOG__")
     }
+    environment["TMPDIR"] = str(launch.data.parent)
 
     command = [sys.executable, "-Pm", "dengine_sm.cli", "backup", "--json", "--target", url]
     process = await asyncio.create_subprocess_exec(

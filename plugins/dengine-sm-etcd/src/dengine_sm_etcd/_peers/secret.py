@@ -15,6 +15,7 @@ import os
 import re
 import secrets
 import ssl
+import stat
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -83,20 +84,29 @@ class Secret:
 
     def _loaded(self, context: ssl.SSLContext, names: Sequence[str]) -> ssl.SSLContext:
         context.verify_mode = ssl.CERT_REQUIRED
-        with self.pem_files(names) as files:
-            context.load_verify_locations(files.authorities)
-            context.load_cert_chain(files.own)
+        context.load_verify_locations(cadata=self._trusted().decode())
+
+        # On macOS, /dev/fd/N shares the descriptor's offset, so each file can be read only once.
+        certificate, key = self._new_identity(names)
+        with _descriptor_of(certificate) as certificate_fd, _descriptor_of(key) as key_fd:
+            context.load_cert_chain(f"/dev/fd/{certificate_fd}", f"/dev/fd/{key_fd}")
         return context
 
     @contextmanager
     def pem_files(self, names: Sequence[str]) -> Iterator[PemFiles]:
-        """Yield the CAs and a new certificate as files, the only form that TLS libraries take."""
+        """Yield the CAs and a new certificate as files, for a child process on Linux."""
+        identity = b"".join(self._new_identity(names))
+        with _descriptor_of(self._trusted()) as authorities_fd, _descriptor_of(identity) as own_fd:
+            yield PemFiles(authorities_fd, own_fd)
+
+    def _trusted(self) -> bytes:
+        return b"".join(_certificate(one, one, ()) for one in self._keys)
+
+    def _new_identity(self, names: Sequence[str]) -> tuple[bytes, bytes]:
+        """Return a new certificate and its key, both as PEM."""
         key = Ed25519PrivateKey.generate()
-        with _unnamed_file() as authorities, _unnamed_file() as own:
-            authorities.write(b"".join(_certificate(one, one, ()) for one in self._keys))
-            own.write(_certificate(key, self._keys[0], names))
-            own.write(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
-            yield PemFiles(authorities.fileno(), own.fileno())
+        private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+        return _certificate(key, self._keys[0], names), private
 
 
 def new_line() -> str:
@@ -113,7 +123,8 @@ def read_secret(path: Path | None) -> Secret:
     except FileNotFoundError:
         raise ConfigError(
             f"secret_file: {path} does not exist. Copy it from a host of the cluster; for a new "
-            "cluster, run 'dengine-sm peers init URL' on one host"
+            "cluster, run 'dengine-sm peers init URL' on one host. If all hosts have lost it, keep "
+            "their directories, and see 'dengine-sm peers salvage --help'"
         ) from None
     except OSError as exc:
         raise ConfigError(f"secret_file: cannot read {path}: {exc.strerror}") from None
@@ -128,8 +139,35 @@ def read_secret(path: Path | None) -> Secret:
     return Secret(lines)
 
 
+def warning_on_mode(path: Path | None) -> str:
+    """Return a warning if all users may read a secret; its remedy never locks this user out."""
+    assert path is not None  # the options require it
+    status = path.stat()
+    if not status.st_mode & stat.S_IROTH:
+        return ""
+
+    if status.st_uid == os.geteuid():
+        remedy = "run 'chmod 600' on it"
+    elif status.st_gid in (os.getegid(), *os.getgroups()):
+        remedy = "give it the mode 0440, with which this keeper reads it through its group"
+    else:
+        remedy = (
+            f"keep it in a directory that is closed to others, or give it the group {os.getegid()} "
+            "and only then the mode 0440"
+        )
+    return f"all users may read {path}; {remedy}"
+
+
 def _is_random(line: str) -> bool:
     return bool(re.fullmatch("[0-9a-f]{64}", line)) and len(set(line)) >= _FEWEST_DIGITS
+
+
+@contextmanager
+def _descriptor_of(content: bytes) -> Iterator[int]:
+    with _unnamed_file() as file:
+        file.write(content)
+        file.seek(0)
+        yield file.fileno()
 
 
 def _unnamed_file() -> IO[bytes]:

@@ -21,9 +21,9 @@ _CURRENT = 0
 """As a revision, this stands for the newest one of each member."""
 _NO_VOTE = "it does not vote"
 _SALVAGE_FIRST = (
-    "The minority may be right. Before any 'dengine-sm peers remove', stop the applications. On "
-    "one host of each side, stop the keeper, and run 'dengine-sm peers salvage URL FILE'. Keep "
-    "those files, and remove a member only once you know that the others have all writes"
+    "The minority may be right. Before any 'dengine-sm peers remove', stop the applications, and "
+    "save each side: stop one of its keepers, run 'dengine-sm peers salvage URL FILE' there, and "
+    "start it again. Remove a member only once you know that the others have all writes"
 )
 
 
