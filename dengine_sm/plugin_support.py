@@ -23,7 +23,7 @@ from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError
 from dengine_sm.files import make_directory, remove_directory
 from dengine_sm.log._logins import LoginBackoff, TlsFiles
-from dengine_sm.log._records import Position
+from dengine_sm.log._records import Position, check_record
 from dengine_sm.log._retry import InDoubtError, RetryPolicy
 from dengine_sm.log._snapshot_manifest import SnapshotManifest
 from dengine_sm.log.store import LogStore
@@ -44,6 +44,7 @@ __all__ = [
     "Retired",
     "RetryPolicy",
     "TlsFiles",
+    "check_record",
     "install_command",
     "log_options",
     "old_names",

@@ -25,6 +25,9 @@
 The store numbers records, each of which may have many commands, so an entry's index is known only
 by counting on from a `Position`.
 
+Nodes ignore the records of other programs. The CRC-32 covers neither the magic nor the kind, so a
+record with a matching CRC-32 and commands is damaged, and not foreign, if either of those is wrong.
+
 The rules of these records, in which "mark" stands for a snapshot mark:
 
     DSM3        Written only once a session was used; 0.3.0 refuses it. Before the first session, a
@@ -63,7 +66,7 @@ from typing import Any, NamedTuple
 import attrs
 
 from dengine_sm._base.clock import LogClock
-from dengine_sm._base.codec import decode, decode_prefix, encode
+from dengine_sm._base.codec import decode, decode_any, decode_prefix, encode
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import CommitLogError, CorruptionError
@@ -200,11 +203,31 @@ def unpack_commands(record: Record) -> tuple[int, int, int, list[bytes]] | None:
     if record.data[:4] not in _MAGICS:
         logger.warning(_FOREIGN, record.position)
         return None
+    number, time_ms, elapsed_ms, commands, *envelopes = decode_prefix(_checked_body(record))
+    return number, time_ms, elapsed_ms, with_envelopes(commands, *envelopes)
+
+
+def check_record(record: Record) -> None:
+    """Check a record as a node will, so that a `LogStore` can try another server's copy first.
+
+    Only records with commands have a checksum. The others pass, as do those of other programs.
+
+    Raises:
+        CorruptionError: the record is damaged.
+        CommitLogError: the record has a newer format, or damage makes it look so.
+    """
+    if record.kind == "log" and record.data[:4] in _MAGICS:
+        _checked_body(record)
+    elif record.data != SEAL:
+        _refuse_newer(record)
+        _refuse_mislabelled(record)
+
+
+def _checked_body(record: Record) -> memoryview:
     body = memoryview(record.data)[8:]
     if zlib.crc32(body).to_bytes(4, "big") != record.data[4:8]:
         raise CorruptionError(f"record {record.position} of the log arrived damaged")
-    number, time_ms, elapsed_ms, commands, *envelopes = decode_prefix(body)
-    return number, time_ms, elapsed_ms, with_envelopes(commands, *envelopes)
+    return body
 
 
 def pack_mark(read: int, *, is_optional: bool = False) -> bytes:
@@ -473,8 +496,10 @@ class RecordDecoder:
         """
         items: list[Committed | SnapshotMark] = []
         for record in records:
-            _refuse_newer(record)
-            if record.data[:4] == _VERSION_MAGIC and record.kind == "log":
+            if record.kind != "log" or record.data[:4] not in _MAGICS:
+                _refuse_newer(record)
+                _refuse_mislabelled(record)
+            elif record.data[:4] == _VERSION_MAGIC:
                 self._is_next_extra = True
                 self._read_mark(items).precedes_version = True
             self.read_bytes += len(record.data) + _STORED_BYTES
@@ -653,6 +678,21 @@ def _refuse_newer(record: Record) -> None:
     if magic not in _MAGICS and magic[:3] == _MAGIC[:3] and magic[3:].isdigit():
         what = f"record {record.position} of the log"
         raise unknown_format(what, magic.decode(), _MAGIC.decode())
+
+
+def _refuse_mislabelled(record: Record) -> None:
+    """Raise `CorruptionError` if a record has commands, although its kind or magic denies that."""
+    try:
+        fields = decode_any(bytes(_checked_body(record)))
+    except (CorruptionError, ValueError):  # also for an empty body, whose checksum is 0
+        return
+
+    match fields:
+        case [int(), int(), int(), [*commands], *_] if {*map(type, commands)} <= {bytes}:
+            raise CorruptionError(
+                f"record {record.position} of the log arrived damaged: it holds commands, but has "
+                f"the kind {record.kind!r} and begins with {record.data[:4]!r}"
+            )
 
 
 def _add(items: list[Committed | SnapshotMark], new: Committed) -> None:
