@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
@@ -151,6 +151,56 @@ class Link:
             self._give_up_calls()
         return response
 
+    async def read_from_each(self, request: Any) -> AsyncGenerator[tuple[str, Any]]:
+        """Yield the address of each endpoint, with its response to a read or a `CommitLogError`.
+
+        The endpoint in use comes first, and the others in the order of their answers.
+        """
+
+        async def read(endpoint: Endpoint) -> tuple[str, Any]:
+            try:
+                return endpoint.address, await self._read_from(endpoint, request)
+            except CommitLogError as exc:
+                return endpoint.address, exc
+
+        first = await self._choose()
+        yield await read(first)
+
+        others = [one for one in self._endpoints.values() if one is not first]
+        pending = {asyncio.create_task(read(one)) for one in others}
+        try:
+            while pending:
+                done, pending = await asyncio.wait(pending, return_when="FIRST_COMPLETED")
+                for task in done:
+                    yield task.result()
+        finally:
+            for task in pending:
+                task.cancel()
+
+    async def _read_from(self, endpoint: Endpoint, request: Any) -> Any:
+        self._require_open()
+        probe = self._probe(endpoint)
+        await asyncio.wait([probe])
+        self._require_open()
+
+        outcome = probe.result()
+        if not isinstance(outcome, Answer):
+            raise outcome
+        if outcome.home != self._home:
+            raise StoreUnavailableError(f"etcd at {endpoint.address}: another cluster answered")
+
+        try:
+            async with asyncio.timeout(_CALL_S):
+                return await endpoint.call(request)
+        except TimeoutError:
+            raise StoreUnavailableError(f"etcd at {endpoint.address}: no answer") from None
+        except RpcError as exc:
+            raise endpoint.error(exc, request) from exc
+
+    def _require_open(self) -> None:
+        if self._is_closed:
+            raise StoreUnavailableError("the connection is closed", is_in_doubt=False)
+
     async def watch(self, request: Any) -> ClientCall:
         """Start the only watch; it ends when the link leaves its member."""
         endpoint = await self._choose()
@@ -255,9 +305,7 @@ class Link:
                 async with asyncio.timeout(_SEARCH_S):
                     while pending and not is_enough(survey):
                         done, pending = await asyncio.wait(pending, return_when="FIRST_COMPLETED")
-                        if self._is_closed:
-                            text = "the connection is closed"
-                            raise StoreUnavailableError(text, is_in_doubt=False)
+                        self._require_open()
                         for task in done:
                             task.result()
         finally:

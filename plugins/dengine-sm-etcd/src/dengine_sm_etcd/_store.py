@@ -5,6 +5,7 @@ Its keys, after the prefix:
     @records/head            format, identity, creation time; its version is the last position + 1
     @records/PAGE/KEY-SIZE   a record; page N has the positions (64 N, 64 N + 64], in revision order
     @blobs/ID/NUMBER         a chunk; ID is the revision at which `@blob` was written for it
+    @blobs/ID/NUMBER/crc     its CRC-32, big-endian; releases before 0.12.0 write and read none
     @manifest
     @members/NAME            under a lease
 
@@ -27,11 +28,12 @@ import re
 import struct
 import time
 import uuid
+import zlib
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from dengine_sm.errors import CommitLogError, DataLossError
+from dengine_sm.errors import CommitLogError, CorruptionError, DataLossError
 from dengine_sm.etcd.messages import pb
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import (
@@ -43,8 +45,10 @@ from dengine_sm.log.store import (
     Space,
     StoreUnavailableError,
 )
+from dengine_sm.plugin_support import check_record
 from dengine_sm.rpc import ClientCall, RpcError
 from dengine_sm_etcd import EtcdLogOptions
+from dengine_sm_etcd._copies import Copies, Entries
 from dengine_sm_etcd._endpoint import Endpoint, NoSpaceError, tls_files
 from dengine_sm_etcd._link import Link
 
@@ -54,6 +58,7 @@ _PAGE = 64
 _KINDS = "log", "mark", "state"
 _RECORD = struct.Struct(">BQ")
 """The kind, and the writer's time in milliseconds; the data follows."""
+_CRC_SUFFIX = b"/crc"
 _REQUEST_BYTES = 16 << 10
 """More than what a request has beside a record's data."""
 _READ_BYTES, _READ_RECORDS = 4 << 20, 1000
@@ -69,7 +74,7 @@ logger = logging.getLogger("dengine_sm.log")
 
 
 class _Watch:
-    """Turns the events of a watch into the records after a place."""
+    """Turns the events of a watch into the entries of the records after a place."""
 
     def __init__(self, link: Link, call: ClientCall, place: Place, head_key: bytes) -> None:
         self._link, self.call, self.place, self._head_key = link, call, place, head_key
@@ -82,9 +87,9 @@ class _Watch:
         """Whether it is open and served by a member. A proxy's watch outlives a restore."""
         return self._has_own_id and not self.call.is_closed
 
-    async def next(self) -> list[Record]:
+    async def next(self) -> Entries:
         """Wait for records; return none if the watch has ended. Cancelling loses nothing."""
-        records: list[Record] = []
+        records: list[Any] = []
         with suppress(RpcError):
             async for message in self.call:
                 response = pb.WatchResponse.FromString(message)
@@ -101,7 +106,7 @@ class _Watch:
         self.call.cancel()
         return records
 
-    def _collect(self, events: Sequence[Any], records: list[Record]) -> bool:
+    def _collect(self, events: Sequence[Any], records: list[Any]) -> bool:
         """Add the records of events; tell whether none is missing."""
         for event in events:
             entry, record = event.kv, self._record
@@ -111,8 +116,8 @@ class _Watch:
             is_pair = record is not None and record.mod_revision == entry.mod_revision
             if not is_pair or entry.version - 1 != self.place.position + 1:
                 return False
-            records.append(_record(entry.version - 1, record))
-            self.place = Place(*records[-1][:2])
+            records.append(record)
+            self.place = Place(entry.version - 1, _tag_and_size(record)[0])
         return True
 
 
@@ -120,6 +125,7 @@ class EtcdStore:
     """One log under one prefix."""
 
     _cannot_compact = "cannot compact etcd, as log.options.compact asks: %s"
+    _when_damaged = "Compare the members with 'etcdctl endpoint hashkv', and replace that one"
 
     def __init__(self, options: EtcdLogOptions) -> None:
         self.name = f"the etcd log {options.prefix!r}"
@@ -130,6 +136,7 @@ class EtcdStore:
         self._head_key = self._root + b"records/head"
         self._link: Link | None = None
         self._watch: _Watch | None = None
+        self._copies = Copies(self._when_damaged)
 
     @property
     def _open_link(self) -> Link:
@@ -312,7 +319,29 @@ class EtcdStore:
         return (await self._check(after))[0]
 
     async def read(self, after: Place) -> Sequence[Record]:
-        """Return records from the watch; without one, read pages up to the end and start one."""
+        """Return the next records; take a damaged one from another member."""
+        records: list[Record] = []
+        for position, entry in enumerate(await self._next_entries(after), after.position + 1):
+            try:
+                record = _record(position, entry)
+                check_record(record)
+            except (CorruptionError, CommitLogError):
+                # The search may fail, so it waits until the caller has the earlier records.
+                return records or [await self._whole_record(position, entry.key)]
+            records.append(record)
+        return records
+
+    async def _whole_record(self, position: int, key: bytes) -> Record:
+        [entry] = await self._copies.find_whole(
+            self._open_link,
+            f"record {position} of {self.name}",
+            pb.RangeRequest(key=key),
+            lambda copy: check_record(_record(position, copy[0])),
+        )
+        return _record(position, entry)
+
+    async def _next_entries(self, after: Place) -> Entries:
+        """Return entries from the watch; without one, read pages up to the end and start one."""
         watch = self._watch
         if watch is None or watch.place != after or watch.call.is_closed:
             self._stop_watching()
@@ -347,7 +376,7 @@ class EtcdStore:
         if watch is not None:
             watch.call.cancel()
 
-    async def _read_page(self, after: Place, last: int, revision: int) -> list[Record]:
+    async def _read_page(self, after: Place, last: int, revision: int) -> Entries:
         page, index = divmod(after.position, _PAGE)
         revisions, size = [], 0
         for entry in (await self._listing(page, last, revision))[index:]:
@@ -359,7 +388,7 @@ class EtcdStore:
         )
         if not entries:
             raise PurgedError(f"the records after {after.position} were trimmed")
-        return [_record(*one) for one in enumerate(entries, after.position + 1)]
+        return entries
 
     @property
     def trim_records(self) -> int:
@@ -395,11 +424,12 @@ class EtcdStore:
         return b"%bblobs/%020d/%010d" % (self._root, blob, number)
 
     async def write_blob(self, chunks: AsyncIterator[bytes]) -> Any:
-        """Store a key for each chunk; return the blob's id, and how many there are."""
+        """Store each chunk with its checksum; return the blob's id, and how many there are."""
         blob, count = (await self._change(_put(self._root + b"blob", b""))).header.revision, 0
         try:
             async for chunk in chunks:
-                await self._change(_put(self._chunk_key(blob, count), chunk))
+                key = self._chunk_key(blob, count)
+                await self._change(_put(key, chunk), _put(key + _CRC_SUFFIX, _crc(chunk)))
                 count += 1
         except NoSpaceError:  # otherwise these chunks stay until two more snapshots have fitted
             await self._delete(self._chunk_key(blob), self._chunk_key(blob + 1))
@@ -407,11 +437,27 @@ class EtcdStore:
         return [blob, count]
 
     async def read_blob(self, reference: Any) -> AsyncGenerator[bytes]:
-        """Yield the chunks."""
+        """Yield the chunks; take a damaged one from another member."""
         for number in range(reference[1]):
-            if not (found := (await self._range(self._chunk_key(reference[0], number))).kvs):
-                raise PurgedError(f"chunk {number} of the snapshot was deleted")
-            yield found[0].value
+            yield await self._read_chunk(reference[0], number)
+
+    async def _read_chunk(self, blob: int, number: int) -> bytes:
+        key = self._chunk_key(blob, number)
+        request = pb.RangeRequest(key=key, range_end=_end(key + _CRC_SUFFIX))
+        found = (await self._open_link.call(request)).kvs
+        if not found or found[0].key != key:
+            raise PurgedError(f"chunk {number} of the snapshot was deleted")
+
+        with suppress(CorruptionError):
+            return _chunk(found)
+
+        what = f"chunk {number} of snapshot {blob} of {self.name}"
+        try:
+            return _chunk(await self._copies.find_whole(self._open_link, what, request, _chunk))
+        except CorruptionError as exc:
+            # The snapshot's own checksum decides, because the damage may have missed its files.
+            logger.error("%s", exc)
+            return bytes(found[0].value)
 
     async def trim_blobs(self, reference: Any) -> None:
         """Delete the blobs that began earlier."""
@@ -492,7 +538,23 @@ def _tag_and_size(entry: Any) -> tuple[int, int]:
     return int(tag, 16), int(size)
 
 
+def _crc(chunk: bytes) -> bytes:
+    return zlib.crc32(chunk).to_bytes(4, "big")
+
+
+def _chunk(entries: Entries) -> bytes:
+    """Return a chunk, after comparing it with the checksum that follows it, if one does."""
+    chunk, *checksums = entries
+    data: bytes = chunk.value
+    if chunk.key.endswith(_CRC_SUFFIX) or any(one.value != _crc(data) for one in checksums):
+        raise CorruptionError("a chunk does not match its checksum")
+    return data
+
+
 def _record(position: int, entry: Any) -> Record:
     value = entry.value
+    if len(value) < _RECORD.size or value[0] >= len(_KINDS):
+        raise CorruptionError(f"record {position} has no known kind")
+
     kind, stored_ms = _RECORD.unpack_from(value)
     return Record(position, _tag_and_size(entry)[0], _KINDS[kind], value[_RECORD.size :], stored_ms)

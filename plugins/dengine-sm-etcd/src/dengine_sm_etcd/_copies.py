@@ -1,0 +1,93 @@
+"""Finds a whole copy of a value that one member has damaged; etcd's file `db` has no checksums."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import aclosing
+from typing import Any, TypeAlias
+
+from dengine_sm.errors import CommitLogError, CorruptionError
+from dengine_sm.log.store import StoreUnavailableError
+from dengine_sm_etcd._link import Link
+
+Entries: TypeAlias = Sequence[Any]
+"""The keys and values with which one member has answered."""
+
+logger = logging.getLogger("dengine_sm.log")
+
+
+class Copies:
+    """Compares the members' copies for one store, and reports each damaged one once.
+
+    Args:
+        advice: tells the operator what to do about a damaged member.
+    """
+
+    def __init__(self, advice: str) -> None:
+        self._advice = advice
+        self._reported: set[tuple[str, str]] = set()
+
+    async def find_whole(
+        self, link: Link, what: str, request: Any, check: Callable[[Entries], object]
+    ) -> Entries:
+        """Return the first copy that passes a check, or that really has a newer format.
+
+        Args:
+            link: reaches the members.
+            what: names the value in messages.
+            request: reads the value.
+            check: raises `CorruptionError` for damage, and `CommitLogError` for a newer format.
+
+        Raises:
+            StoreUnavailableError: a member that has not answered may have a whole copy.
+            CorruptionError: every copy is damaged.
+        """
+        refused: dict[str, Entries] = {}
+        newer: dict[int, Entries] = {}
+        member_ids: set[int] = set()
+        failures: list[str] = []
+
+        async with aclosing(link.read_from_each(request)) as responses:
+            async for address, response in responses:
+                if isinstance(response, CommitLogError):
+                    failures.append(str(response))
+                    continue
+                if not (copy := [*response.kvs]):  # the next attempt finds it trimmed
+                    failures.append(f"etcd at {address} does not have it")
+                    continue
+
+                member_id = response.header.member_id
+                member_ids.add(member_id)
+                try:
+                    check(copy)
+                    is_whole = True
+                except CorruptionError:
+                    is_whole = False
+                except CommitLogError:
+                    # A flipped bit can look like a newer format, but not on two members alike.
+                    newer[member_id] = copy
+                    is_whole = [*newer.values()].count(copy) > 1
+
+                if is_whole:
+                    self._report(what, [name for name in refused if refused[name] != copy], address)
+                    return copy
+                refused[f"the member {member_id:x} at {address}"] = copy
+
+        text = f"{what} is damaged on {' and '.join(refused) or 'a member'}"
+        if failures:
+            text += f", and no other copy is within reach: {'; '.join(failures)}"
+            raise StoreUnavailableError(text, is_in_doubt=False)
+        if newer and len(member_ids) == 1:  # nothing contradicts the only copy
+            return newer.popitem()[1]
+        raise CorruptionError(
+            f"{text}, and no listed member has a whole copy. Keep the members' data; read from "
+            "another member if there is one, or else restore a backup"
+        )
+
+    def _report(self, what: str, members: Sequence[str], source: str) -> None:
+        for member in members:
+            if (what, member) not in self._reported:
+                self._reported.add((what, member))
+                text = "%s is damaged on %s, so it was read from %s. %s"
+                logger.error(text, what, member, source, self._advice)
