@@ -14,6 +14,8 @@ _RECONNECT_S = 10
 """The time that STORE-12 gives a host to reconnect."""
 _READ_LIMIT_S = 30
 """After this time, a node gives up the first read that hangs."""
+_PAUSE_S = 2
+"""The second after which a silent host loses the write lease, and a few round trips."""
 _DOCUMENTED_ERRORS = CommitLogError, NotRunningError, ProposalOutcomeUnknown, SnapshotError
 _MOMENTS = "start", "stop", "upload", "download", "large append"
 
@@ -79,6 +81,45 @@ async def cut_off(host):
         await asyncio.sleep(seconds)
         if seconds > 10 and was_ready and service.is_serving and service.paused_s < now() - 10:
             Promise.CUT_OFF.check(service.node.outage, f"no outage on {host.name}")
+
+
+async def flap(host, appends=None):
+    """Cut a writing host off, and again at one of its first appends after the recovery.
+
+    Return how long another host's write takes during the second cut. The appends of a `Machine` are
+    the effect that has lost meanwhile, the reservation of the write lease, and the new effect.
+    """
+    cluster = host.cluster
+    write = cluster.workload.write
+    other = dice().choice([one for one in cluster.hosts if one is not host])
+
+    async def timed_write():
+        began_s = now()
+        await _try(write(other))
+        return now() - began_s
+
+    async with asyncio.TaskGroup() as group:
+        with host.cut_off():
+            group.create_task(_try(write(host)))
+            group.create_task(_try(write(other)))
+            await asyncio.sleep(dice().uniform(3, 20))
+
+        with suppress(TimeoutError):
+            async with asyncio.timeout(2 * DROP_S):
+                for _ in range(appends or dice().choice([1, 2, 3, 3, 3, 4])):
+                    while await cluster.next_moment(["append"]) is not host:
+                        pass
+
+        with host.cut_off():
+            pause = group.create_task(timed_write())
+            await asyncio.sleep(dice().uniform(4, 12))
+    return pause.result()
+
+
+async def flap_alone(host, appends=None):
+    """Let a host flap while no other fault or slow command can excuse a pause."""
+    pause_s = await flap(host, appends)
+    Promise.OTHERS_GO_ON.check(pause_s < _PAUSE_S, f"a pause of {pause_s:.1f} s")
 
 
 async def hang_a_read(host):
@@ -236,7 +277,7 @@ async def deploy_at_once(host):
 
 _OF_THE_LOG = (
     *(lose_requests, lose_answers, deafen, silence, slow_down, refuse, cut_off, hang_a_read),
-    *(outage, outage, outage, break_off, break_off, fill_the_disk),
+    *(outage, outage, outage, break_off, break_off, fill_the_disk, flap),
 )
 _OF_PROCESSES = pause, restart, restart, kill, kill, kill_all, set_clock, set_servers_clock
 _OF_USERS = burst, race_snapshots, purge_past, purge_past, roll_back, deploy, deploy_at_once

@@ -24,6 +24,7 @@ class Promise(Enum):
     SAVES = "a healthy cluster publishes a snapshot promptly"
     QUIET = "a node leaves no exception for asyncio to log"
     RECOVERS = "every node writes again within 10 s after the faults have ended"
+    OTHERS_GO_ON = "a host that fails again just after an outage pauses the others for under 2 s"
     CUT_OFF = "a node that cannot reach the log reports that"
     LOSS_STOPS = "a node stops if the servers have lost a record that it has read"
     ANSWER_ALARM = "hosts that answer differently raise an alarm, and keep serving"

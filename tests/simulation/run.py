@@ -66,6 +66,8 @@ async def _work_under_faults(cluster):
     cluster.note(f"the faults are {', '.join(one.__name__ for one in kinds)}")
     if dice().random() < 0.7:
         await _strain(cluster)
+    elif dice().random() < 0.7:
+        await faults.flap_alone(dice().choice(cluster.hosts))
     end_s = now() + _FAULTY_S
 
     async with _within(400, Promise.ENDS), asyncio.TaskGroup() as clients:

@@ -11,7 +11,9 @@ the lease of a node that is silent for one second, unless it has reserved more t
 a node evaluates together share one log entry, so their `ApplyResult`s have the same index.
 
 A command that holds the GIL keeps its node silent, so its lease is revoked. The node runs the
-command again, and first reserves one second plus twice the measured silence, up to 30 s.
+command again, and first reserves one second plus twice the measured silence, up to 30 s. A node
+with a slow link does the same. But the first time that the log answers a batch far later than
+usual, the node assumes an outage, and reserves only for its usual round trip.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
@@ -42,6 +45,9 @@ MIGRATION_ROW_S = 0.0001
 sorting an index report none.
 """
 _MOST_SILENT_LOSSES = 3
+_TIMED_APPENDS = 3
+_OUTAGE_ROUND_TRIPS = 4
+"""A wait for the log that is longer than this many usual round trips may be an outage."""
 _PASS_S = 0.5
 """How long a node waits for another node to run a due timer."""
 _BUSY_S = 0.02
@@ -63,6 +69,7 @@ class Attempts:
         """How long the latest evaluation took, without the wait for the log after it."""
         self._began_s = self._heard_s = self._silent_s = 0.0
         self._losses = 0
+        self._has_assumed_outage = False
 
     def begin(self) -> None:
         """Note that an evaluation begins."""
@@ -89,7 +96,7 @@ class Attempts:
         earlier_s, self._heard_s = self._heard_s, time.monotonic()
         self._silent_s = max(self._silent_s, self._heard_s - earlier_s)
 
-    def note_loss(self, *, may_be_long: bool) -> str:
+    def note_loss(self, *, may_be_long: bool, round_trip_s: float) -> str:
         """Note that the effect has lost a conflict; return why a retry is futile, or else ""."""
         self.note_renewal()
         if self.took_s > LONGEST_S and not may_be_long:
@@ -98,6 +105,16 @@ class Attempts:
         # the turn begin, which may be before the evaluation began.
         if self._silent_s < SILENT_S / 2:
             return ""
+
+        is_unusual = self._silent_s - self.took_s > _OUTAGE_ROUND_TRIPS * round_trip_s
+        if self.is_log_late and is_unusual and not self._has_assumed_outage:
+            # A link that has just failed may fail again, and the other nodes would then wait for
+            # the whole reservation. The loss is not counted, so that a link that has become slow
+            # keeps all its attempts with a full reservation.
+            self._has_assumed_outage = True
+            self.reserved_s = max(self.reserved_s, SILENT_S + 2 * (self.took_s + round_trip_s))
+            return ""
+
         self._losses += 1
         self.reserved_s = max(self.reserved_s, SILENT_S + 2 * self._silent_s)
         if self._losses < _MOST_SILENT_LOSSES:
@@ -120,8 +137,22 @@ class WriteLease:
     def __init__(
         self, context: EvaluationContext, append: Callable[[bytes], Awaitable[ApplyResult]]
     ) -> None:
-        self._context, self._node, self._append = context, context.node, append
+        self._context = context
+        self._node = context.node
+        self._append_untimed = append
         self._last_id, self._committed_s = b"", -math.inf
+        self._round_trips_s = deque([0.0], maxlen=_TIMED_APPENDS)
+
+    @property
+    def round_trip_s(self) -> float:
+        """The shortest time of the lease's latest appends, which one outage does not raise."""
+        return min(self._round_trips_s)
+
+    async def _append(self, entry: bytes) -> ApplyResult:
+        began_s = time.monotonic()
+        result = await self._append_untimed(entry)
+        self._round_trips_s.append(time.monotonic() - began_s)
+        return result
 
     def _progress(self) -> Progress:
         progress: Progress = self._context.machine().state.progress

@@ -99,11 +99,11 @@ async def test_a_command_runs_again_if_the_outage_delays_a_renewal(hosts, monkey
 
 async def test_repeated_outages_are_an_error_of_the_log(hosts, monkeypatch):
     node, outage = hosts
-    before_appends(monkeypatch, node, outage, outage, outage)
+    before_appends(monkeypatch, node, *[outage] * 4)
 
     # A failure of the command would be a result, which no client retries.
     with pytest.raises(CommitLogError, match=r"the log answered too late.*nothing was committed"):
         await node.propose(Journal.write.to_bytes(("mine",), {}))
 
     await node.execute(Journal.write, "next")
-    assert await node.query(Journal.all) == ["other"] * 3 + ["next"]
+    assert await node.query(Journal.all) == ["other"] * 4 + ["next"]
