@@ -26,7 +26,7 @@ class Peers:
         self.secret = root / "secret"
         self.processes = {}
         self._started = []
-        for number in range(size + 1):
+        for number in range(size + 2):
             self.data(number).mkdir(parents=True)
 
     def host(self, number):

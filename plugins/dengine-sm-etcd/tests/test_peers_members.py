@@ -10,46 +10,22 @@ from contextlib import closing, suppress
 from http.client import HTTPSConnection
 
 import pytest
-from dengine_sm_etcd._peers.cluster import Cluster
 from dengine_sm_etcd._peers.directory import Directory
+from dengine_sm_etcd._peers.program import program_at, program_path
 from dengine_sm_etcd._peers.secret import Secret, new_line, read_secret
+from peers_shop import Shop, cluster_of, record_of, sell, selling
 from support.cli import cli, cli_json
 from support.peers import CLI, local_peers
 from support.polling import until, until_async
 
-from dengine_sm import Machine, NodeBuilder, NodeConfig, command, connect
+from dengine_sm import NodeBuilder, NodeConfig, connect
 from dengine_sm.config import LogSection
 from dengine_sm.errors import DEngineError
 from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import Put, encode_command
-from dengine_sm.plugin_support import log_options
 from dengine_sm.rpc import RpcError
 
 pytestmark = pytest.mark.slow
-
-
-class Shop(Machine, strict=True, needs_serve=True):
-    sold: int = 0
-    note: str = ""
-
-    @command
-    def sell(self, note: str = "") -> int:
-        self.sold += 1
-        self.note = note
-        return self.sold
-
-
-def sell(url, note=""):
-    with connect(Shop, url, timeout_s=120) as shop, shop.serve():
-        return shop.execute(Shop.sell, note)
-
-
-def cluster_of(peers):
-    return Cluster(log_options("peers", peers.url()), read_secret(peers.secret), 30)
-
-
-def record_of(peers, number):
-    return Directory(peers.data(number)).read(peers.host(number))
 
 
 def test_the_first_start_needs_all_hosts_with_one_list_and_later_ones_a_majority(peers):
@@ -67,6 +43,8 @@ def test_the_first_start_needs_all_hosts_with_one_list_and_later_ones_a_majority
     peers.until_voting()
     assert (sell(peers.url()), record_of(peers, 1).init) == (1, "")
     assert "3 of 3 hosts vote" in cli("peers", "status", peers.url()).output
+    assert program_at(program_path()).warning in peers.output(0).partition("its member runs")[0]
+    assert "stale read" not in str(peers.status())
 
     peers.kill(0, 1, 2)  # which also waits for the end of their members
     peers.start(0, 2)
@@ -137,6 +115,41 @@ def test_five_hosts_recover_from_two_lost_disks_and_an_interrupted_join(tmp_path
 
         peers.kill(0, 1)
         assert sell(peers.url()) == 2
+
+
+def test_three_hosts_grow_to_five_and_shrink_again_while_they_serve(peers):
+    three = [0, 1, 2]
+    five = [0, 1, 2, 3, 4]
+
+    def restart_three_with(listed):
+        for number in three:
+            peers.stop(number)
+            peers.listed = listed
+            peers.start(number)
+            peers.listed = three
+            until(lambda: not cli("peers", "status", peers.url(), code=None).exit_code)
+        peers.listed = listed
+
+    with selling(peers.found().url()) as shop:
+        restart_three_with(five)
+        assert sell(peers.url(log="other")) == 1
+        peers.start(3, 4)
+        peers.until_voting()
+
+        restart_three_with(three)
+        peers.stop(4)
+        printed = cli("peers", "status", peers.url(), code=1).output
+        assert f"voters that the URL leaves out: {peers.host(3)}, {peers.host(4)}" in printed
+        assert f"peers remove URL {peers.host(4)}" in printed
+        until(lambda: "log_missing_members 1.0" in shop.metrics(), interval_s=0.3)
+
+        peers.remove(4)
+        assert "is running" in peers.remove(3, code=5).output
+        peers.stop(3)
+        peers.until_voting()
+        peers.remove(3)
+        until(lambda: "log_missing_members 0.0" in shop.metrics(), interval_s=0.3)
+        peers.kill(0)
 
 
 def test_a_host_gets_a_successor_and_its_old_disk_is_refused(peers):

@@ -163,7 +163,7 @@ def test_a_host_is_told_which_setting_is_wrong(peers):
     wrong = {
         peers.url(1): "is not of this log",
         f"{client}&data={data}": "choose one in the URL, as with me=",
-        f"{client}&data={data}&me={peers.host(1)}": f"is the directory of {peers.host(0)}",
+        f"{client}&data={data}&me={peers.host(1)}": f"directory of {peers.host(0)}.*most.*salvage",
         f"{client}&data={data}/typo": "is not an existing directory",
         peers.url(0).replace("/secret", "/typo"): "Copy it from a host",
     }
@@ -178,7 +178,7 @@ def test_a_host_is_told_which_setting_is_wrong(peers):
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"authorities": ("other",)}, "a cluster with another secret"),
+        ({"authorities": ("other",)}, "a cluster with another secret.*most hosts.*salvage"),
         ({"etcd_minor": 2}, "No minor release can be skipped"),
     ],
 )
@@ -234,11 +234,29 @@ def test_another_user_is_only_a_client(peers, monkeypatch):
     [("3.5.0", "corrupt"), ("3.5.2", "corrupt"), ("3.4.22", "3.4.23 or newer"), ("x", "etcd 3")],
 )
 def test_an_unsafe_etcd_is_refused(version, message, tmp_path):
-    (program := tmp_path / "etcd").write_text(f"#!/bin/sh\necho etcd Version: {version}\n")
-    program.chmod(0o700)
+    with pytest.raises(ConfigError, match=message) as caught:
+        program_at(str(etcd_of(version, tmp_path)))
 
-    with pytest.raises(ConfigError, match=message):
-        program_at(str(program))
+    assert "apt-get" not in str(caught.value)
+
+
+def etcd_of(version, folder):
+    (program := folder / "etcd").write_text(f"#!/bin/sh\necho etcd Version: {version}\n")
+    program.chmod(0o700)
+    return program
+
+
+@pytest.mark.parametrize(
+    ("version", "fixed"),
+    [("3.4.41", ["3.4.42"]), ("3.5.27", ["3.5.28"]), ("3.6.8", ["3.6.9"])]
+    + [(one, []) for one in ("3.4.42", "3.5.28", "3.6.9", "3.7.0")],
+)
+def test_init_warns_of_an_etcd_that_can_give_a_stale_read(version, fixed, peers):
+    etcd_of(version, peers.root)
+
+    printed = cli("peers", "init", peers.url(0), env={"PATH": str(peers.root)}).output
+
+    assert re.findall(r"stale read .* use (\S+)", printed) == fixed
 
 
 def test_a_missing_etcd_says_how_to_install_it(peers):
