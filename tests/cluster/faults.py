@@ -55,7 +55,8 @@ def _servers_of(given, nodes):
     if log == "peers":
         from peers_servers import PeersServers
 
-        return partial(PeersServers, nodes=nodes if given.keepers == "nodes" else None)
+        starters = nodes if given.keepers == "nodes" else None
+        return partial(PeersServers, nodes=starters, hit=nodes.hit)
     if log == "etcd":
         from etcd_servers import EtcdServers
 
@@ -80,9 +81,13 @@ class Nodes:
         """The last words of those that ended by themselves."""
         self.failed_starts = 0
         """For want of servers, which is no fault of a node."""
+        self.hit = set()
+        """The numbers of the hosts whose node or peer a fault has hit."""
         self._processes, self._log_starts = {}, {}
+        self._settings = {}
 
     def configure(self, number, backend, log):
+        self._settings[number] = backend, log
         config = NodeConfig(
             node=NodeSection(name=f"node-{number}", data_dir=self.directory / f"node-{number}"),
             log=log,
@@ -91,6 +96,13 @@ class Nodes:
             snapshot=SnapshotSection(min_log_bytes=1 << 20),
         )
         (self.directory / f"node-{number}.toml").write_text(config_to_toml(config))
+
+    def restart_with(self, number, options):
+        """Kill a node, and start it with other options of its log."""
+        backend, log = self._settings[number]
+        self.kill(number)
+        self.configure(number, backend, LogSection(log.engine, {**log.options, **options}))
+        self.start(number)
 
     def start(self, number):
         run = [sys.executable, "-m", "dengine_sm.cli", "run", *self.arguments[number]]
@@ -113,6 +125,7 @@ class Nodes:
             await asyncio.sleep(1)
 
     def kill(self, number):
+        self.hit.add(number)
         process = self._processes.pop(number)
         if process.poll() is not None:
             log = (self.directory / f"node-{number}.log").read_bytes()[self._log_starts[number] :]
@@ -202,15 +215,21 @@ class Seen:
     unknown: int = 0
     longest_pause_s: float = 0.0
     """Between two acknowledged writes, at any nodes."""
-    _written_s: float | None = None
+    node_pauses_s: Counter = attrs.field(factory=Counter)
+    """By node, the longest time between two writes that it has acknowledged."""
+    _written_s: dict = attrs.field(factory=dict)
 
     def acknowledged(self, node, *, is_write=True):
         """Count an answer, and return the time."""
         now_s = time.monotonic()
         if is_write:
             self.writes[node] += 1
-            self.longest_pause_s = max(self.longest_pause_s, now_s - (self._written_s or now_s))
-            self._written_s = now_s
+            pause_s = now_s - max(self._written_s.values(), default=now_s)
+            self.longest_pause_s = max(self.longest_pause_s, pause_s)
+
+            node_pause_s = now_s - self._written_s.get(node, now_s)
+            self.node_pauses_s[node] = max(self.node_pauses_s[node], node_pause_s)
+            self._written_s[node] = now_s
         else:
             self.reads += 1
         return now_s
@@ -253,6 +272,8 @@ class Cluster:
         self.network, self.nodes = Network(), Nodes(directory, port)
         self.servers = _servers_of(given, self.nodes)(directory, port, self.network, self.new_rng())
         self.seen, self.counts = Seen(given.pause), Counter()
+        self.healthy_pauses_s = Counter()
+        """By kind of fault, the longest pause of a node on a host that it has not hit."""
         self.server_fault = asyncio.Lock()
         """Held while the servers are broken."""
         self.node_faults = {
@@ -319,9 +340,14 @@ class Cluster:
         self._observer = Observer(plug.factory(self.directory / "observer", options).store)
         self.add_helper(self._observer.follow())
         self.add_client(self._take_snapshots(self.new_rng()))
+
+        series = [(self.servers.faults, self.server_fault), (self.node_faults, asyncio.Lock())]
+        if self.given.one_at_a_time:
+            series = [(self.servers.faults | self.node_faults, asyncio.Lock())]
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._inject(self.servers.faults, self.server_fault, self.new_rng()))
-            group.create_task(self._inject(self.node_faults, asyncio.Lock(), self.new_rng()))
+            for faults, lock in series:
+                group.create_task(self._inject(faults, lock, self.new_rng()))
+
         await self.seen.until_written(writes=5)
         if self.given.log == "peers":
             await self.servers.until_all_vote()
@@ -343,9 +369,24 @@ class Cluster:
                 self.counts[kind] += 1
                 await faults[kind](hold)
                 self._note(f"{kind} ends")
-            if rng.random() < 0.7:  # else the next fault hits the recovery
+            if self.given.one_at_a_time:
+                await self._measure_recovery(kind)
+            elif rng.random() < 0.7:  # else the next fault hits the recovery
                 await self._until_any_write()
             await asyncio.sleep(rng.uniform(0, 15) * self._scale)
+
+    async def _measure_recovery(self, kind):
+        """Wait until every host has recovered, and note how long the healthy hosts have paused."""
+        if self.given.log == "peers":
+            await self.servers.until_all_vote()
+        await self.seen.until_written(writes=3)
+
+        for node in {*NODES} - self.nodes.hit:
+            pause_s = round(self.seen.node_pauses_s[node], 1)
+            self.healthy_pauses_s[kind] = max(self.healthy_pauses_s[kind], pause_s)
+            self._note(f"the healthy node-{node} has paused for {pause_s} s")
+        self.seen.node_pauses_s.clear()
+        self.nodes.hit.clear()
 
     async def _until_any_write(self):
         before = self.seen.writes.total()
@@ -359,6 +400,7 @@ class Cluster:
 
     def _choose_node(self):
         self._note(f"it hits node-{(number := self._node_rng.choice(NODES))}")
+        self.nodes.hit.add(number)
         return number
 
     async def _kill(self, _hold):
@@ -419,6 +461,7 @@ class Cluster:
             "acknowledged_reads": self.seen.reads,
             "unknown_outcomes": self.seen.unknown,
             "longest_pause_s": round(self.seen.longest_pause_s, 1),
+            "pauses_of_healthy_hosts_s": dict(sorted(self.healthy_pauses_s.items())),
             "records_read": self._observer.keys.total(),
             "records_trimmed_unread": self._observer.unread,
             "starts_without_servers": self.nodes.failed_starts,
@@ -437,6 +480,8 @@ def _parse(description, backends, keepers):
     add("--json", action="store_true", help="print the report as JSON")
     add("--backends", nargs=3, default=backends)
     add("--faults", nargs="+", default=[], metavar="KIND", help="only these, each at least once")
+    add("--one-at-a-time", action="store_true", help="overlap no faults, and time each one's pause")
+    add("--keep", action="store_true", help="keep the logs and data of a run that has passed")
     add("--pause", type=float, default=0.2, help="mean seconds between the calls of a client")
     return parser.parse_args()
 
@@ -493,4 +538,5 @@ def main(description, run, backends, keepers):
         _print(report)
     if report["wrong"]:
         sys.exit(f"failed; logs, data and history are in {directory}")
-    shutil.rmtree(directory)
+    if not given.keep:
+        shutil.rmtree(directory)

@@ -1,7 +1,8 @@
-"""Three hosts of the log `peers`, with real keepers, and their faults.
+"""Three or five hosts of the log `peers`, with real keepers, and their faults.
 
 Proxies have the listed addresses, and the members listen behind them with `bind=`. A node that
-starts its keeper reaches its own member directly, as on a real host.
+starts its keeper reaches its own member directly, as on a real host. Only the first three hosts
+have nodes.
 """
 
 from __future__ import annotations
@@ -21,7 +22,8 @@ import psutil
 import small_disks
 from dengine_sm_etcd._peers.addresses import Port, port_of
 from dengine_sm_etcd._peers.cluster import Cluster
-from dengine_sm_etcd._peers.directory import lock, unlock
+from dengine_sm_etcd._peers.counts import Counts
+from dengine_sm_etcd._peers.directory import Directory, lock, unlock
 from dengine_sm_etcd._peers.options import PeersLogOptions, url_options
 from dengine_sm_etcd._peers.secret import read_secret
 from network import has_socket
@@ -32,7 +34,9 @@ from dengine_sm._base.platform import signal_at_parent_death
 from dengine_sm.etcd.messages import pb
 from dengine_sm.rpc import RpcError
 
-_HOSTS = range(3)
+_THREE = [0, 1, 2]
+_ADDED = [3, 4]
+_FIVE = _THREE + _ADDED
 _BIND = "127.0.0.2"
 _BALLAST = pb.PutRequest(key=b"ballast", value=bytes(1 << 20))
 
@@ -44,15 +48,17 @@ class PeersServers:
 
     Args:
         nodes: start the keepers through `data=`; with None, `peers member` runs them.
+        hit: a set that gets the number of each host that a fault hits.
     """
 
-    names = "server-0", "server-1", "server-2"
+    names = tuple(f"server-{number}" for number in _FIVE)
 
-    def __init__(self, directory, port, network, rng, nodes):
+    def __init__(self, directory, port, network, rng, nodes, hit):
         self._directory = directory
         self._network = network
         self._rng = rng
         self._nodes = nodes
+        self._hit = hit
 
         self._peers = Peers(directory, port + 10)
         self._supervised = {}
@@ -72,6 +78,9 @@ class PeersServers:
             "cut-to-host": partial(self._cut, "to"),
             "wipe-disk": self._wipe_disk,
             "wipe-wal": self._wipe_wal,
+            "restore-disk": self._restore_disk,
+            "restore-disk-in-outage": partial(self._restore_disk, stops_all=True),
+            "change-size": self._change_size,
         }
         if reason := small_disks.why_unavailable():
             print(f"fill-disk is left out: {reason}", file=sys.stderr)
@@ -91,7 +100,7 @@ class PeersServers:
         """Run the hosts. The nodes end first, and then no process may be left."""
         async with AsyncExitStack() as stack:
             if "fill-disk" in self.faults:
-                stack.enter_context(small_disks.mounted([*map(self._peers.data, _HOSTS)]))
+                stack.enter_context(small_disks.mounted([*map(self._peers.data, _FIVE)]))
             stack.callback(end_processes_in, self._directory)
 
             for number, name in enumerate(self.names):
@@ -104,7 +113,7 @@ class PeersServers:
             self._cluster = Cluster(options, read_secret(options.secret_file))
             await stack.enter_async_context(self._cluster)
 
-            for number in _HOSTS:
+            for number in _THREE:
                 self._start(number)
             if self._supervised:
                 await self.until_all_vote()
@@ -133,8 +142,11 @@ class PeersServers:
         self._callers[os.getpid()] = "tester"  # last, because the proxies have the most sockets
         return next((name for pid, name in self._callers.items() if has_socket(pid, socket)), None)
 
+    def _has_node_as_starter(self, number):
+        return self._nodes and number in _THREE
+
     def _start(self, number):
-        if self._nodes:
+        if self._has_node_as_starter(number):
             return
         with (self._directory / f"keeper-{number}.log").open("ab") as log:
             self._supervised[number] = subprocess.Popen(
@@ -158,6 +170,7 @@ class PeersServers:
             self._kill(number)
             return lock(self._peers.data(number), 0)
 
+        self._hit.update(numbers)
         for number in numbers:
             self._kill(number)
         locks = [await _until(partial(has_locked, one), "the end of etcd") for one in numbers]
@@ -180,7 +193,7 @@ class PeersServers:
 
         async def look():
             rows[:] = await self._cluster.survey()
-            return is_expected(rows)
+            return len(rows) == len(self._peers.listed) and is_expected(rows)
 
         try:
             await _until(look, what)
@@ -193,13 +206,15 @@ class PeersServers:
 
     async def _leader(self):
         def leaders(rows):
-            return [number for number in _HOSTS if rows[number].state == "leader"]
+            return [number for number, row in enumerate(rows) if row.state == "leader"]
 
         return leaders(await self._until_status(leaders, "a leader"))[0]
 
     async def _any(self):
         """Choose a host; the leader more often than the others."""
-        return self._rng.choice([*_HOSTS, await self._leader()])
+        number = self._rng.choice([*self._peers.listed, await self._leader()])
+        self._hit.add(number)
+        return number
 
     async def _process(self, find, number):
         """Return a host's keeper or etcd, which may be restarting after the previous fault."""
@@ -208,26 +223,26 @@ class PeersServers:
     async def _kill_leader(self, hold):
         """A node that has started the keeper is on the same host, and is killed too."""
         async with self._down(number := await self._leader()):
-            if self._nodes:
+            if self._has_node_as_starter(number):
                 self._nodes.kill(number)
                 self._nodes.start(number)
             await hold()
 
     async def _kill_keeper(self, hold):
-        async with self._down(self._rng.choice(_HOSTS)):
+        async with self._down(self._rng.choice(self._peers.listed)):
             await hold()
 
     async def _kill_etcd(self, _hold):
         _signal(await self._process(self._peers.etcd, await self._any()), signal.SIGKILL)
 
     async def _kill_all(self, _hold):
-        async with self._down(*_HOSTS):
+        async with self._down(*self._peers.listed):
             pass
 
     async def _stop_keeper(self, _hold):
         number = await self._any()
         keeper = await self._process(self._peers.keeper, number)
-        if self._nodes:
+        if self._has_node_as_starter(number):
             _signal(keeper, signal.SIGTERM)
             await _until(lambda: self._peers.keeper(number) != keeper, "the keeper's end")
         else:
@@ -259,7 +274,7 @@ class PeersServers:
             await hold()
 
     def _others(self, number, *kinds):
-        return [f"{kind}-{other}" for kind in kinds for other in _HOSTS if other != number]
+        return [f"{kind}-{other}" for kind in kinds for other in _FIVE if other != number]
 
     async def _until_without_vote(self, number):
         """Check that a cut has taken effect."""
@@ -268,12 +283,74 @@ class PeersServers:
     async def _wipe_disk(self, hold):
         await self.until_all_vote()
         async with self._down(number := await self._any()):
-            for path in self._peers.data(number).iterdir():
-                if path.is_dir():
-                    shutil.rmtree(path)
-                else:
-                    path.unlink()
+            _empty(self._peers.data(number))
         await self._replace(number, hold)
+
+    async def _restore_disk(self, hold, stops_all=False):
+        """Restore a copy of which all other keepers know a higher count, and follow the refusal."""
+        await self.until_all_vote()
+        number = await self._any()
+        data = self._peers.data(number)
+        copy = self._directory / "copy"
+
+        async with self._down(number):
+            await _copy(data, copy)
+        disk_id = Directory(copy).read("").disk_id
+
+        def count_in(directory):
+            return Counts(Directory(directory).counts, "").known.get(disk_id, 0)
+
+        directories = [*map(self._peers.data, self._peers.listed)]
+        await _until(lambda: min(map(count_in, directories)) > count_in(copy), "higher counts")
+
+        async with self._down(*self._peers.listed if stops_all else [number]):
+            _empty(data)
+            await _copy(copy, data)
+        shutil.rmtree(copy)
+
+        await self._until_status(lambda rows: "an old copy" in rows[number].problem, "the refusal")
+        await hold()
+        assert not self._peers.etcd(number), f"host {number} runs a member on an old copy"
+
+        async with self._down(number):
+            _empty(data)
+        await self._replace(number, hold)
+
+    async def _change_size(self, _hold):
+        """Grow to five hosts, or shrink to three, as the guide says."""
+        await self.until_all_vote()
+        is_growing = self._peers.listed == _THREE
+        self._peers.listed = _FIVE if is_growing else _THREE
+
+        for number in _THREE:
+            await self._restart_with_list(number)
+
+        for number in _ADDED:
+            if is_growing:
+                self._start(number)
+            else:
+                await self._retire(number)
+        await self.until_all_vote()
+
+    async def _restart_with_list(self, number):
+        if self._nodes:
+            async with self._down(number):
+                self._nodes.restart_with(number, self.options_of(number))
+        else:
+            await self._stop(number)
+            self._start(number)
+        await _until(partial(self._cluster.votes, self._peers.host(number)), f"host {number}")
+
+    async def _retire(self, number):
+        await self._stop(number)
+        del self._supervised[number]
+
+        async def is_removed():  # the answer to a removal may be lost
+            done = await asyncio.to_thread(self._peers.remove, number, code=None)
+            return done.exit_code == 0 or "is no member" in done.output
+
+        await _until(is_removed, f"the removal of host {number}")
+        _empty(self._peers.data(number))
 
     async def _wipe_wal(self, hold):
         """Delete the WAL of a member that runs, or of one that is down."""
@@ -296,7 +373,7 @@ class PeersServers:
         assert not self._peers.etcd(number), f"host {number} runs a member without its data"
 
         async def has_joined():  # the answer to a removal may be lost
-            row = (await self._cluster.survey())[number]
+            row = await self._cluster.status_of(self._peers.host(number))
             if advice in row.problem:
                 await asyncio.to_thread(self._peers.remove, number, code=None)
             return row.votes
@@ -308,7 +385,7 @@ class PeersServers:
         await self.until_all_vote()
         number = await self._any()
         etcd = await self._process(self._peers.etcd, number)
-        other = self._peers.host((number + 1) % len(_HOSTS))
+        other = self._peers.host((number + 1) % len(_THREE))
 
         with _kept_full(self._peers.data(number)):
             while etcd.is_running():  # it allocates ahead, and the clients write too little
@@ -323,6 +400,19 @@ class PeersServers:
             await hold()
 
         await self.until_all_vote()
+
+
+def _empty(directory):
+    for path in directory.iterdir():
+        if path.is_dir():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
+
+
+async def _copy(source, target):
+    command = "cp", "-a", "--sparse=always", f"{source}/.", target
+    await asyncio.to_thread(subprocess.run, command, check=True)
 
 
 @contextmanager

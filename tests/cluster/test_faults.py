@@ -19,7 +19,7 @@ FAULTS = {
     ("application", "nats"): "partition-servers kill-node-in-turn",
     ("key", "postgres"): "promote-beside-primary promote-after-kill freeze-node partition-node",
     ("application", "postgres"): "promote-after-kill kill-node partition-node wipe-node",
-    ("key", "peers"): "kill-etcd cut-to-host wipe-wal kill-node",
+    ("key", "peers"): "kill-etcd cut-to-host wipe-wal restore-disk change-size kill-node",
     ("application", "peers"): "kill-leader freeze-etcd cut-from-host wipe-disk",
 }
 REPEATS = ("key", "nats"), ("application", "postgres"), ("key", "peers")
