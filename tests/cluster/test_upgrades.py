@@ -113,12 +113,13 @@ def final_rows(programs, hosts):  # noqa: F811
     return rows
 
 
-RELEASES = ["637d940", "5b34d7f", "ddf9d21", "68a0a07", "d7f0e3a"]
+LOGS = ["postgres", "etcd", "nats", "peers"]
+RELEASES = ["637d940", "5b34d7f", "ddf9d21", "68a0a07", "d7f0e3a", "63291a5"]
 
 
 @pytest.fixture(
     scope="module",
-    params=usually(RELEASES, "d7f0e3a"),
+    params=usually(RELEASES, "63291a5"),
 )
 def commit(request):
     return request.param
@@ -130,8 +131,11 @@ def released(commit, tmp_path_factory):
 
 
 @pytest.mark.parametrize("seed", range(EFFORT))
-@pytest.mark.parametrize("programs", usually(["postgres", "etcd", "nats"], "etcd"), indirect=True)
-def test_an_upgrade_to_a_strict_class_under_kills(programs, released, seed):  # noqa: F811
+@pytest.mark.parametrize("programs", usually(LOGS, "peers"), indirect=True)
+def test_an_upgrade_to_a_strict_class_under_kills(programs, released, commit, seed):  # noqa: F811
+    if programs.location.startswith("peers") and RELEASES.index(commit) < RELEASES.index("63291a5"):
+        pytest.skip("this release does not have the log peers")
+
     rng = random.Random(f"{programs.location.partition(':')[0]} {seed}")
     pythons = dict(zip("abc", rng.sample([released, *[[sys.executable]] * 2], 3), strict=True))
     old = {
@@ -156,7 +160,7 @@ def test_an_upgrade_to_a_strict_class_under_kills(programs, released, seed):  # 
 
 
 @pytest.mark.parametrize("programs", ["directory"], indirect=True)
-@pytest.mark.parametrize("commit", usually(RELEASES, "637d940", "d7f0e3a"), indirect=True)
+@pytest.mark.parametrize("commit", usually(RELEASES, "637d940", "63291a5"), indirect=True)
 def test_a_strict_worker_refuses_the_old_ones_of_both_releases(programs, released, commit):  # noqa: F811
     earlier = Host(programs, "a", app(1, is_strict=False), "app/1", released).wait_for()
     old = Host(programs, "b", app(1), "app/1").wait_for()
@@ -171,7 +175,7 @@ def test_a_strict_worker_refuses_the_old_ones_of_both_releases(programs, release
 
 @pytest.mark.parametrize(
     "programs",
-    usually(["directory", "postgres", "etcd", "nats"], "directory"),
+    usually(["directory", *LOGS], "directory"),
     indirect=True,
 )
 def test_no_call_fails_in_the_two_deploys_that_add_a_command(programs):  # noqa: F811

@@ -63,7 +63,7 @@ def command_line(command, path="dengine-sm"):
         found |= {f"{path} {flag}": {"has": has} for flag in one.opts + one.secondary_opts}
     if isinstance(command, click.Group):
         context = click.Context(command)
-        for name in sorted({*command.list_commands(context), "cluster"}):
+        for name in sorted({*command.list_commands(context), "cluster", "peers"}):
             if below := command.get_command(context, name):
                 found |= command_line(below, f"{path} {name}")
     return found

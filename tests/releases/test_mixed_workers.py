@@ -63,7 +63,9 @@ def main(role, directory):
 EXPECTED = [[1, 2, 3, 4, 5, 6]] * 2
 
 
-@pytest.fixture(params=usually(["637d940", "5b34d7f", "ddf9d21", "68a0a07", "d7f0e3a"], "d7f0e3a"))
+@pytest.fixture(
+    params=usually(["637d940", "5b34d7f", "ddf9d21", "68a0a07", "d7f0e3a", "63291a5"], "63291a5")
+)
 def old_program(request, tmp_path):
     start = f"import sys; sys.path.insert(0, {str(tmp_path)!r}); import mixed_counters as m"
     return [*unpacked(tmp_path, request.param).python, "-c", f"{start}; m.main(*sys.argv[1:])"]

@@ -22,6 +22,7 @@ COSTLY |= {f"68a0a07/{name}.py" for name in ("arrays", "kit_lines", "kit_verdict
 COSTLY |= {"68a0a07/shedding.py", "68a0a07/task_loops.py"}
 COSTLY |= {f"d7f0e3a/{name}.py" for name in ("due_times", "exits", "new_copies", "plans")}
 COSTLY |= {"d7f0e3a/live_mirror.py"}
+COSTLY |= {f"63291a5/{name}.py" for name in ("first_starts", "log_plugin", "mirror_warnings")}
 REPEATS = {"117e0d6/by_url.py", "f783c63/custom_connections.py", "f783c63/custom_http.py"}
 REPEATS |= {"5b34d7f/plain_classes.py", "637d940/serving.py", "ddf9d21/batches.py"}
 """The tests of later releases make the same calls."""

@@ -32,7 +32,9 @@ with connect(Library, where) as library, connect(Words, directory) as words:
 
 @pytest.fixture(
     scope="module",
-    params=usually(["f783c63", "637d940", "5b34d7f", "ddf9d21", "68a0a07", "d7f0e3a"], "d7f0e3a"),
+    params=usually(
+        ["f783c63", "637d940", "5b34d7f", "ddf9d21", "68a0a07", "d7f0e3a", "63291a5"], "63291a5"
+    ),
 )
 def old(request, tmp_path_factory):
     return Release.from_history(tmp_path_factory.mktemp("release"), request.param)

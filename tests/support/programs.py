@@ -15,6 +15,7 @@ import pytest
 
 from support.etcd import run_etcd
 from support.logs import skip_without_servers
+from support.peers import local_peers
 from support.ports import reserved_ports
 
 _SCRIPT = """
@@ -98,6 +99,8 @@ def programs(request, tmp_path):
             location = f"{request.getfixturevalue('postgres_dsn')}?schema=log_{uuid.uuid4().hex}"
         elif kind == "etcd":
             location = f"etcd://{servers.enter_context(run_etcd(tmp_path / 'etcd'))}/shop"
+        elif kind == "peers":
+            location = servers.enter_context(local_peers(tmp_path / "peers")).found().url()
         elif kind == "nats":
             skip_without_servers("nats")
             from dengine_sm_nats.cluster import configure_server, start_server
