@@ -86,7 +86,8 @@ class Counts:
 
         logger.warning(
             "%s is damaged. The keeper learns its content again once all hosts answer; until then, "
-            "it cannot recognize an old copy of this disk",
+            "it cannot recognize an old copy of this disk. Do not delete the file, because this "
+            "disk would then look like such a copy",
             self._path,
         )
         return {}

@@ -193,8 +193,8 @@ class OwnMember:
         when = "Its member has run meanwhile, so" if has_run else "If its member has run meanwhile,"
         raise _RefusedError(
             f"{self._directory.path} is damaged or an old copy: another host has seen a later "
-            f"state of it. {when} first run 'dengine-sm peers status URL --verify'. "
-            f"{self._directory.remedy(self._host)}"
+            f"state of it. {when} first run 'dengine-sm peers status URL --verify', and check "
+            f"that the others agree. {self._directory.remedy(self._host)}"
         )
 
     async def _greet_others(self) -> Answers:
@@ -369,8 +369,9 @@ class OwnMember:
         # A removed host is missing from the members, which its own row of the status shows.
         if not members.keys() <= set(self._options.hosts):
             warning = (
-                f"{difference(members, self._options.hosts)}; restart it with the members, or to "
-                "shrink the cluster, stop and remove the other hosts"
+                f"{difference(members, self._options.hosts)}. Once all members vote, restart it "
+                "with a list that has them all; or, to shrink the cluster, then stop and remove "
+                "the other hosts, one at a time"
             )
         if not await make_room(self._cluster, self._host, self._options.quota_bytes):
             warning = f"live data fills its quota; {RAISE_QUOTA}"

@@ -251,7 +251,8 @@ def _join(view: View) -> Step | Wait:
     if view.members is None:
         return Wait(
             "its directory has no data, and no majority of the cluster answers. Start the other "
-            "hosts; if most disks are lost for good, see 'dengine-sm peers salvage --help'"
+            "hosts; if most disks are lost for good, see 'dengine-sm peers salvage --help'. If no "
+            "host has data, stop all keepers, and only then start them on other, empty directories"
         )
     if host in view.members and not view.members[host].is_learner:
         return Wait(
@@ -323,24 +324,31 @@ def obstacle_to_removal(
     if members[host].is_learner:
         return ""
 
-    voters = len(voters_of(members))
+    voters = voters_of(members)
     is_surplus = set(hosts) <= _with_list(hosts, answers).intersection(voting)
-    if voters not in SIZES and not is_surplus:
-        cause = (
-            "a member was removed already, and its successor does not vote yet; start that "
-            "host, and wait until 'dengine-sm peers status URL' shows it as a follower"
-        )
-        if voters < min(SIZES):
-            return cause
-        return (
-            f"the cluster has {voters} voters. Unless it is changing its size, {cause}. To shrink "
-            "it, the URL must list the three hosts that stay, and all three must vote and have "
-            f"that list. {_FIVE_AGAIN}: start the fifth host with an empty directory first"
-        )
-
-    if 2 * len(voting) < voters:
-        return f"only {','.join(voting) or 'none'} of {voters} members can be reached"
+    if len(voters) not in SIZES and not is_surplus:
+        return _between_sizes(voters)
+    if 2 * len(voting) < len(voters):
+        return f"only {','.join(voting) or 'none'} of {len(voters)} members can be reached"
     return ""
+
+
+def _between_sizes(voters: set[str]) -> str:
+    """Explain why none of two or four voters may be removed."""
+    cause = (
+        "a member was removed already, and its successor does not vote yet; start that host, and "
+        "wait until 'dengine-sm peers status URL' shows it as a follower"
+    )
+    if len(voters) < min(SIZES):
+        return cause
+
+    return (
+        f"there are four voters: {','.join(sorted(voters))}. Unless the cluster is changing its "
+        f"size, {cause}. To shrink it, the URL must list the three hosts that stay, and all three "
+        f"must vote and have that list. {_FIVE_AGAIN}. For that, leave the four voters as they "
+        "are, start the host that is not among them with that list and an empty directory, and "
+        "then repeat this command"
+    )
 
 
 def difference(members: Mapping[str, Member], hosts: tuple[str, ...]) -> str:

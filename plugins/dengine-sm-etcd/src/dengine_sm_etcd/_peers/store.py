@@ -38,6 +38,7 @@ class PeersStore(EtcdStore):
     """One log of a cluster of peers."""
 
     _cannot_compact = "cannot free the space of deleted records now: %s"
+    _when_damaged = "Compare the members with 'dengine-sm peers status URL --verify'"
 
     def __init__(self, options: PeersLogOptions) -> None:
         prefix = f"/{options.name}/"

@@ -23,7 +23,8 @@ _NO_VOTE = "it does not vote"
 _SALVAGE_FIRST = (
     "The minority may be right. Before any 'dengine-sm peers remove', stop the applications, and "
     "save each side: stop one of its keepers, run 'dengine-sm peers salvage URL FILE' there, and "
-    "start it again. Remove a member only once you know that the others have all writes"
+    "start it again. If a node has named the one member that differs as damaged, replace that "
+    "member. Otherwise, seed a new cluster from the file that has your writes"
 )
 
 
