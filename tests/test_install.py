@@ -259,7 +259,7 @@ def test_no_install_line_takes_our_names_from_an_index():
 
 
 def test_the_image_has_every_plugin():
-    installed = re.findall(r"\./plugins/(\S+)", (ROOT / "deploy/Containerfile").read_text())
+    installed = re.findall(r"\./plugins/([\w-]+)", (ROOT / "deploy/Containerfile").read_text())
 
     assert [one["name"] for one in PLUGINS] == installed
 

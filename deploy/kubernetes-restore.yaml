@@ -1,0 +1,33 @@
+# An idle pod in which to list, copy and seed the backups of kubernetes.yaml. Change the image and
+# the name of the log. Delete the pod afterwards, because it holds the volume of the backup job.
+apiVersion: v1
+kind: Pod
+metadata: {name: restore}
+spec:
+  automountServiceAccountToken: false
+  enableServiceLinks: false
+  terminationGracePeriodSeconds: 1
+  securityContext:
+    runAsNonRoot: true
+    fsGroup: 10001
+    fsGroupChangePolicy: OnRootMismatch
+    seccompProfile: {type: RuntimeDefault}
+  containers:
+    - name: restore
+      image: registry.example.com/dengine-sm:VERSION
+      command: [sleep, infinity]
+      env:
+        - name: LOG
+          value: peers://keeper-0.keeper,keeper-1.keeper,keeper-2.keeper/shop?secret_file=/etc/peers/secret
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      volumeMounts:
+        - {name: backups, mountPath: /backups}
+        - {name: secret, mountPath: /etc/peers, readOnly: true}
+        - {name: tmp, mountPath: /tmp}
+  volumes:
+    - {name: backups, persistentVolumeClaim: {claimName: backups}}
+    - {name: secret, secret: {secretName: keeper, defaultMode: 0440}}
+    - {name: tmp, emptyDir: {}}
