@@ -30,7 +30,10 @@ def flip(etcd, number, flips):
     """Flip a bit at an offset from each of some byte strings; the member has its file mapped."""
     path = file_of(etcd, number)
     until(etcd.is_ready)
-    # A member serves recent writes from memory, until a hash makes it commit them.
+    # A member serves recent writes from memory, until a hash makes it commit them. Even then, one
+    # of them stays in its buffer until the next write.
+    until(lambda: etcd.ask(number, "maintenance/hash"))
+    until(lambda: etcd.ask(number, "kv/put", key="AQ=="))
     until(lambda: etcd.ask(number, "maintenance/hash"))
 
     with etcd.frozen(number), path.open("r+b") as file:
