@@ -36,7 +36,7 @@ PYTEST = bash tests/in_memory.sh $(BIN)/python -m pytest $(PYTEST_ARGS)
 # Containers often set it. The tests start many processes, and each would compile everything.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run test test-kernel test-slow test-python test-threads bytecode test-all test-latest test-lowest docs reference bench mutants types lint linters format lock upgrade proto clean
+.PHONY: run test test-kernel test-slow test-peers test-python test-threads bytecode test-all test-latest test-lowest docs reference bench mutants types lint linters format lock upgrade proto clean
 
 # `make run BACKEND=lmdb` for another backend.
 run: $(DEMO_INSTALLED) $(if $(filter lmdb,$(BACKEND)),$(LMDB_INSTALLED))
@@ -54,6 +54,14 @@ test-kernel: $(INSTALLED)
 
 test-slow: $(INSTALLED)
 	$(PYTEST) -m slow
+
+# The tests of `peers` that depend most on etcd, for a look at another release of it:
+# `PATH=FOLDER:$PATH make test-peers`.
+PEERS_TESTS := $(filter-out %_rules.py %_settings.py %_workers.py, \
+  $(wildcard plugins/dengine-sm-etcd/tests/test_peers_*.py)) \
+  tests/cluster/test_faults.py tests/releases/test_stored_63291a5.py
+test-peers: $(INSTALLED)
+	$(PYTEST) -m slow -k peers $(PEERS_TESTS)
 
 # The tests that depend most on the interpreter, for a look at another Python:
 # `make test-python PYTHON=python3.14 VENV=.venv-3.14`.
