@@ -83,9 +83,9 @@ def _use_the_first_member(etcd, monkeypatch):
     monkeypatch.setattr(Link, "_member", choose)
 
 
-def reports(caplog, etcd, what="record"):
-    """Return the numbers of the records or chunks for which the first member was named."""
-    pattern = rf"{what} (\d+) of .* is damaged on the member \w+ at {address(etcd, 0)}, so it was"
+def reports(caplog, etcd):
+    """Return the numbers of the records for which the first member was named."""
+    pattern = rf"record (\d+) of .* is damaged on the member \w+ at {address(etcd, 0)}, so it was"
     return [*map(int, re.findall(pattern, caplog.text))]
 
 
@@ -174,10 +174,9 @@ class Shop(Machine, strict=True, needs_serve=True):
         return list(self.payees)
 
 
-@pytest.mark.parametrize("what", ["record", "chunk"])
-def test_nodes_and_tools_read_past_a_damaged_member(etcd, tmp_path, monkeypatch, what):
+def test_nodes_and_tools_read_past_a_damaged_member(etcd, tmp_path, monkeypatch):
     url = f"etcd://{','.join(etcd.options()['endpoints'])}?prefix={etcd.prefix}"
-    payee = f"account-of-{what}"
+    payee = "account-of-a-payee"
 
     def of_connection(**options):
         with connect(Shop, url, **options) as shop:
@@ -190,10 +189,8 @@ def test_nodes_and_tools_read_past_a_damaged_member(etcd, tmp_path, monkeypatch,
     monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "writer"))
     with connect(Shop, url) as shop, shop.serve():
         shop.execute(Shop.pay, payee)
-    if what == "chunk":
-        of_file("backup")  # it publishes a snapshot
-    [value] = asyncio.run(values_with(etcd, "blobs" if what == "chunk" else "records", payee))
-    flip(etcd, 0, {value: (value.index(payee.encode() if what == "chunk" else b"DSM"), 0)})
+    [value] = asyncio.run(records_with(etcd, payee))
+    flip(etcd, 0, {value: (value.index(b"DSM"), 0)})
 
     readers = [
         lambda: of_connection(readonly=True),
@@ -207,33 +204,8 @@ def test_nodes_and_tools_read_past_a_damaged_member(etcd, tmp_path, monkeypatch,
         assert payee in read()
 
 
-async def values_with(etcd, folder, text):
-    start = f"{etcd.prefix}@{folder}".encode()
+async def records_with(etcd, text):
+    start = f"{etcd.prefix}@records".encode()
     async with etcd.opened() as store:
         response = await ask(store._range, start, start + b"0")
     return [one.value for one in response.kvs if text.encode() in one.value]
-
-
-async def test_a_damaged_chunk_comes_from_another_member_while_one_has_it(etcd, caplog):
-    pieces = [b"a chunk of release 0.11.0", b"a chunk with a checksum"]
-
-    async def chunks():
-        for piece in pieces:
-            yield piece
-
-    async def download():
-        return [chunk async for chunk in store.read_blob(blob)]
-
-    async with etcd.opened() as store:
-        blob = await ask(lambda: store.write_blob(chunks()))
-        await ask(store._delete, store._chunk_key(blob[0]) + b"/crc", b"")
-
-        for number in 0, 1:
-            flip(etcd, number, {pieces[1]: (0, 1)})
-        assert pieces == await ask(download)
-        assert reports(caplog, etcd, "chunk") == [1]
-
-        # Without a whole copy, the checksum of the snapshot decides.
-        flip(etcd, 2, {pieces[1]: (0, 1)})
-        assert [pieces[0], b"c" + pieces[1][1:]] == await ask(download)
-        assert "no listed member has a whole copy" in caplog.text

@@ -5,7 +5,6 @@ Its keys, after the prefix:
     @records/head            format, identity, creation time; its version is the last position + 1
     @records/PAGE/KEY-SIZE   a record; page N has the positions (64 N, 64 N + 64], in revision order
     @blobs/ID/NUMBER         a chunk; ID is the revision at which `@blob` was written for it
-    @blobs/ID/NUMBER/crc     its CRC-32, big-endian; releases before 0.12.0 write and read none
     @manifest
     @members/NAME            under a lease
 
@@ -28,7 +27,6 @@ import re
 import struct
 import time
 import uuid
-import zlib
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
@@ -58,7 +56,6 @@ _PAGE = 64
 _KINDS = "log", "mark", "state"
 _RECORD = struct.Struct(">BQ")
 """The kind, and the writer's time in milliseconds; the data follows."""
-_CRC_SUFFIX = b"/crc"
 _REQUEST_BYTES = 16 << 10
 """More than what a request has beside a record's data."""
 _READ_BYTES, _READ_RECORDS = 4 << 20, 1000
@@ -125,7 +122,9 @@ class EtcdStore:
     """One log under one prefix."""
 
     _cannot_compact = "cannot compact etcd, as log.options.compact asks: %s"
-    _when_damaged = "Compare the members with 'etcdctl endpoint hashkv', and replace that one"
+    _when_damaged = (
+        "Compare the members with 'etcdctl endpoint hashkv', and replace the damaged one"
+    )
 
     def __init__(self, options: EtcdLogOptions) -> None:
         self.name = f"the etcd log {options.prefix!r}"
@@ -424,12 +423,11 @@ class EtcdStore:
         return b"%bblobs/%020d/%010d" % (self._root, blob, number)
 
     async def write_blob(self, chunks: AsyncIterator[bytes]) -> Any:
-        """Store each chunk with its checksum; return the blob's id, and how many there are."""
+        """Store a key for each chunk; return the blob's id, and how many there are."""
         blob, count = (await self._change(_put(self._root + b"blob", b""))).header.revision, 0
         try:
             async for chunk in chunks:
-                key = self._chunk_key(blob, count)
-                await self._change(_put(key, chunk), _put(key + _CRC_SUFFIX, _crc(chunk)))
+                await self._change(_put(self._chunk_key(blob, count), chunk))
                 count += 1
         except NoSpaceError:  # otherwise these chunks stay until two more snapshots have fitted
             await self._delete(self._chunk_key(blob), self._chunk_key(blob + 1))
@@ -437,27 +435,11 @@ class EtcdStore:
         return [blob, count]
 
     async def read_blob(self, reference: Any) -> AsyncGenerator[bytes]:
-        """Yield the chunks; take a damaged one from another member."""
+        """Yield the chunks."""
         for number in range(reference[1]):
-            yield await self._read_chunk(reference[0], number)
-
-    async def _read_chunk(self, blob: int, number: int) -> bytes:
-        key = self._chunk_key(blob, number)
-        request = pb.RangeRequest(key=key, range_end=_end(key + _CRC_SUFFIX))
-        found = (await self._open_link.call(request)).kvs
-        if not found or found[0].key != key:
-            raise PurgedError(f"chunk {number} of the snapshot was deleted")
-
-        with suppress(CorruptionError):
-            return _chunk(found)
-
-        what = f"chunk {number} of snapshot {blob} of {self.name}"
-        try:
-            return _chunk(await self._copies.find_whole(self._open_link, what, request, _chunk))
-        except CorruptionError as exc:
-            # The snapshot's own checksum decides, because the damage may have missed its files.
-            logger.error("%s", exc)
-            return bytes(found[0].value)
+            if not (found := (await self._range(self._chunk_key(reference[0], number))).kvs):
+                raise PurgedError(f"chunk {number} of the snapshot was deleted")
+            yield found[0].value
 
     async def trim_blobs(self, reference: Any) -> None:
         """Delete the blobs that began earlier."""
@@ -536,19 +518,6 @@ def _put(key: bytes, value: bytes, **options: Any) -> Any:
 def _tag_and_size(entry: Any) -> tuple[int, int]:
     tag, size = entry.key.rpartition(b"/")[2].split(b"-")
     return int(tag, 16), int(size)
-
-
-def _crc(chunk: bytes) -> bytes:
-    return zlib.crc32(chunk).to_bytes(4, "big")
-
-
-def _chunk(entries: Entries) -> bytes:
-    """Return a chunk, after comparing it with the checksum that follows it, if one does."""
-    chunk, *checksums = entries
-    data: bytes = chunk.value
-    if chunk.key.endswith(_CRC_SUFFIX) or any(one.value != _crc(data) for one in checksums):
-        raise CorruptionError("a chunk does not match its checksum")
-    return data
 
 
 def _record(position: int, entry: Any) -> Record:
