@@ -258,14 +258,13 @@ def remove(options: PeersLogOptions, host: str, as_json: bool) -> None:
 
     asyncio.run(change())
     warning = "this revokes no secret: if others may have that host's disk, change the secret"
-    text = f"removed the member of {host}. "
-    if host in options.hosts:
-        text += (
-            "With an empty directory, that host joins again. For a successor, start it with the "
-            "new list, and then restart the others with that list."
-        )
-    else:
-        text += "Keep that host off; 'dengine-sm peers status URL' shows what is left to do."
+    future = "With an empty directory, that host joins again"
+    if host not in options.hosts:
+        future = "Keep that host off"
+    text = (
+        f"removed the member of {host}. {future}. For a successor, start it with the new list, and "
+        "then restart the others with that list."
+    )
     _print(as_json, {"removed": host, "warning": warning}, f"{text}\nwarning: {warning}")
 
 

@@ -347,7 +347,7 @@ def _between_sizes(voters: set[str]) -> str:
         f"size, {cause}. To shrink it, the URL must list the three hosts that stay, and all three "
         f"must vote and have that list. {_FIVE_AGAIN}. For that, leave the four voters as they "
         "are, start the host that is not among them with that list and an empty directory, and "
-        "then repeat this command"
+        "repeat this command once it votes"
     )
 
 

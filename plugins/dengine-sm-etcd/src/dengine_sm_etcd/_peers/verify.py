@@ -23,8 +23,11 @@ _NO_VOTE = "it does not vote"
 _SALVAGE_FIRST = (
     "The minority may be right. Before any 'dengine-sm peers remove', stop the applications, and "
     "save each side: stop one of its keepers, run 'dengine-sm peers salvage URL FILE' there, and "
-    "start it again. If a node has named the one member that differs as damaged, replace that "
-    "member. Otherwise, seed a new cluster from the file that has your writes"
+    "start it again"
+)
+_THEN_REPAIR = (
+    "If a node or salvage reports damage only on the one member that differs, replace that member. "
+    "Otherwise, seed a new cluster from the file that has your writes"
 )
 
 
@@ -64,9 +67,9 @@ class Comparison:
     def advice(self) -> str:
         """What an operator should do about a difference; empty if there is no sign of one."""
         if self.result == "differ":
-            return f"the members have different data. {_SALVAGE_FIRST}"
+            return f"the members have different data. {_SALVAGE_FIRST}. {_THEN_REPAIR}"
         if {*self.not_compared.values()} - {_NO_VOTE}:
-            return f"if a member is never compared, its data may differ. {_SALVAGE_FIRST}"
+            return f"try again; a member that is never compared may differ. {_SALVAGE_FIRST}"
         return ""
 
 
