@@ -27,7 +27,7 @@ services:
   keeper1:
     <<: *keeper
     environment:
-      # With bind=, a keeper stays reachable when its container gets another address.
+      # With bind=, a keeper also listens on an address that its container gets later.
       LOG: peers://keeper1,keeper2,keeper3/kv?secret_file=/run/secrets/peers&data=/data&bind=0.0.0.0&me=keeper1
     volumes: ["keeper1:/data"]
 
