@@ -1,5 +1,8 @@
 # An idle pod in which to list, copy and seed the backups of kubernetes.yaml. Change the image and
 # the name of the log. Delete the pod afterwards, because it holds the volume of the backup job.
+#
+# To salvage a survivor, scale the keepers to 0, mount its claim data-keeper-N at /data here, and run
+# `dengine-sm peers salvage "$LOG&data=/data" /backups/salvaged.tar` in this pod's shell.
 apiVersion: v1
 kind: Pod
 metadata: {name: restore}

@@ -78,15 +78,7 @@ spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: 5Gi}}
 ---
-# Choose a storage class that does not fail together with the keepers' volumes.
-# `kubectl delete -f` with this file deletes the claim, and by default the backups with it.
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata: {name: backups}
-spec:
-  accessModes: [ReadWriteOnce]
-  resources: {requests: {storage: 50Gi}}
----
+# It needs the claim of kubernetes-backups.yaml.
 apiVersion: batch/v1
 kind: CronJob
 metadata: {name: backup}

@@ -262,8 +262,8 @@ def remove(options: PeersLogOptions, host: str, as_json: bool) -> None:
     if host not in options.hosts:
         future = "Keep that host off"
     text = (
-        f"removed the member of {host}. {future}. For a successor, start it with the new list, and "
-        "then restart the others with that list."
+        f"removed the member of {host}. {future}. If it has a successor, start that with the new "
+        "list, and then restart the others with that list."
     )
     _print(as_json, {"removed": host, "warning": warning}, f"{text}\nwarning: {warning}")
 
@@ -290,7 +290,10 @@ def salvage(options: PeersLogOptions, file: str, machine: str | None, as_json: b
     try:
         position = work.salvage(options, file, machine, _tell)
     except CalledProcessError as exc:
-        advice = "check the log's name in the URL, and add --machine for a custom state machine"
+        advice = (
+            "check that FILE can be written and that the URL has the log's name, and add --machine "
+            "for a custom state machine"
+        )
         click.echo(f"error: the backup of the copy has failed; {advice}", err=True)
         sys.exit(exc.returncode)
 
