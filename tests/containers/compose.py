@@ -158,16 +158,24 @@ class Compose:
             assert container["State"]["Health"]["Status"] == "healthy"
         self.until_written()
 
-    def lose_all_and_restore(self, lost):
+    def back_up(self):
         self.reader.run(*commands("Back up"))
-        file = max(self.reader.directory.glob("private/*.tar")).relative_to(self.reader.directory)
-        stop, status, found, seed, up = commands("Restore")
+        return max(self.reader.directory.glob("private/kv-*.tar"))
+
+    def salvage(self):
+        for line in commands("A volume is lost", 1):
+            self.reader.run(line)
+        return "private/salvaged.tar"
+
+    def lose_all_and_restore(self, lost, file):
+        stop, start, status, found, seed, up = commands("Restore")
 
         self.wipe(*lost)
+        self.reader.run(stop)
+        self.reader.run(start)
         code = self.reader.code(status)
         self.reader.run(self.first_found, code=5)
 
-        self.reader.run(stop)
         self.reader.run(found.replace("CODE", code))
         self.reader.expect("docker compose run --rm node", NO_EMPTY_LOG, code=4)
         self.reader.run(seed.replace("FILE", str(file)))

@@ -136,7 +136,7 @@ class Pods:
 
     def start(self):
         secret, apply, _, _ = commands("Start on Kubernetes")
-        assert apply == "kubectl apply -f kubernetes.yaml"
+        assert apply == "kubectl apply -f kubernetes-backups.yaml -f kubernetes.yaml"
         assert int(self.reader.inspect(self.reader.image)["Config"]["User"]) > 0  # runAsNonRoot
 
         self.create_secret(secret)

@@ -64,8 +64,8 @@ def run_in_compose(reader):
         cluster.check_writes()
 
         if EFFORT > 1:
-            for lost in (KEEPERS, SERVICES):
-                cluster.lose_all_and_restore(lost)
+            for lost, save in (KEEPERS, cluster.back_up), (SERVICES, cluster.salvage):
+                cluster.lose_all_and_restore(lost, save())
                 cluster.check_writes()
 
 
