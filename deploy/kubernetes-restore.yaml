@@ -1,8 +1,9 @@
 # An idle pod in which to list, copy and seed the backups of kubernetes.yaml. Change the image and
 # the name of the log. Delete the pod afterwards, because it holds the volume of the backup job.
 #
-# To salvage a survivor, scale the keepers to 0, mount its claim data-keeper-N at /data here, and run
-# `dengine-sm peers salvage "$LOG&data=/data" /backups/salvaged.tar` in this pod's shell.
+# To salvage a survivor, stop the applications and the backup job, and scale the keepers to 0. Mount
+# its claim data-keeper-N at /data here, run this in the pod's shell, and then delete the pod:
+#   dengine-sm peers salvage "$LOG&data=/data" /backups/salvaged-shop.tar
 apiVersion: v1
 kind: Pod
 metadata: {name: restore}

@@ -165,7 +165,7 @@ class Compose:
     def salvage(self):
         for line in commands("A volume is lost", 1):
             self.reader.run(line)
-        return "private/salvaged.tar"
+        return "private/salvaged-kv.tar"
 
     def lose_all_and_restore(self, lost, file):
         stop, start, status, found, seed, up = commands("Restore")

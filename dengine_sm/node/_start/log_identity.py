@@ -68,8 +68,8 @@ async def check_log_identity(
     if not (found or config.log.create):
         raise CommitLogError(
             f"{asked.store.name} does not exist, and creating a log is forbidden here; check the "
-            "URL, or let a service create it when it calls serve(), without create=False. If the "
-            "log was lost, run 'dengine-sm cluster seed' with a backup instead",
+            "URL. If the log was lost, run 'dengine-sm cluster seed' with a backup. Only for a "
+            "first start, let a service create it when it calls serve(), without create=False",
             is_lasting=True,
         )
     if cached not in ("", found) and is_cache(config):
