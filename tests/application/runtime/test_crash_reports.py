@@ -369,6 +369,7 @@ async def test_tasks_back_off_as_declared_and_each_crash_is_an_event(tmp_path, e
             await until_async(lambda count=failures: waiting(node)[0] == count)
             assert waiting(node)[1] == pause_s * 1000
             clock.advance(pause_s * (failures < 3))
+        await until_async(lambda: len(events) >= 3)  # the state may show a failure before the log
         assert [*map(origin, events)] == [("KeyError", PRICE)] * 3
 
         await node.execute(Billing.notify, True)
