@@ -73,7 +73,7 @@ def make_etcd_image(name, label):
 
 
 def make_python_image(name, label):
-    """Its pip finds the installed versions of our dependencies, as wheels."""
+    """Make an image whose pip finds the installed versions of our dependencies, as wheels."""
     python = Path(sys._base_executable).resolve()
     programs = [Path(shutil.which(one, path=SEARCH_PATH)) for one in PROGRAMS.split()]
     library = [*standard_library()]
