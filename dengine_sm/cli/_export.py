@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import click
@@ -53,6 +53,7 @@ def export(file: Path, at: Moment | None, reveal_secrets: bool, ask: Ask, as_jso
     """
     from dengine_sm.cli._sql import write_database
 
+    _remove_side_files(file)
     _check_replaceable(file)
     with replacing(file) as aside, read_range(ask, None, at) as (log_range, scratch):
         written = write_database(log_range, scratch, aside, file, reveals=reveal_secrets)
@@ -65,6 +66,17 @@ def export(file: Path, at: Moment | None, reveal_secrets: bool, ask: Ask, as_jso
         {"file": name, "last_applied": index, "tables": tables},
         f"{name}: position {index}, tables: {len(tables)}, rows: {sum(tables.values())}",
     )
+
+
+def _remove_side_files(file: Path) -> None:
+    """Remove the empty `-wal` and the `-shm` that a stopped mirror has left, if it was deleted."""
+    file = file.resolve()
+    wal = Path(f"{file}-wal")
+
+    with suppress(OSError):  # `_check_replaceable` reports a `-wal` that stays
+        if not file.exists() and wal.stat().st_size == 0:
+            wal.unlink()
+            Path(f"{file}-shm").unlink()
 
 
 def _check_replaceable(file: Path) -> None:

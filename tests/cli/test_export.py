@@ -287,6 +287,19 @@ def test_other_files_are_not_replaced(name, problem):
     assert {path.name: path.read_text() for path in Path().glob("out*")} == {name: "precious"}
 
 
+def test_the_name_of_a_mirror_is_free_once_it_is_deleted():
+    do(site(), "self.users[1] = User('a')")
+    cli("mirror", "out.sqlite", "--target", "data", "--once")
+    export(code=3)
+    assert Path("out.sqlite-wal").read_bytes() == b""
+
+    Path("out.sqlite").unlink()
+    export()
+
+    assert [path.name for path in Path().glob("out.sqlite-*")] == []
+    assert select("SELECT count(*) FROM users") == [(1,)]
+
+
 @pytest.mark.slow
 def test_the_commands_of_the_guide_print_what_it_says(tmp_path):
     text = (Path(__file__).parents[2] / "docs/operate/history.md").read_text()
