@@ -25,7 +25,13 @@ from dengine_sm.cli._app import command, run_async
 from dengine_sm.cli._history_options import moment_option
 from dengine_sm.cli._import_class import import_machine, machine_of_copy
 from dengine_sm.cli._node_client import Ask, node_options
-from dengine_sm.cli._output import open_with_progress, print_json, print_result, progress_bar
+from dengine_sm.cli._output import (
+    RETIRE_OLD_LOG,
+    open_with_progress,
+    print_json,
+    print_result,
+    progress_bar,
+)
 from dengine_sm.cli._target import (
     ARGUMENT,
     Target,
@@ -405,6 +411,8 @@ def restore(
         lines, format = [], metadata.format
     if bump_revision is None:
         _warn_of_old_revisions(format, "restore into an empty directory")
+    if source.kind is Kind.LOG:
+        lines.append(RETIRE_OLD_LOG)
     text = f"{data_dir}: has everything up to entry {facts['last_applied']}; start a node there"
     print_result(as_json, facts, "\n".join([text, *lines]))
 
@@ -426,6 +434,7 @@ def _destination(source: Target, target: Target, bump_revision: int | None) -> P
         "its servers hold the data, not a directory. Name a new log, run this, and start the nodes "
         "with empty data directories:\n  " + command.replace("{", "{{").replace("}", "}}")
     )
+    advice[Kind.LOG] += f"\n{RETIRE_OLD_LOG}"
     target.require(Kind.DIRECTORY, advice=advice)
     engine = os.environ.get("DENGINE_SM__LOG__ENGINE", "")
     if target.config_file is None and engine not in ("", "embedded"):

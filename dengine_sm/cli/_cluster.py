@@ -17,7 +17,13 @@ from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import command, example, main, run_async
 from dengine_sm.cli._backup import _bump_option, _warn_of_old_revisions, _write_stopped
 from dengine_sm.cli._import_class import machine_of_stopped
-from dengine_sm.cli._output import open_with_progress, print_json, print_result, progress_bar
+from dengine_sm.cli._output import (
+    RETIRE_OLD_LOG,
+    open_with_progress,
+    print_json,
+    print_result,
+    progress_bar,
+)
 from dengine_sm.cli._target import Target, config_option, json_option, machine_option, target_option
 from dengine_sm.cli._types import LocationText, UserPath, as_typed
 from dengine_sm.config import LogSection, NodeConfig
@@ -236,7 +242,7 @@ def seed(
     kind, name = ("stream", stream) if stream else ("log", engine)
     text = f"the {kind} {name!r} starts after {last}; start the nodes"
     facts = {"event": "seeded", kind: name, "term": term, "index": last.index, **pending}
-    print_result(as_json, facts, "\n".join([text, *lines]))
+    print_result(as_json, facts, "\n".join([text, *lines, RETIRE_OLD_LOG]))
 
 
 def _pending_in(snapshot: PublishedSnapshot) -> tuple[dict[str, Any], list[str]]:

@@ -13,7 +13,7 @@ from dengine_sm.cli._app import command, run_async
 from dengine_sm.cli._backup import _write_stopped
 from dengine_sm.cli._cluster import unpack_backup
 from dengine_sm.cli._import_class import machine_of_copy
-from dengine_sm.cli._output import print_result, progress_bar
+from dengine_sm.cli._output import RETIRE_OLD_LOG, print_result, progress_bar
 from dengine_sm.cli._target import ARGUMENT, Target, json_option, machine_option, target_option
 from dengine_sm.cli._types import LocationText
 from dengine_sm.config import LogSection, NodeConfig, NodeSection
@@ -89,6 +89,7 @@ def _to_log(
     return facts, [
         f"the history did not come along; 'dengine-sm history --target {data_dir}' still reads it",
         f"{data_dir} is kept, and refuses nodes while it has the file MOVED",
+        RETIRE_OLD_LOG,
     ]
 
 

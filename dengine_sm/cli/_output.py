@@ -20,6 +20,13 @@ from dengine_sm.cli._terminal import escaping, terminal_of
 if TYPE_CHECKING:
     from rich.progress import Progress
 
+RETIRE_OLD_LOG = """\
+if this replaces a shared log, its hosts and mirrors keep serving the old data until you:
+  1. stop them, and seal the old log: dengine-sm move OLD_URL --target retired/
+  2. start the service on the new location
+  3. move each mirror there: dengine-sm mirror DESTINATION --target NEW_LOCATION --replace"""
+"""The last steps of a restore, for each command that can be a part of one."""
+
 
 def json_fields(**fields: bytes) -> dict[str, Any]:
     """Return bytes as JSON fields: text, or base64 with a field `NAME_base64: true`."""

@@ -501,6 +501,26 @@ def test_a_backup_is_restored_to_a_url(data, url, monkeypatch):
 
 
 @pytest.mark.slow
+def test_a_restore_into_a_new_log_lists_steps_that_retire_the_old_one(data, url, no_wait):
+    new_url = f"{url}x"
+    seal = "move OLD_URL --target retired/"
+    mirror = "mirror DESTINATION --target NEW_LOCATION --replace"
+    values = {"OLD_URL": url, "DESTINATION": "club.sqlite", "NEW_LOCATION": new_url}
+
+    outputs = [cli("cluster", "seed", data, *CLUB, "--target", url).stdout]
+    cli("mirror", "club.sqlite", "--target", url, "--once")
+    outputs += [
+        cli("restore", url, "--target", new_url, code=3).stderr,
+        cli("restore", url, "--target", "before").stdout,
+        cli("move", "before", "--target", new_url).stdout,
+    ]
+
+    assert [text for text in outputs if seal not in text or mirror not in text] == []
+    for step, expected in [(seal, "is sealed"), (f"{mirror} --once", "is at position")]:
+        assert expected in cli(*(values.get(word, word) for word in step.split())).stdout
+
+
+@pytest.mark.slow
 def test_a_plan_on_a_backup_says_which_nodes_it_means(url):
     with on_host("one", url) as club:
         fill(club)
