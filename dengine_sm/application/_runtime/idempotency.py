@@ -19,10 +19,17 @@ from dengine_sm.application.failures import Rejected, answer_of
 from dengine_sm.storage._overlay import Overlay
 
 _SWEPT_KEYS = 250
+_FIRST_COMMITTED = (
+    "that first call has committed, and this one did not run. If this is a retry, do not send it "
+    "with a new key, which would run the command twice"
+)
+_FIRST_REJECTED = "that first call was rejected, and this one did not run. Send it with a new key"
 
 
 class IdempotencyKeyReused(Rejected):
     """An idempotency key was used for another command, or with other arguments; nothing ran.
+
+    The message says whether the first call with that key has committed or was rejected.
 
     A retry across a purge raises it too, although the first call may have committed. So test
     `outcome_known` before you handle it like any other `Rejected`.
@@ -58,7 +65,9 @@ class IdempotencyKeys:
             return False, answer_of(IdempotencyKeyReused(text), None)
         if used[1] == self._digest(call) or self._was_edited(call, used):
             return used[2], used[3]
-        text = f"the key {call.key!r} was used for another command or other arguments"
+
+        advice = _FIRST_COMMITTED if used[2] else _FIRST_REJECTED
+        text = f"the key {call.key!r} was used for another command or other arguments; {advice}"
         return False, answer_of(IdempotencyKeyReused(text), None)
 
     def remember(self, call: Call, now_ms: int, succeeded: bool, answer: Any) -> None:

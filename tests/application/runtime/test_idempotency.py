@@ -32,6 +32,51 @@ async def test_a_rejection_is_repeated(tmp_path):
             with pytest.raises(OutOfStock, match="left=1"):
                 await node.once("a").execute(*reserve)
 
+        with pytest.raises(IdempotencyKeyReused, match="that first call was rejected"):
+            await node.once("a").execute(Inventory.add, "chair")
+
+
+async def test_a_retry_with_migrated_arguments_hears_that_the_first_call_has_committed(tmp_path):
+    source = """
+        from dataclasses import dataclass
+        from dengine_sm import Table, migration
+
+        @dataclass
+        class Euros:
+            amount: int
+
+        @dataclass
+        class Cents:
+            cents: int
+
+        class Old(Machine, data_name="New"):
+            refunds: Table[int, Euros]
+
+            @command
+            def refund(self, refund: Euros) -> None:
+                self.refunds.add(refund)
+
+        class New(Machine):
+            refunds: Table[int, Cents]
+
+            @migration("refunds.amount", fills="refunds.cents")
+            def to_cents(self, key: int, old: Euros) -> None:
+                self.refunds[key].cents = old.amount * 100
+
+            @command
+            def refund(self, refund: Cents) -> None:
+                self.refunds.add(refund)
+    """
+    code = program(source)
+    async with node_of(code.Old, tmp_path) as node:
+        await node.once("a").execute(code.Old.refund, code.Euros(5))
+
+    async with node_of(code.New, tmp_path) as node:
+        with pytest.raises(IdempotencyKeyReused, match="that first call has committed") as raised:
+            await node.once("a").execute(code.New.refund, code.Cents(500))
+
+    assert raised.value.outcome_known
+
 
 async def test_a_retry_runs_after_a_bug_was_fixed_and_fits_a_new_default(tmp_path):
     source = """
