@@ -111,6 +111,24 @@ order(), atexit.register(must_stop.set)
     assert output_of(ending, tmp_path) == ["saved", "[]"]
 
 
+def test_a_task_that_fails_after_its_grace_stays_pending(tmp_path):
+    ending = """
+import sqlite3
+database = sqlite3.connect(":memory:", check_same_thread=False)
+is_closed = threading.Event()
+
+@task(attempts=1, shutdown_grace=timedelta(seconds=0.2))
+def upload() -> None:
+    has_begun.set()
+    is_closed.wait()
+    database.execute("SELECT 1")
+
+order(), atexit.register(is_closed.set), atexit.register(database.close)
+"""
+
+    assert output_of(ending, tmp_path) == ["['pending 0']"]
+
+
 def test_a_runtime_error_of_the_task_itself_uses_up_its_attempt(tmp_path):
     ending = """
 @task(attempts=1)

@@ -1,0 +1,41 @@
+"""Carries the exceptions of tasks and timers to a test, for `sandbox(raise_errors=True)`."""
+
+from __future__ import annotations
+
+import threading
+from contextvars import ContextVar
+
+
+class JobCrashes:
+    """The crashes that a test has not seen yet; any thread may use it.
+
+    Args:
+        intended: the classes of the exceptions that jobs raise on purpose.
+    """
+
+    def __init__(self, *intended: type[Exception]) -> None:
+        self._intended = intended
+        self._unseen: dict[tuple[str, type[BaseException]], BaseException] = {}
+        """The first crash of each job and class, so that one outage of many tasks raises once."""
+        self._lock = threading.Lock()
+
+    def is_crash(self, error: BaseException) -> bool:
+        """Tell whether an exception, or any member of a group, is unintended."""
+        if isinstance(error, BaseExceptionGroup):
+            return any(map(self.is_crash, error.exceptions))
+        return not isinstance(error, self._intended)
+
+    def add(self, job: str, error: BaseException) -> None:
+        """Keep the exception of the task or command with the name `job`."""
+        with self._lock:
+            self._unseen.setdefault((job, type(error)), error)
+
+    def raise_oldest(self) -> None:
+        """Raise the oldest crash, if there is one, and forget it."""
+        with self._lock:
+            if self._unseen:
+                raise self._unseen.pop(next(iter(self._unseen)))
+
+
+JOB_CRASHES = ContextVar[JobCrashes | None]("job_crashes", default=None)
+"""Where the node reports crashes. `connect` sets it in the thread that starts the node."""
