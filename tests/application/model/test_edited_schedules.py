@@ -1,4 +1,4 @@
-"""A deploy that edits or removes a schedule while its run is overdue."""
+"""A deploy that edits or removes a schedule."""
 
 import json
 import logging
@@ -116,3 +116,95 @@ async def test_plan_and_serve_warn_only_beside_a_new_schedule(tmp_path, caplog, 
 
     assert [one["place"] for one in plan["changes"] if "overdue run" in one["text"]] == ["bill"]
     assert warnings == len(plan["warnings"]) == len(drops_in(caplog))
+
+
+def edit_at(time, old, new, since=None):
+    """Return what `plan` finds, after checking that the deploy does just that."""
+    before, after = (
+        billing(one if one.startswith("@") else f"@cron({one!r})").Billing for one in (old, new)
+    )
+    scope = before().__scope__
+    periodic.adopt(scope.rows, before, in_ms(since or time), set(), False)
+
+    [edit] = periodic.preview(scope.rows, after, in_ms(time)).edited
+
+    assert [edit] == periodic.adopt(scope.rows, after, in_ms(time), set(), False).edited
+    assert periodic.preview(scope.rows, after, in_ms(time)).edited == []
+    if edit.new_next_run and not since:
+        assert datetime.fromisoformat(edit.new_next_run).timestamp() == scope.timers[1].due_ms / 1e3
+    return edit
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "time", "is_delayed"),
+    [
+        ("0 0 12 * *", "0 0 1 * *", "01-02T00:00", True),
+        ("0 0 12 * *", "0 0 1 * *", "01-13T00:00", False),
+        ("0 2 * * *", "0 14 * * *", "01-02T00:00", False),
+        ("0 2 * * *", "1 14 * * *", "01-02T00:00", True),
+        ("0 9 * * 1-5", "0 8 * * 1-5", "01-02T08:30", True),  # a Thursday
+        ("0 9,10 * * *", "0 10,11 * * *", "01-02T08:00", False),
+        ("0 9 * * *", "@cron('0 9 * * *', zone='Asia/Tokyo')", "01-02T08:00", True),
+        ("0 9 * * *", "@cron('0 9 * * *', missed='skip')", "01-02T08:00", False),
+        ("0 * * * *", "@every(timedelta(days=1))", "01-02T08:00", True),
+        ("0 * * * *", "@every(timedelta(days=1))", "01-02T20:00", False),
+        ("0 * * * *", "@every(timedelta(days=10**7))", "01-02T20:00", False),
+    ],
+)
+def test_a_delay_counts_from_half_of_the_new_interval(old, new, time, is_delayed):
+    assert is_delayed == edit_at(time, old, new).is_delayed
+
+
+@pytest.mark.parametrize(("hour", "expected"), [(7, []), (5, [3])])
+def test_moving_a_daily_run_by_an_hour_warns_only_if_it_skips_a_run(hour, expected):
+    old, new = (f"@cron('0 {one} * * *', zone='Europe/Berlin')" for one in (6, hour))
+
+    # Summer time begins on that day, so 03:30 in UTC is 05:30 in Berlin.
+    edits = {at: edit_at(f"03-29T{at:02}:30", old, new) for at in (0, 2, 3, 4, 5, 23)}
+
+    assert expected == [at for at, one in edits.items() if one.is_delayed]
+
+
+@pytest.mark.parametrize(
+    ("new", "is_delayed"), [("0 7 * * *", False), ("0 0 1 1 *", False), ("0 2 * * *", True)]
+)
+def test_an_overdue_run_warns_only_if_two_runs_become_one(new, is_delayed):
+    edit = edit_at("01-03T03:00", "0 6 * * *", new, since="01-02T00:00")
+
+    assert is_delayed == edit.is_delayed
+    assert edit.text.endswith(", after its overdue run")
+
+
+async def test_the_log_warns_of_a_delayed_run_once(tmp_path, caplog):
+    await runs_at("01-02T00:00", billing("@cron('0 2 12 * *')"), tmp_path)
+
+    for schedule in (AT_TWO, AT_TWO, "@cron('0 2 12 * *')"):
+        await runs_at("01-03T00:00", billing(schedule), tmp_path)
+
+    assert [one.message for one in caplog.records if one.levelname == "WARNING"] == [
+        "bill: the edited schedule delays the next run from 2020-01-12T02:00:00+00:00 to "
+        "2020-02-01T02:00:00+00:00, by over half of its new interval. If that leaves out a period, "
+        "call the command for it yourself, or deploy after that period's run"
+    ]
+
+
+@pytest.mark.parametrize(
+    ("days", "run", "code"), [(50_001, "2106-11-25", 0), (150_000, "2380-09-08", 1)]
+)
+async def test_plan_prints_both_next_runs(tmp_path, days, run, code):
+    await runs_at("01-02T00:00", billing("@every(timedelta(days=50_000))"), tmp_path)
+    new = billing(f"@every(timedelta(days={days}))")
+    words = "plan", "--machine", f"{new.__name__}:Billing", "--target", str(tmp_path)
+    old_run, new_run = (f"{day}T00:00:00+00:00" for day in ("2106-11-24", run))
+
+    text = (await cli_async(*words, "--fail-on-warning", code=code)).stdout
+    [facts] = json.loads((await cli_async(*words, "--json")).stdout)["schedules"]
+
+    assert f"Next runs:\n  bill: was {old_run}, now {new_run}\n" in text
+    assert facts == {
+        "name": "bill",
+        "old_next_run": old_run,
+        "new_next_run": new_run,
+        "keeps_overdue_run": False,
+        "is_delayed": bool(code),
+    }

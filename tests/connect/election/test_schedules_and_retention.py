@@ -281,12 +281,15 @@ def test_plan_lists_schedules_and_the_retention(tmp_path):
 
     result = cli("plan", "--machine", f"{file}:Jobs", config, code=None)
 
-    assert result.output.splitlines() == [
+    *lines, next_runs, verdict = result.output.splitlines()
+    assert next_runs.startswith("  sweep: was ")
+    assert [*lines, verdict] == [
         "Changes:",
         "  sweep: changes its schedule from 0 0 1 1 * UTC, missed=once"
         " to 0 0 1 * * UTC, missed=once",
         "  history: changes the retention from {'max_age_s': 86400.0, 'max_bytes': 0}"
         " to {'max_age_s': 60.0, 'max_bytes': 0}",
+        "Next runs:",
         "The deploy would work, and can be rolled back.",
     ]
 

@@ -86,8 +86,8 @@ class Excerpt:
         return self._rows.get(key)
 
     def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the rows of a range; it must end by `DATA`, since only those rows are all kept."""
-        if stop is None or stop > DATA:
+        """Yield the rows of a range; raise `LeftOutError` unless all of them are kept."""
+        if stop is None or not self._covers_range(start, stop):
             raise self._left_out(start)
         return self._rows.scan(start, stop)
 
@@ -100,6 +100,11 @@ class Excerpt:
 
     def _covers(self, key: bytes) -> bool:
         return key < DATA or key.startswith((_FIELDS, *self._all_prefixes)) or key in _OWN
+
+    def _covers_range(self, start: bytes, stop: bytes) -> bool:
+        return stop <= DATA or any(
+            start.startswith(one) and stop.startswith(one) for one in self._all_prefixes
+        )
 
     def write(self, changes: Mapping[bytes, bytes | None]) -> None:
         """Apply the changed rows of an effect or a part of a snapshot, omitting fields' items."""
