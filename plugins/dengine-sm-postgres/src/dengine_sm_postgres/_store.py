@@ -18,11 +18,11 @@ from dengine_sm.log.store import (
     MissingLogError,
     Place,
     Record,
-    StoreFullError,
     StoreUnavailableError,
 )
 from dengine_sm.plugin_support import LoginBackoff
 from dengine_sm_postgres import PostgresLogOptions
+from dengine_sm_postgres._blobs import SKIP_USED_IDS, Blobs
 from dengine_sm_postgres._dsn import search_path_of, servers_of
 from dengine_sm_postgres._polling import PollSchedule
 from dengine_sm_postgres._primary import MARK, Logins, Primary
@@ -105,6 +105,7 @@ class PostgresStore:
         self._sharing, self._has_checked_ids = asyncio.Lock(), False
         self._answers: dict[str, tuple[float, list[Any]]] = {}
         """By query: when it began, and its rows."""
+        self._blobs = Blobs(self._checked, options.timeout_s)
         # The functions of every release notify the schema's name with its quotes.
         listen = f'"""{options.schema}"""', self._hint
         logins, self._logins = self._logins, Logins(LoginBackoff)
@@ -159,6 +160,7 @@ class PostgresStore:
         """Disconnect."""
         primary, self._primary = self._primary, None
         if primary is not None:
+            self._blobs.close()
             self._changed.set()
             await primary.close()
             await self._end_poll()
@@ -275,30 +277,15 @@ class PostgresStore:
 
     async def write_blob(self, chunks: AsyncIterator[bytes]) -> Any:
         """Store a row for each chunk; return the blob's id, and how many there are."""
-        await self._checked(_SKIP_USED_IDS)
-        [(id,)], number = await self._checked("SELECT nextval('{s}.blob_ids') WHERE {ok}"), 0
-        try:
-            async for chunk in chunks:
-                await self._checked(
-                    "INSERT INTO {s}.blobs SELECT $1, $2, $3 WHERE {ok}", id, number, chunk
-                )
-                number += 1
-        except StoreFullError:  # otherwise these chunks stay until two more snapshots have fitted
-            await self._checked("DELETE FROM {s}.blobs WHERE id = $1 AND {ok}", id)
-            raise
-        return [id, number]
+        return await self._blobs.write(chunks)
 
-    async def read_blob(self, reference: Any) -> AsyncGenerator[bytes]:
+    def read_blob(self, reference: Any) -> AsyncGenerator[bytes]:
         """Yield the chunks."""
-        sql = "SELECT data FROM {s}.blobs WHERE id = $1 AND number = $2 AND {ok}"
-        for number in range(reference[1]):
-            if not (rows := await self._checked(sql, reference[0], number)):
-                raise PurgedError(f"chunk {number} of the snapshot was deleted")
-            yield rows[0][0]
+        return self._blobs.read(*reference)
 
     async def trim_blobs(self, reference: Any) -> None:
         """Delete the blobs that began earlier."""
-        await self._checked("DELETE FROM {s}.blobs WHERE id < $1 AND {ok}", reference[0])
+        await self._blobs.trim(reference[0])
 
     async def read_manifest(self) -> tuple[bytes, int]:
         """Return the manifest and its version."""
@@ -327,7 +314,7 @@ class PostgresStore:
             raise StoreUnavailableError(stall) from None
         primary.stall = ""
         if not self._has_checked_ids:  # for nodes of 0.4.0; not in `open`, which readers call too
-            await self._checked(_SKIP_USED_IDS)
+            await self._checked(SKIP_USED_IDS)
             self._has_checked_ids = True
 
     async def members(self) -> Sequence[Member]:
@@ -371,14 +358,6 @@ _RISKS = """SELECT * FROM (VALUES
     ('track_counts', 'autovacuum needs it'),
     ('full_page_writes', 'a power loss corrupts the log unless the storage writes pages atomically')
     ) AS risks (name, risk) WHERE current_setting(name) = 'off'"""
-_SKIP_USED_IDS = """SELECT count(nextval('{s}.blob_ids')) FROM generate_series(
-    CASE WHEN has_sequence_privilege('{s}.blob_ids', 'USAGE')
-        THEN coalesce(pg_sequence_last_value('{s}.blob_ids'), 0) + 1 END,
-    (SELECT max(id) FROM {s}.blobs)) WHERE {ok}"""
-"""Logical replication copies no sequence, and `trim_blobs` would take a low id for an old blob.
-
-`setval` would need another privilege, and could move the sequence back in a race.
-"""
 _ANNOUNCE = """
     WITH old AS (DELETE FROM {s}.members WHERE seen < now() - interval '1 day' AND name <> $1)
     INSERT INTO {s}.members SELECT $1, $2, $3, $4, now() WHERE {ok} ON CONFLICT (name) DO UPDATE

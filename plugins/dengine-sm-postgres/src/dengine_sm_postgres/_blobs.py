@@ -1,0 +1,130 @@
+"""Transfers blobs as one row for each chunk, and repeats a chunk that gets no answer.
+
+A promoted standby that lagged may lack chunks, and may give a blob's id to another upload. So an
+upload holds a *claim* until it is complete: an empty row of its id, with a random negative number.
+It writes and deletes only where that row is. Readers of every release begin at number 0.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple
+
+from dengine_sm.errors import DEngineError
+from dengine_sm.log.contract import PurgedError
+from dengine_sm.log.store import StoreUnavailableError
+from dengine_sm.plugin_support import RetryPolicy
+
+_DELETED_ROWS = 64
+"""Of one transaction, so that deleting a large blob outlasts interruptions too."""
+
+
+class _Claim(NamedTuple):
+    id: int
+    number: int
+
+
+class Blobs:
+    """The blobs of a store, from its `open` to its `close`.
+
+    Args:
+        checked: runs a statement once, and returns its rows.
+        timeout_s: for how long each statement of a transfer is repeated.
+    """
+
+    def __init__(self, checked: Callable[..., Awaitable[list[Any]]], timeout_s: float) -> None:
+        self._checked = checked
+        self._retry = RetryPolicy(timeout_s)
+        self._failed: set[_Claim] = set()
+
+    def close(self) -> None:
+        """Repeat no further statement."""
+        self._retry.is_closed = True
+
+    async def _repeated(self, what: str, sql: str, *arguments: object) -> list[Any]:
+        attempt = partial(self._checked, sql, *arguments)
+        return await self._retry.call(what, attempt, may_be_long=True)
+
+    async def _upload_step(self, sql: str, *arguments: object) -> list[Any]:
+        return await self._repeated("upload a snapshot", sql, *arguments)
+
+    async def write(self, chunks: AsyncIterator[bytes]) -> list[int]:
+        """Store a blob; return its id, and how many chunks it has."""
+        await self._upload_step(SKIP_USED_IDS)
+        await self._delete_failed()
+
+        number = -1 - secrets.randbits(31)
+        [(id, server)] = await self._upload_step(_CLAIM, number)
+        claim = _Claim(id, number)
+
+        try:
+            return [id, await self._fill(claim, server, chunks)]
+        except BaseException as exc:
+            self._failed.add(claim)
+            if isinstance(exc, Exception):  # a cancelled call waits for no server
+                await self._delete_failed()
+            raise
+
+    async def _fill(self, claim: _Claim, first_server: str, chunks: AsyncIterator[bytes]) -> int:
+        count = 0
+        async for chunk in chunks:
+            await self._upload_step(_INSERT, *claim, count, chunk)
+            count += 1
+
+        # On one server only a trim removes chunks, and the log publishes no overtaken snapshot.
+        [(stored, server, _)] = await self._upload_step(_COUNT, *claim)
+        if stored != count and server != first_server:
+            raise StoreUnavailableError(f"the new primary has only {stored} of {count} chunks")
+
+        await self._upload_step(_RELEASE, *claim)
+        return count
+
+    async def _delete_failed(self) -> None:
+        """Try once to delete the failed uploads, which may leave no room for another."""
+        with suppress(DEngineError):
+            for claim in [*self._failed]:
+                while await self._checked(_DELETE_CLAIMED, *claim, _DELETED_ROWS):
+                    pass
+                self._failed.discard(claim)
+
+    async def read(self, id: int, count: int) -> AsyncGenerator[bytes]:
+        """Yield the chunks of a blob."""
+        for number in range(count):
+            if not (rows := await self._repeated("download a snapshot", _SELECT, id, number)):
+                raise PurgedError(f"chunk {number} of the snapshot was deleted")
+            yield rows[0][0]
+
+    async def trim(self, id: int) -> None:
+        """Delete the blobs with a lower id."""
+        while await self._checked(_DELETE_OLDER, id, _DELETED_ROWS):
+            pass
+
+
+SKIP_USED_IDS = """SELECT count(nextval('{s}.blob_ids')) FROM generate_series(
+    CASE WHEN has_sequence_privilege('{s}.blob_ids', 'USAGE')
+        THEN coalesce(pg_sequence_last_value('{s}.blob_ids'), 0) + 1 END,
+    (SELECT max(id) FROM {s}.blobs)) WHERE {ok}"""
+"""Logical replication copies no sequence, and `trim_blobs` would take a low id for an old blob.
+
+`setval` would need another privilege, and could move the sequence back in a race.
+"""
+_CLAIM = """INSERT INTO {s}.blobs SELECT nextval('{s}.blob_ids'), $1, '' WHERE {ok}
+    RETURNING id, extract(epoch FROM pg_postmaster_start_time())::text"""
+_INSERT = """INSERT INTO {s}.blobs SELECT id, $3, $4 FROM {s}.blobs
+    WHERE id = $1 AND number = $2 AND {ok} ON CONFLICT DO NOTHING"""
+_COUNT = """SELECT count(*), extract(epoch FROM pg_postmaster_start_time())::text, {s}.confirm()
+    FROM {s}.blobs WHERE id = $1 AND number >= 0 AND {ok}
+    AND EXISTS (SELECT FROM {s}.blobs WHERE id = $1 AND number = $2)"""
+"""It waits for the standbys, which an insert does not do if it finds its chunk stored."""
+_RELEASE = "DELETE FROM {s}.blobs WHERE id = $1 AND number = $2 AND {ok}"
+_SELECT = "SELECT data FROM {s}.blobs WHERE id = $1 AND number = $2 AND {ok}"
+_DELETE_CLAIMED = """DELETE FROM {s}.blobs WHERE id = $1 AND {ok}
+    AND number IN (SELECT number FROM {s}.blobs WHERE id = $1 ORDER BY number DESC LIMIT $3)
+    AND EXISTS (SELECT FROM {s}.blobs WHERE id = $1 AND number = $2) RETURNING 1"""
+"""The claim goes last."""
+_DELETE_OLDER = """DELETE FROM {s}.blobs WHERE {ok} AND (id, number) IN (
+    SELECT id, number FROM {s}.blobs WHERE id < $1 ORDER BY id, number LIMIT $2) RETURNING 1"""
+"""A blob's first chunk goes before its others, because the log tells a deleted blob by it."""
