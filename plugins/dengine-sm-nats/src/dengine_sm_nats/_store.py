@@ -25,7 +25,7 @@ from typing import Any
 
 from nats.aio.msg import Msg
 from nats.js.api import ConsumerInfo, StreamInfo
-from nats.js.errors import APIError, NotFoundError
+from nats.js.errors import NotFoundError
 
 from dengine_sm.errors import CommitLogError, CorruptionError, DataLossError
 from dengine_sm.log.contract import PurgedError
@@ -37,6 +37,7 @@ from dengine_sm.log.store import (
     Space,
     StoreUnavailableError,
 )
+from dengine_sm_nats._failed_uploads import FailedUploads
 from dengine_sm_nats._formats import CREATED_KEY, SNAPSHOTS, identity_of
 from dengine_sm_nats.options import NatsLogOptions
 from dengine_sm_nats.reader import Reader
@@ -88,6 +89,7 @@ class NatsStore:
         self._vouched = self._last_read = (Place(), 0)
         """Places that the stream had, each with the connection that showed it."""
         self._room_bytes, self._barriers, self._records = 0.0, 0, 0
+        self._failed_uploads = FailedUploads(self.servers, self._blobs)
         await self.servers.open()
         await self.servers.refuse_unknown(self._blobs, SNAPSHOTS)
 
@@ -245,20 +247,13 @@ class NatsStore:
     async def _tag(self, sequence: int) -> int | None:
         """Return that of a stored message; the library would round it to microseconds."""
         try:
-            answer = await self._api("STREAM.MSG.GET", {"seq": sequence})
+            answer = await self.servers.api("STREAM.MSG.GET", self._name, {"seq": sequence})
         except NotFoundError:
             return None
         stored = answer["message"]["time"]
         fraction = found[1] if (found := re.search(r"\.(\d+)", stored)) else ""
         whole = datetime.fromisoformat(stored).replace(microsecond=0)
         return int(whole.timestamp()) * 10**9 + int(fraction.ljust(9, "0"))
-
-    async def _api(self, verb: str, request: object) -> Any:
-        subject = f"$JS.API.{verb}.{self._name}"
-        reply = await self.servers.client.request(subject, json.dumps(request).encode(), 2)
-        if "error" in (answer := json.loads(reply.data)):
-            APIError.from_error(answer["error"])
-        return answer
 
     async def trim(self, position: int) -> None:
         """Purge the messages up to a sequence."""
@@ -270,7 +265,18 @@ class NatsStore:
 
     async def write_blob(self, chunks: AsyncIterator[bytes]) -> Any:
         """Return subject, first and last sequence; other uploads may have chunks between them."""
+        await self._failed_uploads.delete()
+
         upload = f"{self._blobs}.chunk.{secrets.token_hex(8)}"
+        try:
+            return await self._upload(upload, chunks)
+        except BaseException as exc:
+            self._failed_uploads.add(upload)
+            if isinstance(exc, Exception):  # a cancelled call waits for no server
+                await self._failed_uploads.delete()
+            raise
+
+    async def _upload(self, upload: str, chunks: AsyncIterator[bytes]) -> list[str | int]:
         first = last = 0
 
         async def add(chunk: bytes) -> int:
@@ -350,7 +356,8 @@ class NatsStore:
     async def members(self) -> Sequence[Member]:
         """Return the nodes with a consumer; before the first announcement, with the time of one."""
         with translated():
-            names = (await self._api("CONSUMER.NAMES", {})).get("consumers") or []
+            answer = await self.servers.api("CONSUMER.NAMES", self._name, {})
+        names = answer.get("consumers") or []
         # One by one: a list of all waits for servers that are gone.
         consumers = [one for one in await asyncio.gather(*map(self._consumer, names)) if one]
         elapsed_ms = await self._ask_time() if consumers and self._member is None else 0

@@ -267,6 +267,14 @@ class Servers:
             raise answer
         return answer
 
+    async def api(self, verb: str, stream: str, request: object) -> Any:
+        """Make a request that the client library lacks, and raise its errors."""
+        subject = f"$JS.API.{verb}.{stream}"
+        reply = await self.client.request(subject, json.dumps(request).encode(), _ATTEMPT_S)
+        if "error" in (answer := json.loads(reply.data)):
+            APIError.from_error(answer["error"])
+        return answer
+
     async def info(self, name: str, subjects: str | None = None) -> StreamInfo:
         """Return a stream's configuration and state, with the matching subjects in use."""
         return await self.ask(

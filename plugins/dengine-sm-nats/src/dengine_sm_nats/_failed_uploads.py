@@ -1,0 +1,78 @@
+"""Deletes the chunks of a node's failed uploads, where that breaks no other snapshot.
+
+Readers of every release take a gap between the first and the last message of a blob for damage. So
+chunks that lie inside another upload stay, unless that one has failed too. An upload ends with an
+empty message, which has a key if the upload has failed; one without an end may still be under way.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from nats.js.api import Header, RawStreamMsg
+from nats.js.errors import NotFoundError
+
+from dengine_sm.errors import DEngineError
+from dengine_sm_nats.servers import Servers, translated
+
+
+class FailedUploads:
+    """The subjects of the uploads whose references `write_blob` has never returned."""
+
+    def __init__(self, servers: Servers, stream: str) -> None:
+        self._servers = servers
+        self._stream = stream
+        self._subjects: set[str] = set()
+
+    def add(self, subject: str) -> None:
+        """Note a failed upload."""
+        self._subjects.add(subject)
+
+    async def delete(self) -> None:
+        """Try once to delete each upload; those that stay are left to the next call."""
+        for subject in [*self._subjects]:
+            with suppress(DEngineError), translated():
+                await self._delete(subject)
+
+    async def _delete(self, subject: str) -> None:
+        js = self._servers.js
+        try:
+            last = await js.get_last_msg(self._stream, subject)
+        except NotFoundError:
+            self._subjects.discard(subject)
+            return
+
+        assert last.seq
+        if await self._is_apart(subject, last.seq):
+            # A chunk that arrives late was not checked, so it stays.
+            await js.purge_stream(self._stream, seq=last.seq + 1, subject=subject)
+        elif not _ends_failure(last):  # otherwise two failed uploads would keep each other
+            await self._servers.publish(subject, b"", after=last.seq, key=last.seq)
+
+    async def _is_apart(self, subject: str, last: int) -> bool:
+        """Tell whether none of its messages up to `last` is inside an upload that may be read."""
+        js = self._servers.js
+        state = (await js.stream_info(self._stream, f"{self._stream}.chunk.*")).state
+        if state.last_seq < last:  # a deposed leader has answered
+            return False
+
+        for other in (state.subjects or {}).keys() - self._subjects:
+            end = await js.get_last_msg(self._stream, other)
+            if _ends_failure(end) or (start := await self._next(other, 1)) > last:
+                continue
+
+            assert end.seq
+            if end.data or await self._next(subject, start) < end.seq:
+                return False
+
+        return True
+
+    async def _next(self, subject: str, start: int) -> int:
+        """Return the sequence of the first message on a subject, from a sequence on."""
+        request = {"seq": start, "next_by_subj": subject}
+        answer = await self._servers.api("STREAM.MSG.GET", self._stream, request)
+        return int(answer["message"]["seq"])
+
+
+def _ends_failure(message: RawStreamMsg) -> bool:
+    return Header.MSG_ID.value in (message.headers or {})
