@@ -16,6 +16,7 @@ A snapshot with a session table has `true` as a sixth item, and the array then b
 from __future__ import annotations
 
 import asyncio
+import logging
 import tempfile
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import aclosing, closing, suppress
@@ -26,6 +27,7 @@ from typing import IO, Any
 import attrs
 
 from dengine_sm._base.codec import decode, encode
+from dengine_sm._base.progress import ProgressLog
 from dengine_sm._base.threads import in_thread
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import CommitLogError, SnapshotError
@@ -52,6 +54,8 @@ _MOST_KEPT = 200
 """The most snapshots that the manifest lists, so that it fits into the smallest record of any
 store.
 """
+
+logger = logging.getLogger("dengine_sm.log")
 
 
 @attrs.frozen
@@ -209,9 +213,16 @@ class SnapshotManifest:
         size = min(_CHUNK_BYTES, self._store.max_record_bytes // 2)
 
         async def chunks(pieces: Any) -> AsyncIterator[bytes]:
+            progress = ProgressLog(logger)
+            total_bytes = await in_thread(size_of_files, directory)
+            sent_bytes = 0
+
             while piece := await in_thread(next, pieces, b""):
                 for start in range(0, len(piece), size):
                     yield piece[start : start + size]
+                sent_bytes += len(piece)
+                text = "%s: uploaded %d of %d MiB of a snapshot"
+                progress.info(text, self._store.name, sent_bytes >> 20, total_bytes >> 20)
 
         async def write() -> Any:
             with storage_errors(directory, "publish a snapshot"):
@@ -271,12 +282,21 @@ class SnapshotManifest:
         """Write a snapshot into an empty file, as a tar archive; see `fetch`."""
 
         async def attempt() -> None:
+            progress = ProgressLog(logger)
             file.seek(0)
             async with aclosing(self._store.read_blob(published.blob)) as chunks:
                 async for chunk in chunks:
                     await asyncio.to_thread(file.write, chunk)
+                    text = "%s: downloaded %d MiB of a snapshot"
+                    progress.info(text, self._store.name, file.tell() >> 20)
 
         await self._call("download a snapshot", attempt, may_be_long=True)
+
+
+def size_of_files(directory: Path) -> int:
+    """Return about how many bytes the upload of a snapshot has."""
+    with storage_errors(directory, "publish a snapshot"):
+        return sum(one.lstat().st_size for one in directory.iterdir())
 
 
 def _pack(published: list[Published]) -> bytes:

@@ -220,6 +220,9 @@ class LogStore(Protocol):
     async def write_blob(self, chunks: AsyncIterator[bytes]) -> Any:
         """Store chunks of at most half of `max_record_bytes`.
 
+        A repeated `write_blob` or `read_blob` begins at the first chunk. So for large snapshots,
+        both should repeat each chunk themselves, with `plugin_support.RetryPolicy`.
+
         Returns:
             A reference that is valid on every node: numbers, text, bytes, or a list of these.
         """
