@@ -35,6 +35,7 @@ from dengine_sm.log._records import (
 from dengine_sm.log._retention import LEAST
 from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log._snapshot_manifest import SnapshotManifest
+from dengine_sm.log._snapshot_share import SharesSpace, share_warning
 from dengine_sm.log._space import measure, with_space
 from dengine_sm.log.contract import CommitLog, Committed, PurgedError
 from dengine_sm.log.store import LogStore, Member, MissingLogError, Place, Record, SupportsPeek
@@ -205,7 +206,17 @@ class OnServers:
         ]
         alarm = {"divergence": divergence} if (divergence := self._divergence(members)) else {}
         described = self._call("describe the log", self._store.describe)
-        return with_space({**described, "nodes": nodes, **alarm}, self._run(measure(self._store)))
+
+        space = self._run(measure(self._store))
+        of_share = share_warning(self._store, space, self._snapshot_bytes())
+        return with_space({**described, "nodes": nodes, **alarm}, space, of_share)
+
+    def _snapshot_bytes(self) -> int:
+        """Return about how large the newest snapshot is; 0 if the store does not tell."""
+        if self.newest is not None and (store := offered(self._store, SharesSpace)) is not None:
+            with suppress(PurgedError):
+                return self._run(store.estimate_blob_bytes(self._published[self.newest].blob))
+        return 0
 
     def _divergence(self, members: Sequence[Member]) -> str:
         """Describe how the replicas differed at their latest comparison; empty if they agreed.

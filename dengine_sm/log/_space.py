@@ -25,6 +25,7 @@ from dengine_sm.log._follower import Follower
 from dengine_sm.log._records import Retention, retention_in
 from dengine_sm.log._retention import LEAST, published_count
 from dengine_sm.log._snapshot_manifest import Published
+from dengine_sm.log._snapshot_share import share_warning
 from dengine_sm.log._store_client import REMEDY, StoreClient
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import LogStore, Place, Space, StoreFullError, SupportsSpace
@@ -72,6 +73,8 @@ class StoreSpace:
         the retention that is recorded in the log. The node replaces this default by its own
         function.
         """
+        self.snapshot_bytes: Callable[[], int] = lambda: 0
+        """Returns the size of the node's newest snapshot, published or not; the node sets it."""
         self.begin(lambda format: False)
 
     def begin(self, is_own: Callable[[str], bool]) -> None:
@@ -92,6 +95,7 @@ class StoreSpace:
         the write that would have removed them.
         """
         self._warned_s = -math.inf
+        self._warned_of_share_s = -math.inf
         self.measured: Space | None = None
         self._stuck_at: list[Published] | None = None
         """Remembers that the store is full, and that only a new snapshot could make room; None
@@ -134,6 +138,19 @@ class StoreSpace:
                 measured_s, seen, self._is_refused = time.monotonic(), now, False
                 with suppress(DEngineError):  # an outage has its own warning
                     await self._look()
+            self._warn_of_share()
+
+    @property
+    def share_warning(self) -> str:
+        """The warning for a snapshot that is too large for the store; otherwise empty."""
+        return share_warning(self._client.store, self.measured, self.snapshot_bytes())
+
+    def _warn_of_share(self) -> None:
+        if not (warning := self.share_warning):
+            self._warned_of_share_s = -math.inf
+        elif time.monotonic() > self._warned_of_share_s + _REPEAT_S:
+            self._warned_of_share_s = time.monotonic()
+            logger.warning("%s: %s", self._client.store.name, warning)
 
     async def _look(self) -> None:
         self.measured = await measure(self._client.store) or self.measured
@@ -255,11 +272,11 @@ async def measure(store: LogStore) -> Space | None:
     return None
 
 
-def with_space(described: dict[str, Any], space: Space | None) -> dict[str, Any]:
-    """Add the used space to a store's description, and a warning if it is nearly full."""
+def with_space(described: dict[str, Any], space: Space | None, of_share: str) -> dict[str, Any]:
+    """Add the used space to a store's description, with its warning and any `share_warning`."""
     if space is None:
         return described
-    warning = ". ".join(filter(None, [_warning(space), described.get("warning")]))
+    warning = ". ".join(filter(None, [of_share, _warning(space), described.get("warning")]))
     sizes = {"used_bytes": space.used_bytes, "limit_bytes": space.limit_bytes}
     return described | sizes | ({"warning": warning} if warning else {})
 

@@ -77,6 +77,7 @@ class Purger:
         if log is not None:
             self.space = log.store_space()
             log.count_retained, self.space.wanted = self._count_published, self._wanted
+            self.space.snapshot_bytes = lambda: newest.size_bytes
 
     def retention(self, history: Callable[[], HistorySection] | None = None) -> HistorySection:
         """Return how much history has to be kept now, by this node's and a shared log's retention.
