@@ -100,6 +100,7 @@ async def test_each_damaged_record_comes_from_another_member(etcd, caplog):
         for _ in range(2):
             assert [*flips] == await read_all(store, len(flips))
 
+    assert {address(etcd, 0)} == store._copies.damaged
     assert [*range(1, len(flips) + 1)] == reports(caplog, etcd)
 
 

@@ -12,7 +12,7 @@ from base64 import b64encode
 from functools import partial
 
 import pytest
-from etcd_machinery import ask, fill, read_to, skip_without_etcd, until
+from etcd_machinery import ask, fill, one_member, read_to, skip_without_etcd, until
 from support.cli import cli, cli_async
 from support.polling import until_async
 from support.ports import reserved_ports
@@ -90,6 +90,39 @@ async def test_one_read_returns_the_records_that_wait(etcd, monkeypatch, size, m
             await until_async(lambda count=waiting: len(call._messages) >= count)
 
         assert [one.tag for one in await store.read(Place(1, 1))] == expected
+
+
+def requests_of(store, monkeypatch):
+    requests = []
+    call = store._link.call
+    monkeypatch.setattr(store._link, "call", lambda one: requests.append(one) or call(one))
+    return requests
+
+
+async def test_a_reader_of_a_busy_log_watches_it(etcd, monkeypatch):
+    async with etcd.opened() as writer, etcd.opened() as reader:
+        requests = requests_of(reader, monkeypatch)
+
+        for key in range(1, 21):
+            assert await fill(writer, [key]) == await read_to(reader, key, Place(key - 1, key - 1))
+
+        assert len(requests) < 20
+
+
+async def test_a_page_that_others_have_filled_costs_one_more_call(tmp_path, monkeypatch):
+    with one_member(tmp_path) as etcd:
+        async with etcd.opened() as store:
+            await fill(store, range(1, 65))
+            requests = requests_of(store, monkeypatch)
+
+            assert await store.append(65, "log", b"65", Place(62)) == 65
+            assert len(requests) == 2
+
+            for key in (63, 64, 65):
+                assert await store.append(key, "log", b"%d" % key, Place(62)) == key
+            await store.trim(64)
+            with pytest.raises(PurgedError):
+                await store.append(64, "log", b"64", Place(62))
 
 
 async def test_readers_need_no_history(etcd):

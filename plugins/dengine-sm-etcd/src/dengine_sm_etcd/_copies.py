@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import aclosing
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from dengine_sm.errors import CommitLogError, CorruptionError
 from dengine_sm.log.store import StoreUnavailableError
@@ -17,6 +17,14 @@ Entries: TypeAlias = Sequence[Any]
 logger = logging.getLogger("dengine_sm.log")
 
 
+class _Member(NamedTuple):
+    id: int
+    address: str
+
+    def __str__(self) -> str:
+        return f"the member {self.id:x} at {self.address}"
+
+
 class Copies:
     """Compares the members' copies for one store, and reports each damaged one once.
 
@@ -26,7 +34,9 @@ class Copies:
 
     def __init__(self, advice: str) -> None:
         self._advice = advice
-        self._reported: set[tuple[str, str]] = set()
+        self._reported: set[tuple[str, _Member]] = set()
+        self.damaged: set[str] = set()
+        """The addresses of the members that have returned a damaged copy."""
 
     async def find_whole(
         self, link: Link, what: str, request: Any, check: Callable[[Entries], object]
@@ -43,7 +53,7 @@ class Copies:
             StoreUnavailableError: a member that has not answered may have a whole copy.
             CorruptionError: every copy is damaged.
         """
-        refused: dict[str, Entries] = {}
+        refused: dict[_Member, Entries] = {}
         newer: dict[int, Entries] = {}
         member_ids: set[int] = set()
         failures: list[str] = []
@@ -70,11 +80,11 @@ class Copies:
                     is_whole = [*newer.values()].count(copy) > 1
 
                 if is_whole:
-                    self._report(what, [name for name in refused if refused[name] != copy], address)
+                    self._report(what, [one for one in refused if refused[one] != copy], address)
                     return copy
-                refused[f"the member {member_id:x} at {address}"] = copy
+                refused[_Member(member_id, address)] = copy
 
-        text = f"{what} is damaged on {' and '.join(refused) or 'a member'}"
+        text = f"{what} is damaged on {' and '.join(map(str, refused)) or 'a member'}"
         if failures:
             text += f", and no other copy is within reach: {'; '.join(failures)}"
             raise StoreUnavailableError(text, is_in_doubt=False)
@@ -85,8 +95,9 @@ class Copies:
             "another member if there is one, or else restore a backup"
         )
 
-    def _report(self, what: str, members: Sequence[str], source: str) -> None:
+    def _report(self, what: str, members: Sequence[_Member], source: str) -> None:
         for member in members:
+            self.damaged.add(member.address)
             if (what, member) not in self._reported:
                 self._reported.add((what, member))
                 text = "%s is damaged on %s, so it was read from %s. %s"

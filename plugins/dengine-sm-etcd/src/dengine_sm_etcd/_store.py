@@ -46,6 +46,7 @@ from dengine_sm.log.store import (
 from dengine_sm.plugin_support import check_record
 from dengine_sm.rpc import ClientCall, RpcError
 from dengine_sm_etcd import EtcdLogOptions
+from dengine_sm_etcd._blobs import Blob, Blobs, Keys
 from dengine_sm_etcd._copies import Copies, Entries
 from dengine_sm_etcd._endpoint import Endpoint, NoSpaceError, tls_files
 from dengine_sm_etcd._link import Link
@@ -53,6 +54,8 @@ from dengine_sm_etcd._link import Link
 _FORMAT = "etcd-log/1"
 _IDENTITY = re.compile("[0-9a-f]{32}")
 _PAGE = 64
+_UNREAD = 8
+"""More records than other nodes usually append between a node's last read and its own append."""
 _KINDS = "log", "mark", "state"
 _RECORD = struct.Struct(">BQ")
 """The kind, and the writer's time in milliseconds; the data follows."""
@@ -121,6 +124,8 @@ class _Watch:
 class EtcdStore:
     """One log under one prefix."""
 
+    snapshot_share = 1 / 5
+    """Of the quota. It has to hold three snapshots, and a quarter of it is for records."""
     _cannot_compact = "cannot compact etcd, as log.options.compact asks: %s"
     _when_damaged = (
         "Compare the members with 'etcdctl endpoint hashkv', and replace the damaged one"
@@ -136,6 +141,10 @@ class EtcdStore:
         self._link: Link | None = None
         self._watch: _Watch | None = None
         self._copies = Copies(self._when_damaged)
+        self._compact_s = _COMPACT_S
+
+        keys = Keys(self._root, self._range, self._set, self._delete, self._compact)
+        self._blobs = Blobs(keys, options.timeout_s)
 
     @property
     def _open_link(self) -> Link:
@@ -147,14 +156,20 @@ class EtcdStore:
         # Reads use no transaction, because etcd 3.4 refuses even those when it is full.
         return await self._open_link.call(pb.RangeRequest(key=key, range_end=end, **options))
 
-    async def _change(self, *operations: Any, only_if: Sequence[Any] = ()) -> Any:
+    async def _change(
+        self, *operations: Any, only_if: Sequence[Any] = (), otherwise: Sequence[Any] = ()
+    ) -> Any:
         """Run a transaction, unless the log was deleted or replaced."""
         is_ours = pb.Compare(key=self._head_key, target="VALUE", value=self._head_value)
-        request = pb.TxnRequest(compare=[is_ours, *only_if], success=operations)
+        request = pb.TxnRequest(compare=[is_ours, *only_if], success=operations, failure=otherwise)
         response = await self._open_link.call(request)
         if not (response.succeeded or only_if):
             raise DataLossError(f"{self.name} was deleted or replaced")
         return response
+
+    async def _set(self, key: bytes, value: bytes) -> int:
+        """Write a key, and return the revision."""
+        return int((await self._change(_put(key, value))).header.revision)
 
     async def _delete(self, start: bytes, end: bytes) -> int:
         """Delete a range of keys, also in a full etcd; return how many there were."""
@@ -198,6 +213,7 @@ class EtcdStore:
                 "was acknowledged, or is another cluster"
             )
         self._head_value: bytes = head
+        self._blobs.open(head)
         match self._head_value.decode(errors="replace").split(" "):
             case [format, text, created_s] if format == _FORMAT and created_s.isdecimal():
                 return Identity(text, int(created_s))
@@ -217,6 +233,7 @@ class EtcdStore:
 
     async def close(self) -> None:
         """Disconnect."""
+        self._blobs.close()
         link, self._link = self._link, None
         if link is not None:
             await link.close()
@@ -226,9 +243,12 @@ class EtcdStore:
     def _page_key(self, page: int) -> bytes:
         return b"%brecords/%016d/" % (self._root, page)
 
+    def _page_range(self, page: int) -> tuple[bytes, bytes]:
+        return self._page_key(page), self._page_key(page + 1)
+
     async def _page(self, page: int, **options: Any) -> list[Any]:
         """Return the entries of a page in the order of the log."""
-        response = await self._range(self._page_key(page), self._page_key(page + 1), **options)
+        response = await self._range(*self._page_range(page), **options)
         return sorted(response.kvs, key=lambda entry: entry.mod_revision)
 
     async def _head(self, after: Place) -> tuple[int, int]:
@@ -281,8 +301,12 @@ class EtcdStore:
                 pb.Compare(key=head, result="LESS", version=(page + 1) * _PAGE + 1),
             ]
             puts = _put(path, value), _put(head, self._head_value, prev_kv=True)
+            # A refusal usually means that others have just filled the page. Then these counts save
+            # the four round trips of `_find`.
+            is_near_end = page == after.position // _PAGE < (after.position + _UNREAD) // _PAGE
+            counts = [_count(path), _count(*self._page_range(page))] if is_near_end else []
             try:
-                response = await self._change(*puts, only_if=conditions)
+                response = await self._change(*puts, only_if=conditions, otherwise=counts)
             except NoSpaceError:  # also the answer to the write that crosses the quota
                 try:
                     position, _ = await self._find(name, page, after)
@@ -293,6 +317,12 @@ class EtcdStore:
                 raise
             if response.succeeded:
                 return int(response.responses[1].response_put.prev_kv.version)
+
+            # STORE-2: a page that is full without the key can never get it, from any attempt.
+            if [one.response_range.count for one in response.responses] == [0, _PAGE]:
+                page += 1
+                continue
+
             position, page = await self._find(name, page, after)
             if position:
                 return position
@@ -308,7 +338,7 @@ class EtcdStore:
                     raise PurgedError(f"the records after {after.position} were trimmed")
                 return page * _PAGE + keys.index(path) + 1, last_page
         # Only now: the oldest page goes first, so if it is still there, none was missed above.
-        start, end = self._page_key(first_page), self._page_key(first_page + 1)
+        start, end = self._page_range(first_page)
         if first_page < last_page and not (await self._range(start, end, count_only=True)).count:
             raise PurgedError(f"the records after {after.position} were trimmed")
         return 0, last_page
@@ -346,18 +376,12 @@ class EtcdStore:
             self._stop_watching()
             last, revision = await self._check(after)
             if last > after.position:
-                return await self._read_page(after, last, revision)
-            start = self._root + b"records/"
-            request = pb.WatchCreateRequest(
-                key=start,
-                range_end=_end(start),
-                start_revision=revision + 1,
-                filters=["NODELETE"],
-                fragment=True,
-                watch_id=_WATCH_ID,
-            )
-            call = await self._open_link.watch(request)
-            self._watch = watch = _Watch(self._open_link, call, after, self._head_key)
+                entries = await self._read_page(after, last, revision)
+                # The watch cannot wait for a read that finds nothing, which a busy log never has.
+                if after.position + len(entries) == last:
+                    await self._start_watch(Place(last, _tag_and_size(entries[-1])[0]), revision)
+                return entries
+            watch = await self._start_watch(after, revision)
         try:
             async with asyncio.timeout(_WAIT_S):
                 records = await watch.next()
@@ -369,6 +393,21 @@ class EtcdStore:
         if records and not watch.is_direct:  # they may continue a restored log
             await self._check(after)
         return records
+
+    async def _start_watch(self, end: Place, revision: int) -> _Watch:
+        """Watch for the records after the one that was the last at a revision."""
+        start = self._root + b"records/"
+        request = pb.WatchCreateRequest(
+            key=start,
+            range_end=_end(start),
+            start_revision=revision + 1,
+            filters=["NODELETE"],
+            fragment=True,
+            watch_id=_WATCH_ID,
+        )
+        call = await self._open_link.watch(request)
+        self._watch = _Watch(self._open_link, call, end, self._head_key)
+        return self._watch
 
     def _stop_watching(self) -> None:
         watch, self._watch = self._watch, None
@@ -404,7 +443,7 @@ class EtcdStore:
             while page < end:
                 page = min(end, page + _TRIMMED_PAGES)
                 await self._delete(start, self._page_key(page))
-            await self._compact()
+            await self._try_to_compact()
 
     async def _compact(self) -> None:
         """Free the space of deleted and replaced values, if the operator has asked for it."""
@@ -414,37 +453,35 @@ class EtcdStore:
         try:
             revision = (await self._head(Place()))[1]
             await self._open_link.call(pb.CompactionRequest(revision=revision))
+        except StoreUnavailableError:
+            raise
         except CommitLogError as exc:
+            logger.warning(self._cannot_compact, exc)
+
+    async def _try_to_compact(self) -> None:
+        try:
+            await self._compact()
+        except StoreUnavailableError as exc:
             logger.warning(self._cannot_compact, exc)
 
     # Snapshots
 
-    def _chunk_key(self, blob: int, number: int = 0) -> bytes:
-        return b"%bblobs/%020d/%010d" % (self._root, blob, number)
-
     async def write_blob(self, chunks: AsyncIterator[bytes]) -> Any:
         """Store a key for each chunk; return the blob's id, and how many there are."""
-        blob, count = (await self._change(_put(self._root + b"blob", b""))).header.revision, 0
-        try:
-            async for chunk in chunks:
-                await self._change(_put(self._chunk_key(blob, count), chunk))
-                count += 1
-        except NoSpaceError:  # otherwise these chunks stay until two more snapshots have fitted
-            await self._delete(self._chunk_key(blob), self._chunk_key(blob + 1))
-            raise
-        return [blob, count]
+        return [*await self._blobs.write(chunks)]
 
-    async def read_blob(self, reference: Any) -> AsyncGenerator[bytes]:
+    def read_blob(self, reference: Any) -> AsyncGenerator[bytes]:
         """Yield the chunks."""
-        for number in range(reference[1]):
-            if not (found := (await self._range(self._chunk_key(reference[0], number))).kvs):
-                raise PurgedError(f"chunk {number} of the snapshot was deleted")
-            yield found[0].value
+        return self._blobs.read(Blob(*reference))
+
+    async def estimate_blob_bytes(self, reference: Any) -> int:
+        """Return the size of a blob without downloading it."""
+        return await self._blobs.estimate_bytes(Blob(*reference))
 
     async def trim_blobs(self, reference: Any) -> None:
         """Delete the blobs that began earlier."""
-        if await self._delete(self._chunk_key(0), self._chunk_key(reference[0])):
-            await self._compact()
+        if await self._blobs.trim(Blob(*reference)):
+            await self._try_to_compact()
 
     async def read_manifest(self) -> tuple[bytes, int]:
         """Return the manifest and its version."""
@@ -468,8 +505,9 @@ class EtcdStore:
             self._lease = (await call(pb.LeaseGrantRequest(TTL=_MEMBER_TTL_S))).ID
         key = self._root + b"members/" + member.name.encode()
         await self._change(_put(key, json.dumps(member).encode(), lease=self._lease))
-        if time.monotonic() > self._compacted_s + _COMPACT_S:  # these writes leave history, too
-            await self._compact()
+        # These writes leave history, too.
+        if time.monotonic() > self._compacted_s + self._compact_s:
+            await self._try_to_compact()
 
     async def members(self) -> Sequence[Member]:
         """Return the nodes whose leases live. etcd has no clock that would tell their age."""
@@ -513,6 +551,10 @@ def _end(prefix: bytes) -> bytes:
 
 def _put(key: bytes, value: bytes, **options: Any) -> Any:
     return pb.RequestOp(request_put=pb.PutRequest(key=key, value=value, **options))
+
+
+def _count(key: bytes, end: bytes = b"") -> Any:
+    return pb.RequestOp(request_range=pb.RangeRequest(key=key, range_end=end, count_only=True))
 
 
 def _tag_and_size(entry: Any) -> tuple[int, int]:

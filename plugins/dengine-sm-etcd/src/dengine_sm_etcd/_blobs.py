@@ -1,0 +1,156 @@
+"""Transfers the snapshots of a log, as one key for each chunk; `_store.py` describes the keys.
+
+A large snapshot takes minutes, so a transfer repeats each unanswered chunk instead of beginning
+again. Only an upload deletes its own blob, and only if it has never returned the reference, so no
+manifest can name that blob. Late chunks and the uploads of killed nodes wait for `trim`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from statistics import fmean
+from typing import Any, NamedTuple, TypeVar
+
+from dengine_sm.errors import DEngineError
+from dengine_sm.log.contract import PurgedError
+from dengine_sm.log.store import StoreUnavailableError
+from dengine_sm.plugin_support import RetryPolicy
+
+T = TypeVar("T")
+
+_STOP_S = 0.3
+"""How long a cancelled upload waits for the deletion of its chunks."""
+_SAMPLES = 5
+
+
+class Blob(NamedTuple):
+    """A reference, as the manifest has it."""
+
+    id: int
+    chunks: int
+
+
+class Keys(NamedTuple):
+    """The calls of a store on the keys of its log. Each makes one attempt."""
+
+    root: bytes
+    range: Callable[..., Awaitable[Any]]
+    put: Callable[[bytes, bytes], Awaitable[int]]
+    """Returns the revision."""
+    delete: Callable[[bytes, bytes], Awaitable[int]]
+    """Returns how many keys there were."""
+    compact: Callable[[], Awaitable[None]]
+
+
+class Blobs:
+    """The blobs of one log.
+
+    Args:
+        keys: reach etcd.
+        timeout_s: for how long each chunk is repeated.
+    """
+
+    def __init__(self, keys: Keys, timeout_s: float) -> None:
+        self._keys = keys
+        self._retry = RetryPolicy(timeout_s)
+        self._head = b""
+        self._failed: set[int] = set()
+        """The ids of this store's failed uploads, until their space is free."""
+
+    def open(self, head: bytes) -> None:
+        """Allow transfers in the log whose head key has this value."""
+        if head != self._head:  # in another log, the ids mean other blobs
+            self._failed.clear()
+        self._head = head
+        self._retry = RetryPolicy(self._retry.timeout_s)
+
+    def close(self) -> None:
+        """End the transfers that are under way."""
+        self._retry.is_closed = True
+
+    def _key(self, blob_id: int, number: int = 0) -> bytes:
+        return b"%bblobs/%020d/%010d" % (self._keys.root, blob_id, number)
+
+    async def _repeat(self, what: str, attempt: Callable[[], Awaitable[T]]) -> T:
+        # The link limits each attempt. With `may_be_long`, a full store raises its own error even
+        # after a doubtful attempt, which the log needs in order to make room.
+        return await self._retry.call(what, attempt, may_be_long=True)
+
+    async def write(self, chunks: AsyncIterator[bytes]) -> Blob:
+        """Store a new blob; if that fails, delete what was stored."""
+        await self._delete_failed()
+        blob_id = await self._keys.put(self._keys.root + b"blob", b"")
+
+        try:
+            return await self._fill(blob_id, chunks)
+        except (Exception, asyncio.CancelledError) as exc:
+            self._failed.add(blob_id)
+            limit_s = _STOP_S if isinstance(exc, asyncio.CancelledError) else None
+            with suppress(DEngineError, TimeoutError):  # the next upload tries again
+                async with asyncio.timeout(limit_s):
+                    await self._delete_failed()
+            raise
+
+    async def _fill(self, blob_id: int, chunks: AsyncIterator[bytes]) -> Blob:
+        count = 0
+        attempts = 0
+
+        async def put(chunk: bytes) -> None:
+            nonlocal attempts
+            attempts += 1
+            await self._keys.put(self._key(blob_id, count), chunk)
+
+        async for chunk in chunks:
+            await self._repeat("upload a snapshot", partial(put, chunk))
+            count += 1
+
+        blob = Blob(blob_id, count)
+        if attempts > count:  # the outage may have been a restore of etcd
+            await self._require_whole(blob)
+        return blob
+
+    async def _require_whole(self, blob: Blob) -> None:
+        count = partial(self._keys.range, self._key(blob.id), self._key(*blob), count_only=True)
+        lost = blob.chunks - (await self._repeat("upload a snapshot", count)).count
+        if lost:
+            raise StoreUnavailableError(f"{lost} chunks have vanished", is_in_doubt=False)
+
+    async def _delete_failed(self) -> None:
+        if not (failed := {*self._failed}):
+            return
+
+        for blob_id in failed:
+            await self._keys.delete(self._key(blob_id), self._key(blob_id + 1))
+        await self._keys.compact()
+        self._failed -= failed
+
+    async def read(self, blob: Blob) -> AsyncGenerator[bytes]:
+        """Yield the chunks."""
+        for number in range(blob.chunks):
+            yield await self._chunk(blob, number)
+
+    async def _chunk(self, blob: Blob, number: int) -> bytes:
+        get = partial(self._keys.range, self._key(blob.id, number))
+        found = (await self._repeat("download a snapshot", get)).kvs
+        if not found:
+            raise PurgedError(f"chunk {number} of the snapshot was deleted")
+        return bytes(found[0].value)
+
+    async def estimate_bytes(self, blob: Blob) -> int:
+        """Estimate the size from a few chunks, because etcd tells it only by sending them all."""
+        # The short chunks of an archive are at its ends, unless it has many files.
+        numbers = range(blob.chunks)
+        ends = {*numbers[:_SAMPLES], *numbers[-_SAMPLES:]}
+        middle = numbers[_SAMPLES:-_SAMPLES]
+        samples = middle[:: len(middle) // _SAMPLES + 1]
+
+        end_sizes = [len(await self._chunk(blob, number)) for number in ends]
+        sizes = [len(await self._chunk(blob, number)) for number in samples]
+        return sum(end_sizes) + round(len(middle) * fmean(sizes or [0]))
+
+    async def trim(self, oldest: Blob) -> int:
+        """Delete the blobs that began before one; return how many chunks they had."""
+        return await self._keys.delete(self._key(0), self._key(oldest.id))
