@@ -14,7 +14,7 @@ from dengine_sm_etcd._peers.directory import Directory
 from dengine_sm_etcd._peers.program import program_at, program_path
 from dengine_sm_etcd._peers.secret import Secret, new_line, read_secret
 from peers_shop import Shop, cluster_of, record_of, sell, selling
-from support.cli import cli, cli_json
+from support.cli import cli, cli_async, cli_json
 from support.peers import CLI, local_peers
 from support.polling import until, until_async
 
@@ -354,6 +354,11 @@ async def test_keepers_free_a_full_quota_unless_live_data_fills_it(tmp_path):
             refusal = await until_outcome(node, "raise quota_bytes")
             assert ("etcdctl" in refusal, "--" in refusal) == (False, False)
 
+            backup = "backup", tmp_path / "full.tar", "--target", peers.url()
+            assert "raise quota_bytes" in (await cli_async(*backup, code=None)).output
+            with pytest.raises(DEngineError, match="raise quota_bytes"):
+                await asyncio.to_thread(sell, peers.url(log="new"))
+
             peers.options = "&quota_bytes=128MiB"
             await asyncio.to_thread(roll, peers)
             await until_outcome(node, "stored")
@@ -385,8 +390,11 @@ def test_a_host_is_closed_to_others(tmp_path, monkeypatch):
 
         sockets = [one for process in processes for one in process.net_connections()]
         listening = sorted(tuple(one.laddr) for one in sockets if one.status == "LISTEN")
-        assert listening == [(name.strip("[]"), peers.port + one) for one in range(3)]
-        assert [*map(answer_without_certificate, listening)] == [b""] * 3
+        listed = {(name.strip("[]"), peers.port + one) for one in range(3)}
+        separates_http = "--listen-client-http-urls" in str(peers.etcd(0).cmdline())
+        assert listed <= {*listening}
+        assert [ip for ip, _ in {*listening} - listed] == ["127.0.0.1"] * separates_http
+        assert {*map(answer_without_certificate, listening)} == {b""}
 
         assert [one for one in peers.data(0).rglob("*") if one.stat().st_mode & 0o077] == []
         shown = str([(one.cmdline(), one.environ()) for one in processes]) + peers.output(0)

@@ -15,7 +15,7 @@ import pytest
 from dengine_sm_etcd._peers import greeting, host, launcher
 from dengine_sm_etcd._peers.directory import Directory, Record
 from dengine_sm_etcd._peers.options import start_timeout_s
-from dengine_sm_etcd._peers.program import founding, program_at
+from dengine_sm_etcd._peers.program import Launch, Program, _command, founding, program_at
 from dengine_sm_etcd._peers.secret import Secret, new_line, read_secret
 from support.cli import cli
 
@@ -312,3 +312,31 @@ async def test_a_greeting_has_limits_of_size_and_time():
         address = f"127.0.0.1:{silent.getsockname()[1] - 2}"
         answer = await greeting.ask(address, Secret([LINE]).context(), 0.05)
     assert "does not answer" in answer.problem
+
+
+@pytest.mark.parametrize(
+    ("flag", "lacking", "having"),
+    [
+        ("listen-client-http-urls", [(4, 24), (5, 7)], [(4, 25), (5, 8), (6, 0), (7, 0)]),
+        ("experimental-snapshot-catchup-entries", [(4, 44), (5, 13), (7, 0)], [(5, 14)]),
+        ("snapshot-catchup-entries", [(5, 30)], [(6, 0), (7, 0)]),
+        ("experimental-compaction-batch-limit", [(7, 0)], [(5, 3)]),
+        ("experimental-compaction-sleep-interval", [(5, 15), (7, 0)], [(5, 16)]),
+        ("compaction-batch-limit", [(5, 30)], [(6, 0), (7, 0)]),
+    ],
+)
+def test_etcd_gets_only_the_flags_of_its_release(flag, lacking, having, tmp_path):
+    def gets_flag(release):
+        launch = Launch(
+            program=Program("etcd", (3, *release)),
+            host="host1:9379",
+            data=tmp_path,
+            client_url="https://127.0.0.1:9379",
+            raft_url="https://127.0.0.1:9380",
+            quota_bytes=1 << 30,
+            origin=[],
+        )
+        return any(one.startswith(f"--{flag}=") for one in _command(launch, files))
+
+    with Secret([new_line()]).pem_files(["host1"]) as files:
+        assert [*filter(gets_flag, lacking + having)] == having

@@ -29,6 +29,10 @@ _FRESH_READS_FROM = {4: 42, 5: 28, 6: 9}
 """By minor release, the first patch that gives no stale read after its process was paused."""
 _UPGRADES_FROM = {5: 26, 6: 11}
 """By minor release, the oldest patch from which etcd supports an upgrade to the next one."""
+_SEPARATES_HTTP_FROM = {4: 25, 5: 8}
+"""By minor release, the first patch that has the flag `--listen-client-http-urls`."""
+_LIMITS_CATCHUP_FROM = 3, 5, 14
+_PACES_COMPACTION_FROM = 3, 5, 16
 _INSTALL = "put a supported release from https://etcd.io on PATH"
 _VERSION_S = 30.0
 _STOP_S = 2.0
@@ -197,12 +201,26 @@ def _command(launch: Launch, files: PemFiles) -> list[str]:
         flags[f"{side}trusted-ca-file"] = files.authorities
         flags[f"{side}client-cert-auth"] = "true"
 
+    _, minor, patch = launch.program.version
+    stage = "experimental-" if minor < 6 else ""
     # A member's connections may come from another address than its listed one, as behind NAT.
-    if launch.program.minor < 6:
-        flags["experimental-peer-skip-client-san-verification"] = "true"
-    else:
-        flags["peer-skip-client-san-verification"] = "true"
-        flags["snapshot-catchup-entries"] = 1000
+    flags[f"{stage}peer-skip-client-san-verification"] = "true"
+    if launch.program.version >= _LIMITS_CATCHUP_FROM:
+        flags[f"{stage}snapshot-catchup-entries"] = 1000
+
+    # From 3.5 on, a compaction reads and hashes every value, and no write proceeds during one of
+    # its steps. With the usual 1,000 keys, a step over chunks that are not in memory takes seconds.
+    # Shorter steps need shorter pauses, or compactions would lag behind many small records.
+    if launch.program.version >= _PACES_COMPACTION_FROM:
+        flags[f"{stage}compaction-batch-limit"] = 32
+        flags[f"{stage}compaction-sleep-interval"] = "3ms"
+    elif minor == 5:
+        flags[f"{stage}compaction-batch-limit"] = 100
+
+    # Only on a port without HTTP does etcd use gRPC's own server, which needs less CPU time. A
+    # member that listens on port 0 has no callers, and etcd would refuse two equal URLs.
+    if patch >= _SEPARATES_HTTP_FROM.get(minor, 0) and not launch.client_url.endswith(":0"):
+        flags["listen-client-http-urls"] = "https://127.0.0.1:0"
 
     arguments = [f"--{name}={value}" for name, value in flags.items()]
     return [launch.program.path, *arguments, *launch.origin]

@@ -10,6 +10,8 @@ from dengine_sm_etcd._peers.cluster import Cluster
 
 RAISE_QUOTA = "raise quota_bytes in the URL of every host, and restart one keeper at a time"
 _FULL_RATIO = 0.9
+_REQUEST_BYTES = 2 << 20
+"""More than the largest write, which etcd refuses if its file would then exceed the quota."""
 _LONG_S = 600.0
 
 
@@ -22,7 +24,9 @@ async def make_room(cluster: Cluster, host: str, quota_bytes: int) -> bool:
     full_bytes = _FULL_RATIO * quota_bytes
     status = await cluster.call(host, pb.StatusRequest())
     # The size counts too, because a member with a smaller file may have cleared the alarm.
-    if status.dbSize < full_bytes and not any("NOSPACE" in one for one in status.errors):
+    is_at_quota = status.dbSize >= max(full_bytes, quota_bytes - _REQUEST_BYTES)
+    refuses = is_at_quota or any("NOSPACE" in one for one in status.errors)
+    if status.dbSizeInUse < full_bytes and not refuses:
         return True
 
     with suppress(RpcError):  # another keeper may have compacted already
@@ -32,6 +36,11 @@ async def make_room(cluster: Cluster, host: str, quota_bytes: int) -> bool:
     status = await cluster.call(host, pb.StatusRequest())
     if status.dbSizeInUse >= full_bytes:
         return False
+
+    # A defragmentation stops the member for long, and all members are equally full. Until etcd
+    # refuses writes, it reuses the free pages of its file.
+    if not refuses:
+        return True
     if status.dbSize >= full_bytes:
         await cluster.call(host, pb.DefragmentRequest(), _LONG_S)
 
