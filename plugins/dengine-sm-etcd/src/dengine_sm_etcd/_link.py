@@ -33,6 +33,8 @@ _PROBE_S = 4.0
 """It includes connecting, so the link never waits for the long pauses between TCP's later SYNs."""
 _CALL_S = 8.0
 """Longer than etcd's own timeout, whose message says more."""
+_RETURN_S = 60.0
+"""How long `prefer` avoids a member that has failed; it may answer probes and nothing else."""
 
 logger = logging.getLogger("dengine_sm.log")
 
@@ -51,6 +53,8 @@ class Link:
         self._home = Home(0, b"")
         self.current: Endpoint | None = None
         self._failed: Endpoint | None = None
+        self._failed_s = 0.0
+        self._failed_term = 0
         self._term = 0
         self._calls: dict[asyncio.Timeout, float] = {}
         """Those under way, with when they began; the oldest first."""
@@ -217,6 +221,26 @@ class Link:
             call.cancel()
         return call
 
+    async def prefer(self, address: str) -> None:
+        """Move to a member if it passes a probe. Calls under way go on, and the watch ends."""
+        endpoint = self._endpoints[address]
+        if self.current in (None, endpoint) or self._has_just_failed(endpoint):
+            return
+
+        answer = await asyncio.shield(self._probe(endpoint))
+        if self.current in (None, endpoint) or not isinstance(answer, Answer):
+            return
+
+        if answer.home == self._home and answer.term == self._term:
+            self.current = endpoint
+            if self._stream is not None:
+                self._stream.cancel()
+
+    def _has_just_failed(self, endpoint: Endpoint) -> bool:
+        """Tell whether the link has left a member lately, and no election explains that."""
+        is_recent = asyncio.get_running_loop().time() < self._failed_s + _RETURN_S
+        return endpoint is self._failed and is_recent and self._failed_term == self._term
+
     def _disconnect(self, endpoint: Endpoint) -> None:
         self._leave(endpoint)
         endpoint.disconnect()
@@ -224,6 +248,8 @@ class Link:
     def _leave(self, endpoint: Endpoint) -> None:
         if endpoint is self.current:
             self._failed = endpoint
+            self._failed_s = asyncio.get_running_loop().time()
+            self._failed_term = self._term
             self._use(None)
 
     def _use(self, endpoint: Endpoint | None, term: int = 0) -> None:

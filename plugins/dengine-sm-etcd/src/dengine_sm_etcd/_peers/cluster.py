@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple, Self
@@ -49,6 +50,11 @@ class HostStatus:
     """False for a voter that the URL leaves out."""
 
 
+class _Healthy(NamedTuple):
+    status: HostStatus
+    until_s: float
+
+
 class Cluster:
     """Connections to the hosts, which are opened when needed.
 
@@ -56,15 +62,22 @@ class Cluster:
         options: name the hosts.
         secret: for TLS.
         answer_s: how long a host may take to answer a question.
+        greeting_s: how long `status_of` does not greet a healthy host again while it votes.
     """
 
     def __init__(
-        self, options: PeersLogOptions, secret: Secret, answer_s: float = ANSWER_S
+        self,
+        options: PeersLogOptions,
+        secret: Secret,
+        answer_s: float = ANSWER_S,
+        greeting_s: float = 0.0,
     ) -> None:
         self._options = options
         self._secret = secret
         self._answer_s = answer_s
+        self._greeting_s = greeting_s
         self._channels: dict[str, Channel] = {}
+        self._healthy: dict[str, _Healthy] = {}
 
     async def __aenter__(self) -> Self:
         return self
@@ -160,6 +173,17 @@ class Cluster:
 
     async def status_of(self, host: str) -> HostStatus:
         """Describe one host, without asking any other."""
+        known = self._healthy.get(host)
+        if known and time.monotonic() < known.until_s and (role := await self.role(host)):
+            return attrs.evolve(known.status, state=role)
+
+        self._healthy.pop(host, None)
+        status = await self._new_status_of(host)
+        if not status.problem:
+            self._healthy[host] = _Healthy(status, time.monotonic() + self._greeting_s)
+        return status
+
+    async def _new_status_of(self, host: str) -> HostStatus:
         answer, role = await asyncio.gather(self.greet(host), self.role(host))
         if isinstance(answer, Silence):
             state = role or ("foreign" if answer.is_foreign else "unreachable")

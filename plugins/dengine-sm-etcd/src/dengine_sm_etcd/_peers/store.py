@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Mapping
-from contextlib import aclosing
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import aclosing, suppress
 from typing import Any
 
 import attrs
 
 from dengine_sm.errors import ConfigError
-from dengine_sm.log.store import Identity, Member, Space, StoreUnavailableError
+from dengine_sm.log.store import Identity, Member, Place, Record, Space, StoreUnavailableError
 from dengine_sm_etcd import EtcdLogOptions
 from dengine_sm_etcd._endpoint import Endpoint
 from dengine_sm_etcd._peers.cluster import Cluster, HostStatus, problems
@@ -23,7 +23,10 @@ from dengine_sm_etcd._store import EtcdStore
 
 _CHUNK_BYTES = 128 << 10
 """Of a snapshot. A member keeps its last few thousand writes in memory, whatever their size."""
+_SMALL_QUOTA_BYTES = 128 << 20
 _WATCH_S = 5.0
+_GREETING_S = 60.0
+"""How long the greeting of a healthy host holds. Each one costs the event loop a TLS handshake."""
 _ANSWER_S = 1.5
 """Less than a health check waits for the node's status."""
 
@@ -41,12 +44,19 @@ class PeersStore(EtcdStore):
     _when_damaged = "Compare the members with 'dengine-sm peers status URL --verify'"
 
     def __init__(self, options: PeersLogOptions) -> None:
-        prefix = f"/{options.name}/"
         super().__init__(
-            EtcdLogOptions(prefix=prefix, quota_bytes=options.quota_bytes, compact=True)
+            EtcdLogOptions(
+                prefix=f"/{options.name}/",
+                quota_bytes=options.quota_bytes,
+                compact=True,
+                timeout_s=options.timeout_s,
+            )
         )
         self.name = f"the peers log {options.name!r}"
         self.own_log_hint = "give the URL another path, as in peers://HOST,HOST,HOST/NAME"
+
+        # Each compaction reads all snapshots, whereas heartbeats fill a large quota only slowly.
+        self._compact_s *= max(1, options.quota_bytes // _SMALL_QUOTA_BYTES)
 
         self._peers = options
         self._cluster: Cluster | None = None
@@ -68,7 +78,8 @@ class PeersStore(EtcdStore):
         if self._peers.data is not None:
             self._peers = await asyncio.to_thread(keep_member, self._peers, self._secret)
 
-        self._cluster = Cluster(self._peers, self._secret, _ANSWER_S)
+        self._cluster = Cluster(self._peers, self._secret, _ANSWER_S, _GREETING_S)
+        self._follows = asyncio.Event()
         try:
             found = await super().open(identity)
         except StoreUnavailableError as exc:
@@ -117,7 +128,29 @@ class PeersStore(EtcdStore):
     async def _watch_hosts(self) -> None:
         while True:
             await self._survey("needs attention")
-            await asyncio.sleep(_WATCH_S)
+
+            # A start downloads its snapshot from whichever member has answered first, so that a
+            # damaged copy on the leader cannot fail every start.
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_WATCH_S):
+                    await self._follows.wait()
+                await self._choose_member()
+                await asyncio.sleep(_WATCH_S)
+
+    async def read(self, after: Place) -> Sequence[Record]:
+        """Return the next records, and note that an announced node follows the log."""
+        if self._watching is not None:
+            self._follows.set()
+        return await super().read(after)
+
+    async def _choose_member(self) -> None:
+        """Use the leader, to which the others would forward each call; but avoid damage."""
+        voters = [one for one in self._hosts if one.listed and one.votes]
+        for voter in sorted(voters, key=lambda one: one.state != "leader"):
+            address = route_to(voter.host, self._peers)
+            if address not in self._copies.damaged:
+                await self._open_link.prefer(address)
+                return
 
     async def _survey(self, headline: str) -> None:
         """Ask all hosts; log their problems once, unless they are gone by the next survey."""
