@@ -46,7 +46,7 @@ class Peer(SyncObj):
         folder.mkdir(exist_ok=True)
         files = {"journalFile": str(folder / "journal"), "fullDumpFile": str(folder / "dump")}
         # By default, a node that starts before the others waits for 5 s.
-        conf = SyncObjConf(**files, **settings, connectionRetryTime=0.1)
+        conf = SyncObjConf(**files, **settings, connectionRetryTime=0.1, bindAddress=addresses[0])
         conf.logCompactionMinEntries = 10**9  # our rounds are too short for a snapshot, too
         super().__init__(addresses[0], addresses[1:], conf)
         self.rows = rows_of(keys)

@@ -1,12 +1,14 @@
 """Three hosts on the log `peers`, against the same hosts on `etcd://` with mutual TLS.
 
     python -m benchmarks peers
-    python -m benchmarks.peers [--parts rates pauses idle growth] [--rounds 5] [--scratch DIR]
+    python -m benchmarks.peers [--parts rates join pauses idle growth] [--rounds 5] [--scratch DIR]
 
 A host is a process that calls the dict of `custom_machine.py` through `connect`, and a keeper under
 `dengine-sm peers member` or a plain member of etcd. Both sides run the `etcd` on PATH.
 
 - `rates` starts new servers and hosts for each turn, so that no keeper runs in etcd's turn.
+- `join` restarts one application while the two others write with 10 callers each. It compares the
+  median write of its one caller with that before the restart, when it had joined an idle log.
 - `pauses` has one caller on each host, and reports the longest time between two of its answers.
   It kills the leader's host, with its application. A rolling restart stops and starts the
   application and the keeper of one host after the other, and waits until all vote.
@@ -25,8 +27,10 @@ import random
 import signal
 import statistics
 import tempfile
+import threading
 import time
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from multiprocessing.connection import Connection as Pipe
@@ -48,10 +52,18 @@ from benchmarks.measure import (
     report,
     spread,
 )
-from benchmarks.peers_servers import HOSTS, Keepers, Members, Servers, until_all_vote
+from benchmarks.peers_servers import (
+    HOSTS,
+    Keepers,
+    Members,
+    Servers,
+    disk_mib,
+    private_mib,
+    until_all_vote,
+)
 from dengine_sm import ClientError, connect
 
-_PARTS = "rates", "pauses", "idle", "growth"
+_PARTS = "rates", "join", "pauses", "idle", "growth"
 _SIDES = Keepers, Members
 _CALLERS = 1, 10
 _ROUND_S = 2.0
@@ -98,6 +110,59 @@ def _compare_rates(root: Path, rounds: int) -> None:
     for callers in _CALLERS:
         pairs = [(one[callers], other[callers]) for one, other in zip(ours, etcd, strict=True)]
         print_ratio(f"peers: 3 x {callers} writers", pairs, "`etcd://` with TLS")
+
+
+def _serve_load(pipe: Pipe, url: str) -> None:
+    """Write with the most callers, from the first request until the end."""
+
+    def keep_writing(_: int) -> None:
+        while not done.is_set():
+            store.execute(b"%b=%b" % (next_key(KEYS), VALUE))
+
+    done = threading.Event()
+    with connect(Store, url) as store, ThreadPoolExecutor(max(_CALLERS)) as pool:
+        store.execute(b"first=")
+        pipe.send(None)
+        pipe.recv()
+
+        callers = pool.map(keep_writing, range(max(_CALLERS)))
+        pipe.send(None)
+        pipe.recv()
+        done.set()
+        list(callers)
+
+
+def _serve_timed_writes(pipe: Pipe, url: str) -> None:
+    """Answer a duration with the time of the median write."""
+    with connect(Store, url) as store:
+        store.execute(b"first=")
+        pipe.send(None)
+
+        for round_s in iter(pipe.recv, None):
+            times_s = []
+            end_s = time.monotonic() + round_s
+            while (began_s := time.monotonic()) < end_s:
+                store.execute(b"%b=%b" % (next_key(KEYS), VALUE))
+                times_s.append(time.monotonic() - began_s)
+            pipe.send(statistics.median(times_s))
+
+
+def _report_join(root: Path, rounds: int) -> None:
+    before_ms = []
+    after_ms = []
+    for _ in range(rounds):
+        with _running(Keepers, root) as (servers, folder):
+            start = partial(process, folder / "host-0", _serve_timed_writes, servers.url(0))
+            calls = [(folder / f"host-{at}", _serve_load, servers.url(at)) for at in HOSTS[1:]]
+            with processes(calls) as others:
+                with start() as host:
+                    answers(others, ["begin"] * len(others))
+                    before_ms.append(1000 * ask([host], [_ROUND_S]))
+                with start() as host:
+                    after_ms.append(1000 * ask([host], [_ROUND_S]))
+
+    cells = {"Before": spread(before_ms, " ms"), "After": spread(after_ms, " ms")}
+    report("join", "`peers`", cells)
 
 
 class _Pause(NamedTuple):
@@ -251,21 +316,6 @@ def _serve_large_writes(pipe: Pipe, url: str) -> None:
             pipe.send(None)
 
 
-def _disk_mib(directory: Path) -> float:
-    blocks = 0
-    for path in directory.rglob("*"):
-        with suppress(FileNotFoundError):
-            blocks += path.stat().st_blocks
-    return blocks * 512 / _MIB
-
-
-def _private_mib(pid: int) -> float:
-    """Return the memory of a keeper and its member, without the files that they have mapped."""
-    keeper = psutil.Process(pid)
-    usages = [one.memory_info() for one in (keeper, *keeper.children())]
-    return sum(one.rss - one.shared for one in usages) / _MIB
-
-
 def _report_growth(root: Path, base_writes: int) -> None:
     disk = []
     memory = []
@@ -279,8 +329,8 @@ def _report_growth(root: Path, base_writes: int) -> None:
             is_done = False
             while not is_done:
                 is_done = writer.poll(1)
-                disk += map(_disk_mib, servers.data)
-                memory += [_private_mib(one.pid) for one in servers.processes.values()]
+                disk += map(disk_mib, servers.data)
+                memory += [private_mib(one.pid) for one in servers.processes.values()]
             writer.recv()
             peaks.append({"disk": max(disk), "private memory": max(memory)})
 
@@ -301,6 +351,8 @@ def run(
     root = root.absolute()
     if "rates" in parts:
         _compare_rates(root, rounds)
+    if "join" in parts:
+        _report_join(root, rounds)
     if "pauses" in parts:
         _compare_pauses(root, rounds)
     if "idle" in parts:

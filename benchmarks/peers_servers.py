@@ -6,9 +6,10 @@ import asyncio
 import subprocess
 import sys
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
+import psutil
 from dengine_sm_etcd._local import LocalCluster
 from dengine_sm_etcd._peers.cluster import Cluster
 from dengine_sm_etcd._peers.options import PeersLogOptions
@@ -20,15 +21,18 @@ HOSTS = range(3)
 _ADDRESS = "127.0.0.1"
 _PEERS = sys.executable, "-m", "dengine_sm.cli", "peers"
 _START_S = 120
+_MIB = 1 << 20
 
 
 class Keepers:
     """Runs `dengine-sm peers member` for each host, until the stack ends."""
 
-    def __init__(self, stack: ExitStack, directory: Path) -> None:
+    def __init__(self, stack: ExitStack, directory: Path, options: str = "") -> None:
         self._stack = stack
         self._secret = directory / "secret"
         self._hosts = [f"{_ADDRESS}:{PORT + 3 * number}" for number in HOSTS]
+        hosts = ",".join(self._hosts)
+        self.client_url = f"peers://{hosts}/bench?secret_file={self._secret}{options}"
         self.data = [directory / f"log-{number}" for number in HOSTS]
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
 
@@ -37,13 +41,25 @@ class Keepers:
         subprocess.run([*_PEERS, "init", self.url(0)], stdout=subprocess.DEVNULL, check=True)
 
     def url(self, number: int) -> str:
-        options = f"secret_file={self._secret}&data={self.data[number]}&me={self._hosts[number]}"
-        return f"peers://{','.join(self._hosts)}/bench?{options}"
+        return f"{self.client_url}&data={self.data[number]}&me={self._hosts[number]}"
 
     def start(self, number: int) -> None:
         with self.data[number].with_suffix(".log").open("ab") as log:
             keeper = subprocess.Popen([*_PEERS, "member", self.url(number)], stderr=log)
         self.processes[number] = own(self._stack, keeper)
+
+    def kill(self, number: int) -> None:
+        """Kill a keeper, and wait until its member has ended with it."""
+        keeper = self.processes[number]
+        members = psutil.Process(keeper.pid).children()
+        keeper.kill()
+        keeper.wait()
+        psutil.wait_procs(members, timeout=3)
+
+    def remove(self, number: int) -> bool:
+        """Try to remove a member."""
+        command = [*_PEERS, "remove", self.client_url, self._hosts[number]]
+        return not subprocess.run(command, capture_output=True).returncode
 
     def leader(self) -> int | None:
         """Return the leader if all hosts vote. Starting `peers status` would slow the writers."""
@@ -95,6 +111,21 @@ class Members:
 
 
 Servers = Keepers | Members
+
+
+def disk_mib(directory: Path) -> float:
+    blocks = 0
+    for path in directory.rglob("*"):
+        with suppress(FileNotFoundError):
+            blocks += path.stat().st_blocks
+    return blocks * 512 / _MIB
+
+
+def private_mib(pid: int) -> float:
+    """Return the memory of a process and its children, without the files that they have mapped."""
+    parent = psutil.Process(pid)
+    usages = [one.memory_info() for one in (parent, *parent.children())]
+    return sum(one.rss - one.shared for one in usages) / _MIB
 
 
 def until_all_vote(servers: Servers) -> int:
