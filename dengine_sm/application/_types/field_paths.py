@@ -35,9 +35,17 @@ def paths_of(shape: Shape, within: Sequence[Shape] = ()) -> Iterator[tuple[str, 
 
 def has_value(shape: Shape, data: Any, path: Sequence[str]) -> bool:
     """Tell whether encoded data has a value other than None at a path."""
+    return any(value is not None for _, value in values_at(shape, data, path))
+
+
+def values_at(shape: Shape, data: Any, path: Sequence[str]) -> Iterator[tuple[Shape, Any]]:
+    """Yield the shape and data of each value that encoded data has at a path."""
     if not path:
-        return data is not None
+        yield shape, data
+        return
+
     parts = shape.children(data)
     if isinstance(shape, RecordShape):
         parts, path = [one for one in parts if one[0] == path[0]], path[1:]
-    return any(has_value(part, inner, path) for _, part, inner in parts)
+    for _, part, inner in parts:
+        yield from values_at(part, inner, path)
