@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 import attrs
 
 from dengine_sm._base.unawaited import TaskCalls
-from dengine_sm._base.unfrozen_time import unfrozen_s
 from dengine_sm.application._model.task_records import TaskSignature
 from dengine_sm.application._model.tasks import PendingTask, Task
 from dengine_sm.application._runtime.backlog import Lane
@@ -52,8 +51,8 @@ class Attempt:
     clock_lead_s: float | None = None
     """The lead of a test's clock when the node's event loop first saw the attempt."""
     timeout_s: float = math.inf
-    grace_end_s: float = math.inf
-    """When the attempt's `shutdown_grace` ends, once a stop or the exit has begun."""
+    is_past_grace: bool = False
+    """Whether it has outlasted the grace of all running attempts, in a stop or the exit."""
     pending: PendingTask | None = None
     """What `current_task` returns, once the task's row is read."""
     signatures: Sequence[TaskSignature] = ()
@@ -71,10 +70,6 @@ class Attempt:
     def code(self) -> int:
         """The digest of the function's code, as `code_in` returns it."""
         return code_of_lane(self.lane)
-
-    def is_past_grace(self) -> bool:
-        """Tell whether the attempt has outlasted its `shutdown_grace`."""
-        return unfrozen_s() >= self.grace_end_s
 
     def skipped_s(self, clock_lead_s: float) -> float:
         """Return the time that a test has skipped during the attempt; it counts for the timeout."""

@@ -129,6 +129,31 @@ order(), atexit.register(is_closed.set), atexit.register(database.close)
     assert output_of(ending, tmp_path) == ["['pending 0']"]
 
 
+def test_a_failure_counts_while_the_exit_waits_for_a_longer_grace(tmp_path):
+    ending = """
+from dengine_sm.application._tasks.scheduler import TaskRunner
+is_waiting = threading.Event()
+spend = TaskRunner._spend_grace
+TaskRunner._spend_grace = lambda runner: (spend(runner), is_waiting.set())[0]
+
+@task(shutdown_grace=timedelta(seconds=10))
+def slow() -> None:
+    has_begun.set()
+    until(lambda: 'failed 1' in shop.query(Shop.tasks))
+
+@task(attempts=1, shutdown_grace=timedelta(0))
+def card() -> None:
+    has_begun.set()
+    is_waiting.wait()
+    raise ValueError
+
+for upload in slow, card:
+    order(), has_begun.clear()
+"""
+
+    assert output_of(ending, tmp_path) == ["['failed 1']"]
+
+
 def test_a_runtime_error_of_the_task_itself_uses_up_its_attempt(tmp_path):
     ending = """
 @task(attempts=1)
