@@ -27,12 +27,6 @@ class _Renaming(NamedTuple):
         )
 
 
-def may_exist(machine: MachineClass, rows: Rows) -> bool:
-    """Tell whether there may be a warning, without reading any timer."""
-    timers = Timers(Overlay(rows))
-    return bool(_by_signature_id(machine, timers) or _of_failed(machine, timers))
-
-
 def warnings(machine: MachineClass, rows: Rows) -> list[str]:
     """Return the warnings for a class, about the pending, quarantined and failed timers."""
     timers = Timers(Overlay(rows))

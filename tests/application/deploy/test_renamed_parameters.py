@@ -2,6 +2,7 @@
 
 import json
 import logging
+import threading
 
 import pytest
 from support.applications import builder, program
@@ -12,6 +13,7 @@ from support.virtual_time import VirtualStore
 
 from dengine_sm import ManualClock, connect_async
 from dengine_sm.application._model.timer_records import TimerCall
+from dengine_sm.application._model.timers import Timers
 
 CENTS = "id: int, cents: int"
 EUROS = "id: int, euros: int"
@@ -136,6 +138,25 @@ async def test_plan_and_the_log_warn_before_overdue_timers_run(tmp_path, log):
     assert json.loads(planned.stdout)["warnings"] == log() == [WARNING]
     assert new.RUNS == [{"id": 7, "euros": 500}] * 2
     await cli_async(*words, "--fail-on-warning")
+
+
+async def test_a_start_counts_the_timers_outside_the_event_loop(tmp_path, log, monkeypatch):
+    old = release(CENTS).Shop
+    async with builder(old, tmp_path).build() as node:
+        await node.execute(old.do, SET * 2)
+    count = Timers.counts_by_signature
+    threads = []
+
+    def watched(timers):
+        threads.append(threading.current_thread())
+        return count(timers)
+
+    monkeypatch.setattr(Timers, "counts_by_signature", watched)
+    async with builder(release(EUROS).Shop, tmp_path).build():
+        assert log() == [WARNING]
+
+    [thread] = threads
+    assert thread is not threading.current_thread()
 
 
 @pytest.mark.usefixtures("virtual_time")
