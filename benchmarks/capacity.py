@@ -3,8 +3,8 @@
     python -m benchmarks.capacity [--mib 300] [--quota-gib 2] [--scratch DIR]
 
 A host is a keeper and a node of the key-value store, and all hosts share one disk. The values have
-64 KiB, and cannot be compressed. Once they are stored, four callers overwrite 1 MiB a second through
-these phases:
+64 KiB, and cannot be compressed. Once they are stored, four callers overwrite 1 MiB a second
+through these phases:
 
 1. Two snapshots, each until 10 s after it is published.
 2. A third snapshot, in whose upload the leader's keeper is killed and started again.
