@@ -144,15 +144,15 @@ class Membership:
     def _awaited_in_vain(self, node: str) -> list[int]:
         """Return the log indexes of the snapshot marks at which others wait for this node in vain.
 
-        This node takes no snapshot at these snapshot marks, but another node may be waiting for its
-        snapshot or checksum. The heartbeat reports them as skipped, which ends that wait.
+        This node takes no snapshot at these snapshot marks, or has failed to upload it, but another
+        node may be waiting for it. The heartbeat reports them as skipped, which ends that wait.
         """
         return [
             index
             for index, mark in self._follower.decoder.marks.items()
             if node not in mark.skipped_by
             if (mark.is_skipped and len(mark.told) == 1 and node not in mark.told)
-            or (mark.is_declined and mark.awaited_by)
+            or (mark.is_declined and (mark.awaited_by or mark.uploader == node))
         ]
 
     async def _ask_all(self) -> int:

@@ -42,15 +42,13 @@ async def test_an_upload_waits_for_the_previous_one(tmp_path, monkeypatch, caplo
     async with nodes[0], nodes[1]:
         first = asyncio.ensure_future(snapshot(nodes[0]))
         await until_async(lambda: uploaders)
-        idle, busy = sorted(nodes, key=lambda one: core_of(one).log.store is uploaders[0])
+        [idle] = [one for one in nodes if core_of(one).log.store is not uploaders[0]]
 
         second = asyncio.ensure_future(snapshot(idle))
         await until_async(lambda: "a snapshot waits for the upload of the node" in caplog.text)
         if first_upload != "hangs":
             assert len(uploaders) == 1
             released.set()
-        if first_upload == "fails":  # only its next snapshot shows that the upload has ended
-            assert await snapshot(busy)
 
         assert await second
         assert uploaders.count(core_of(idle).log.store) == 1
