@@ -6,11 +6,13 @@ import re
 import shlex
 from contextlib import asynccontextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from dengine_sm_etcd._peers.cluster import Cluster
+from dengine_sm_etcd._peers.quota import make_room
 from dengine_sm_etcd._peers.store import PeersStore
-from etcd_machinery import ask, fill, read_to
+from etcd_machinery import ask, fill, one_member, read_to
 from peers_shop import cluster_of, sell
 from support.cli import cli, cli_async
 from support.peers import local_peers
@@ -57,6 +59,30 @@ async def test_a_snapshot_beyond_its_share_is_reported_long_before_the_quota(pee
         assert caplog.text.count(warning) == 1
 
     assert re.search(f"{warning}.*quota_bytes in the hosts' URL.*PostgreSQL", await status())
+
+
+async def test_a_member_is_not_defragmented_while_it_takes_writes(tmp_path):
+    with one_member(tmp_path) as etcd:
+        async with etcd.opened() as store:
+            cluster = SimpleNamespace(call=lambda _, request, *__: ask(store._link.call, request))
+
+            async def file_bytes():
+                await ask(store._link.call, pb.HashRequest())  # commits the latest writes
+                return (await ask(store._link.call, pb.StatusRequest())).dbSize
+
+            for _ in range(40):
+                await ask(store._set, b"replaced", bytes(1 << 20))
+            size = await file_bytes()
+
+            async def has_room(quota_bytes):
+                await ask(store._set, b"small", b"")  # etcd frees pages only with a later commit
+                return await make_room(cluster, "", quota_bytes)
+
+            await until_async(lambda: has_room(int(size * 1.1)))
+            assert await file_bytes() >= size
+
+            await until_async(lambda: has_room(size))
+            assert await file_bytes() < size / 2
 
 
 def test_the_guide_moves_a_log_to_postgres(peers, postgres_dsn, tmp_path, monkeypatch):  # noqa: F811

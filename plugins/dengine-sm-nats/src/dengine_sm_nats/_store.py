@@ -2,7 +2,7 @@
 
     <stream>.log.<lane>                 commands; an empty message begins a lane
     <stream>.mark, .state, .barrier     the other kinds
-    <stream>-snapshots.chunk.<upload>   pieces of a blob
+    <stream>-snapshots.chunk.<upload>   pieces of a blob; a failed upload may end with a key
     <stream>-snapshots.newest           the manifest
 
 A lane is a subject that one node writes. Each message names the one before it there, so the servers

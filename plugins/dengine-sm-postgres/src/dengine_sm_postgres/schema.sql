@@ -8,6 +8,7 @@ INSERT INTO {s}.log
 CREATE TABLE {s}.records (at bigint PRIMARY KEY, key bigint, kind text, data bytea, stored_ms bigint);
 INSERT INTO {s}.records VALUES (0, 0, '', '', 0);
 CREATE SEQUENCE {s}.blob_ids;
+-- Readers ignore a negative number, which marks an unfinished upload.
 CREATE TABLE {s}.blobs (id bigint, number int, data bytea, PRIMARY KEY (id, number));
 CREATE TABLE {s}.members (name text PRIMARY KEY, address text, at bigint, elapsed_ms bigint, seen timestamptz);
 -- Compressing takes longer than writing.

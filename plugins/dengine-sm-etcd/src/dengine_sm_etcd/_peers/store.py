@@ -129,8 +129,8 @@ class PeersStore(EtcdStore):
         while True:
             await self._survey("needs attention")
 
-            # A start downloads its snapshot from whichever member has answered first, so that a
-            # damaged copy on the leader cannot fail every start.
+            # A start first downloads its snapshot from whichever member has answered. Otherwise all
+            # starts would load the leader, and depend on its copy, whose chunks have no checksums.
             with suppress(TimeoutError):
                 async with asyncio.timeout(_WATCH_S):
                     await self._follows.wait()
