@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from dengine_sm.application._types.shapes import RecordShape, Shape, closure
+from dengine_sm.application._types.shapes import Child, RecordShape, Shape, closure
 
 
 def records_at(shape: Shape, path: Sequence[str] = ()) -> list[RecordShape]:
@@ -38,13 +38,20 @@ def has_value(shape: Shape, data: Any, path: Sequence[str]) -> bool:
     return any(value is not None for _, value in values_at(shape, data, path))
 
 
+def live_children(shape: Shape, data: Any) -> list[Child]:
+    """Return the parts of encoded data without dropped fields, whose names may be in use again."""
+    if isinstance(shape, RecordShape) and shape.dropped and data is not None:
+        data = {name: one for name, one in data.items() if name not in shape.dropped}
+    return shape.children(data)
+
+
 def values_at(shape: Shape, data: Any, path: Sequence[str]) -> Iterator[tuple[Shape, Any]]:
     """Yield the shape and data of each value that encoded data has at a path."""
     if not path:
         yield shape, data
         return
 
-    parts = shape.children(data)
+    parts = live_children(shape, data)
     if isinstance(shape, RecordShape):
         parts, path = [one for one in parts if one[0] == path[0]], path[1:]
     for _, part, inner in parts:
