@@ -64,21 +64,24 @@ async def test_a_snapshot_beyond_its_share_is_reported_long_before_the_quota(pee
 async def test_a_member_is_not_defragmented_while_it_takes_writes(tmp_path):
     with one_member(tmp_path) as etcd:
         async with etcd.opened() as store:
-            cluster = SimpleNamespace(call=lambda _, request, *__: ask(store._link.call, request))
+
+            async def call(_host, request, _timeout_s=None):
+                for _ in range(3):  # etcd counts free pages only after later commits
+                    await ask(store._set, b"small", b"")
+                    await ask(store._link.call, pb.HashRequest())
+                return await ask(store._link.call, request)
 
             async def file_bytes():
-                await ask(store._link.call, pb.HashRequest())  # commits the latest writes
-                return (await ask(store._link.call, pb.StatusRequest())).dbSize
+                return (await call("", pb.StatusRequest())).dbSize
 
-            for _ in range(40):
-                await ask(store._set, b"replaced", bytes(1 << 20))
+            def has_room(quota_bytes):
+                return make_room(SimpleNamespace(call=call), "", quota_bytes)
+
+            for _ in range(320):
+                await ask(store._set, b"replaced", bytes(256 << 10))
             size = await file_bytes()
 
-            async def has_room(quota_bytes):
-                await ask(store._set, b"small", b"")  # etcd frees pages only with a later commit
-                return await make_room(cluster, "", quota_bytes)
-
-            await until_async(lambda: has_room(int(size * 1.1)))
+            await until_async(lambda: has_room(size + (3 << 20)))
             assert await file_bytes() >= size
 
             await until_async(lambda: has_room(size))
