@@ -17,7 +17,7 @@ def test_the_chart_and_the_tables_match_the_data():
 
 
 def test_every_measured_table_is_on_the_page_once():
-    page = (BENCHMARKS.parent / "docs/benchmarks.md").read_text("utf-8")
+    page = "".join((BENCHMARKS.parent / one).read_text("utf-8") for one in chart["_PAGES"])
     measured = {row["table"] for row in chart["read_rows"]()} | {*chart["read_figures"]()}
 
     shown = re.findall(r"<!-- (?:ratios|figures): (\w+)", page)
