@@ -259,7 +259,11 @@ async def test_a_lost_answer_is_resolved(data, target, faults):
     assert [*layout.list_branches(target)] == [1]
 
 
-async def test_an_outage_keeps_the_log_and_is_logged_once(data, target, faults, caplog):
+async def test_an_outage_keeps_the_log_and_is_logged_once(
+    data, target, faults, caplog, monkeypatch
+):
+    # If two snapshots are uploaded before the stop, the first entries would rightly expire.
+    monkeypatch.setattr("dengine_sm._backup.expiry.oldest_retained", lambda *_: None)
     async with node_on(data, target) as node:
         before = await shipped(node)
         faults.is_down = True
