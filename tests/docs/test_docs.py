@@ -22,6 +22,7 @@ from support.variants import short_checks, usually
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
 PAGES += sorted(ROOT.glob("plugins/*/README.md"))
+UPGRADE_PAGES = ROOT / "docs/compatibility.md", ROOT / "docs/reference/older-releases.md"
 TEST = r"^(?:class|def|async def) ((?:Test|test_)\w+)"
 KEEPS_DATA = {ROOT / "docs/operate/history.md": {"data"}}
 """The guide's shell commands read that data."""
@@ -185,14 +186,15 @@ def test_the_manual_uses_the_standard_terms() -> None:
     assert found == []
 
 
-def test_only_the_compatibility_page_names_earlier_releases() -> None:
+def test_only_the_upgrade_pages_name_earlier_releases() -> None:
     """The benchmarks name the versions that they have measured."""
-    earlier = "|".join(re.findall(r"### From (0\S+)", (ROOT / "docs/compatibility.md").read_text()))
+    upgrades = "".join(page.read_text() for page in UPGRADE_PAGES)
+    earlier = "|".join(re.findall(r"## From (0\S+)", upgrades))
     pages = [page for page in ROOT.glob("docs/**/*.md") if page.stem != "benchmarks"]
 
-    found = [page.name for page in pages if re.search(rf"\b({earlier})\b", prose_of(page))]
+    found = {page for page in pages if re.search(rf"\b({earlier})\b", prose_of(page))}
 
-    assert found == ["compatibility.md"]
+    assert found == {*UPGRADE_PAGES}
 
 
 def exports_of(module_name: str) -> dict[str, object]:

@@ -58,7 +58,7 @@ def test_the_names_of_a_release_are_kept(file):
 
 
 def test_the_upgrade_guide_lists_what_is_not_kept():
-    page = HERE.parents[1] / "docs/compatibility.md"
+    page = HERE.parents[1] / "docs/reference/older-releases.md"
     guide = {*re.findall(r"\w+", page.read_text())}
     text = "".join(file.read_text() for file in RELEASES)
 
