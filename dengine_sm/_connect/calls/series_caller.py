@@ -105,7 +105,10 @@ class SeriesCaller:
 
     @contextmanager
     def _running(self) -> Iterator[None]:
-        """Let a close wait for the block. If the block is interrupted, send no more commands."""
+        """Mark the series as running, so that closing the connection waits for the `with` block.
+
+        If an exception such as Ctrl-C ends the block, the series sends no further commands.
+        """
         try:
             self._dispatcher.running_series.add(self._series)
             yield
