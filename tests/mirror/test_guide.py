@@ -80,12 +80,12 @@ def test_a_request_lists_its_own_booking(tmp_path):
 
 
 def test_an_sqlite_copy_can_be_shared_and_its_alert_fires(tmp_path, data, old):
-    [alert] = re.findall(
-        "```sql\n(.*?)```", (ROOT / "docs/reference/sql-tables.md").read_text(), re.S
-    )
+    reference = (ROOT / "docs/reference/sql-tables.md").read_text()
+    [alert] = re.findall("```sql\n(.*?)```", reference, re.S)
+    [share] = re.findall("```sh\n(.*?)```", reference, re.S)
     copy = Destination(tmp_path / "shop.sqlite")
     copy.once(data)
-    share = blocks("sh")[1].replace("analysts", str(os.getgid()))
+    share = share.replace("analysts", str(os.getgid()))
     subprocess.run(["sh", "-ec", share], cwd=tmp_path, check=True)
     assert copy.sql("CREATE INDEX mine ON customers (street)", alert) == []
     assert copy.sql("UPDATE _mirror SET heartbeat = '2020-01-01T00:00:00.000+00:00'", alert)
