@@ -8,7 +8,10 @@ from typing import Any
 import click
 
 from dengine_sm._backup.targets import check_url
+from dengine_sm._base import inputs
 from dengine_sm._loader.load import backend_source, survival_text
+from dengine_sm._loader.source import MachineSource
+from dengine_sm._loader.trial_run import check_machine
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command
 from dengine_sm.cli._flags import without
@@ -16,12 +19,13 @@ from dengine_sm.cli._output import print_json, print_result
 from dengine_sm.cli._target import json_option
 from dengine_sm.config import parse_options
 from dengine_sm.contract import Survives
-from dengine_sm.errors import PluginError
+from dengine_sm.errors import BackendNotFoundError, ConfigError, PluginError
 from dengine_sm.plugins import (
     Backend,
     BackupBackend,
     Installed,
     LogBackend,
+    find,
     installed,
     without_secrets,
 )
@@ -65,6 +69,7 @@ def _summary(one: Installed) -> str:
 
 @command(
     "dengine-sm check file",
+    "dengine-sm check wallet:Wallet",
     "dengine-sm check mine --option size=4",
     "dengine-sm check --log mine",
     "dengine-sm check --backup s3://bucket/shop",
@@ -82,6 +87,8 @@ def check(
 ) -> None:
     """Try a backend in a temporary directory, or check a log or backup target without connecting.
 
+    NAME is an installed backend, or else MODULE:CLASS of a state machine or an engine.
+
     Prints what is wrong with it; exit code 3 if anything is.
     A node does most of this before it starts; `conformance` looks much closer.
     """
@@ -96,6 +103,9 @@ def check(
         if backup is not None:
             kind, name = "backup", without_secrets(backup, backup)
             check_url(backup)
+        elif log is None and _names_a_class(name):
+            kind = "class"
+            _check_class(name, options)
         elif log is None:
             backend_source(name, parse_options(options), is_thorough=True)
         else:
@@ -106,3 +116,61 @@ def check(
             print_json({kind: name, "findings": exc.findings or [str(exc)]})
         raise
     print_result(as_json, {kind: name, "findings": []}, f"{kind} {name!r}: no problems found")
+
+
+def _names_a_class(name: str) -> bool:
+    """Tell whether a name has the form MODULE:CLASS, and no installed backend has it."""
+    if ":" not in name or inputs.scheme(name):
+        return False
+
+    try:
+        find(Backend, name)
+    except BackendNotFoundError:
+        return True
+    return False
+
+
+def _check_class(place: str, options: tuple[str, ...]) -> None:
+    """Check what `conformance` takes as MODULE:CLASS, as thoroughly as an installed backend.
+
+    Raises:
+        PluginError: the class cannot be imported, is no state machine, or breaks the contract.
+    """
+    if options:
+        raise click.UsageError(
+            "--option: only an installed backend or log has options; expected none for MODULE:CLASS"
+        )
+
+    found = _imported(place)
+    try:
+        source = _source_of(found, place)
+    except ConfigError as exc:
+        raise PluginError(str(exc), name=place) from exc
+
+    check_machine(source.name, source.create, source.survives, is_thorough=True)
+
+
+def _source_of(found: object, place: str) -> MachineSource:
+    from dengine_sm.conformance._machine_class import class_subject
+
+    name = getattr(found, "__qualname__", place)
+
+    # For a `Machine`, the kit would import pytest and Hypothesis, which may not be installed.
+    if isinstance(found, type) and hasattr(found, "__backend__"):
+        _, backend = found.__backend__()
+        return MachineSource(name, backend.factory, backend.survives)
+
+    subject = class_subject(place)
+    return MachineSource(name, subject.create, subject.survives)
+
+
+def _imported(place: str) -> object:
+    try:
+        return inputs.import_object(place)
+    except ValueError as exc:
+        problem = str(exc)
+    except SystemExit as exc:
+        problem = f"the module exits when it is imported: {exc!r}"
+
+    text = f"{place}: is no installed backend, and cannot be imported as MODULE:CLASS: {problem}"
+    raise PluginError(text, name=place)

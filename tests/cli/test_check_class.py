@@ -1,0 +1,113 @@
+"""`dengine-sm check MODULE:CLASS` takes each kind of state machine, and an engine."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from support.cli import cli, cli_json
+
+from dengine_sm.cli import _exit_codes
+
+MACHINES = """
+from dengine_sm import Machine, Part, SimpleStateMachine
+from dengine_sm.kv import KeyValueStateMachine, MemoryEngine
+
+class Typed(Machine):
+    count: int = 0
+
+class Plain:
+    snapshot_format = "plain/1"
+
+    def apply(self, command): return command
+    def query(self, query): return query
+    def save(self, path): path.write_bytes(b"")
+    def load(self, path): path.read_bytes()
+
+class Simple(Plain, SimpleStateMachine):
+    pass
+
+class Rows(MemoryEngine):
+    skips_preflight = False
+
+class Whole(KeyValueStateMachine):
+    def __init__(self, directory):
+        super().__init__(directory, MemoryEngine(directory))
+
+class NeverSaves(Plain):
+    def save(self, path): raise RuntimeError("no paper")
+
+class TakesNoKey(Whole):
+    def get(self): ...
+
+class Pieces(Part):
+    count: int = 0
+
+class DeletesOnlyWhatExists(Rows):
+    def write(self, rows):
+        if any(value is None and self.get(key) is None for key, value in rows.items()):
+            raise KeyError("no such row")
+        super().write(rows)
+
+LIMIT = 5
+"""
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    (tmp_path / "to_check.py").write_text(MACHINES)
+    (tmp_path / "raises.py").write_text("1 / 0")
+    (tmp_path / "exits.py").write_text("raise SystemExit(0)")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+
+    yield tmp_path
+
+    sys.modules.pop("to_check", None)
+
+
+@pytest.mark.parametrize("name", ["Typed", "Plain", "Simple", "Whole", "Rows"])
+def test_each_kind_of_class_passes(name: str) -> None:
+    assert (
+        cli("check", f"to_check:{name}").output == f"class 'to_check:{name}': no problems found\n"
+    )
+
+
+@pytest.mark.parametrize(
+    ("place", "finding"),
+    [
+        ("to_check:NeverSaves", "no paper"),
+        ("to_check.py:TakesNoKey", "get: expected (key), observed ()"),
+        ("to_check:DeletesOnlyWhatExists", "history, which breaks"),
+        ("to_check:Pieces", "expected Machine among its bases"),
+        ("to_check:LIMIT", "a custom state machine or an engine, observed 5"),
+        ("to_check:Absent", "has no attribute 'Absent'"),
+        ("absent:Plain", "No module named 'absent'"),
+        ("raises:Plain", "ZeroDivisionError"),
+        ("exits:Plain", "the module exits when it is imported"),
+    ],
+)
+def test_a_refusal_has_its_findings(place: str, finding: str) -> None:
+    [result] = cli_json("check", place, code=_exit_codes.CONFIG)
+
+    assert result["class"] == place
+    assert finding in result["findings"][0]
+
+
+def test_an_option_for_a_class_is_refused() -> None:
+    result = cli("check", "to_check:Plain", "--option", "size=4", code=_exit_codes.USAGE)
+
+    assert "only an installed backend or log has options" in result.stderr
+
+
+def test_an_installed_name_wins(project: Path) -> None:
+    info = project / "odd-1.0.dist-info"
+    info.mkdir()
+    (info / "METADATA").write_text("Name: odd\nVersion: 1.0\n")
+    (info / "entry_points.txt").write_text("[dengine_sm]\nto_check:TakesNoKey = to_check:Typed\n")
+
+    result = cli("check", "to_check:TakesNoKey")
+
+    assert result.output == "backend 'to_check:TakesNoKey': no problems found\n"
