@@ -6,7 +6,7 @@ import difflib
 import inspect
 import re
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from importlib.metadata import EntryPoint, distributions
@@ -31,6 +31,7 @@ from dengine_sm._base.source_lines import raised_at
 from dengine_sm._base.version import VERSION
 from dengine_sm._loader import hooks
 from dengine_sm._loader.hooks import GROUP, Backend, BackupBackend, CliCommand, LogBackend
+from dengine_sm._loader.options import structure_options
 from dengine_sm.errors import (
     BackendConflictError,
     BackendLoadError,
@@ -58,10 +59,6 @@ BUNDLED_SCHEMES: Mapping[type, Mapping[str, str]] = {
     BackupBackend: {"s3": "s3", "gs": "s3", "az": "s3"},
 }
 """The plugin of this project for each scheme, so that an error can say what to install."""
-_EXTRA_OF_SCHEME = {"peers": "peers"}
-"""For a plugin's second log: the name of both its entry point and the extra that it needs."""
-_GIVES_WAY = "dengine_sm_etcd.peers"
-"""An upgrade adds this entry point, so another plugin that has its name or scheme keeps them."""
 
 
 @keeps_defaults
@@ -81,8 +78,12 @@ class Installed:
 
 def installed(kind: type[Plug]) -> list[Installed]:
     """List what all plugins register of a kind; a broken plugin is listed with its error."""
+    return _listed(kind, _points_in_force(kind))
+
+
+def _listed(kind: type[Plug], points: Iterable[EntryPoint]) -> list[Installed]:
     found = []
-    for point in sorted(installed_entry_points(GROUP), key=lambda one: one.name):
+    for point in sorted(points, key=lambda one: one.name):
         item = partial(
             Installed,
             distribution=_distribution(point),
@@ -101,11 +102,10 @@ def find(kind: type[Plug], name: str) -> Plug:
     Raises:
         PluginError: no plugin has this name, two have it for this kind, or it does not load.
     """
-    points: list[EntryPoint] = list(installed_entry_points(GROUP).select(name=name))
+    candidates = _points_in_force(kind) if name == _PEERS else installed_entry_points(GROUP)
+    points = [one for one in candidates if one.name == name]
     if len(points) > 1:  # a backend and a log may have one name
         points = [one for one in points if not _has_only_others(one, kind)] or points[:1]
-    if len(points) > 1 or kind is Backend or (_gives_way(points) and _without_metadata(kind, name)):
-        points = [one for one in points if one.module != _GIVES_WAY]
     _refuse_conflict(name, [*map(_distribution, points)])
     if points:
         plugs = [plug for plug in _load(points[0], kind) if plug.name == name]
@@ -120,19 +120,21 @@ def find(kind: type[Plug], name: str) -> Plug:
     return plugs[0]
 
 
-def _gives_way(points: Sequence[EntryPoint]) -> bool:
-    return any(one.module == _GIVES_WAY for one in points)
-
-
 def _without_metadata(kind: type[Plug], name: str) -> list[Plug]:
-    """Find a plugin that has no entry point, by importing the module `dengine_sm_NAME`.
+    """Find a plugin that has no entry point; see `_implied_points`."""
+    plugs = [plug for point in _implied_points(name) for plug in _load(point, kind)]
+    return [plug for plug in plugs if plug.name == name]
+
+
+def _implied_points(name: str) -> list[EntryPoint]:
+    """Return an entry point for the module `dengine_sm_NAME`, if that module exists.
 
     A program that was bundled without its `.dist-info` directories has no entry points.
     """
     module = f"{GROUP}_{name.replace('-', '_')}"
     if not (module.isidentifier() and find_spec(module)):
         return []
-    return [plug for plug in _load(EntryPoint(name, module, GROUP), kind) if plug.name == name]
+    return [EntryPoint(name, module, GROUP)]
 
 
 def find_by_scheme(kind: type[UrlPlug], scheme: str) -> UrlPlug:
@@ -142,40 +144,56 @@ def find_by_scheme(kind: type[UrlPlug], scheme: str) -> UrlPlug:
         ConfigError: two plugins take the scheme.
         PluginError: no plugin takes the scheme, or the plugin of that name does not load.
     """
-    plugin = BUNDLED_SCHEMES[kind].get(scheme)
-    extra = _EXTRA_OF_SCHEME.get(scheme, "")
-    if extra and (earlier := _of_a_third_party(kind, scheme)):
-        return earlier
-    with suppress(BackendNotFoundError):  # this imports no other plugin
-        if scheme in (likely := find(kind, extra or plugin or scheme)).schemes:
-            return likely
-        if extra:  # the configuration would name that other log
-            raise ConfigError(f"{scheme}:// needs the name {extra!r}, which another plugin has")
-    what = _HOOKS[kind][1].removeprefix("commit ")
-    plugs: list[UrlPlug] = [one.plug for one in installed(kind) if one.plug]
-    found = [one for one in plugs if scheme in one.schemes]
+    found = _with_peers_scheme(kind) if scheme == _PEERS else _with_scheme(kind, scheme)
+    if not found:
+        raise _scheme_not_found(kind, scheme)
+
     if len(found) > 1:
+        what = _HOOKS[kind][1].removeprefix("commit ")
         names = " and ".join(repr(one.name) for one in found)
         raise ConfigError(f"the {what}s {names} both take {scheme}://; uninstall one")
-    if found:
-        return found[0]
+    return found[0]
+
+
+def _with_scheme(kind: type[UrlPlug], scheme: str) -> list[UrlPlug]:
+    # The plugin is usually named after its scheme, and then no other plugin has to be imported.
+    with suppress(BackendNotFoundError):
+        likely = find(kind, BUNDLED_SCHEMES[kind].get(scheme, scheme))
+        if scheme in likely.schemes:
+            return [likely]
+
+    return _taking(scheme, installed(kind))
+
+
+def _taking(scheme: str, listed: Iterable[Installed]) -> list[Any]:
+    """Return the listed logs or backup targets that take the URLs of a scheme."""
+    return [one.plug for one in listed if one.plug and scheme in one.plug.schemes]
+
+
+def is_backup_url(scheme: str, url: str) -> bool:
+    """Tell whether a URL names a backup, where it could also name a log."""
+    if scheme in BUNDLED_SCHEMES[BackupBackend]:
+        return True
+
+    may_be_backup = scheme == _PEERS and _is_for_a_rival_backup(url)
+    if scheme in BUNDLED_SCHEMES[LogBackend] and not may_be_backup:
+        return False  # no plugin has to be imported
+
+    return bool(_taking(scheme, installed(BackupBackend)))
+
+
+def _scheme_not_found(kind: type[UrlPlug], scheme: str) -> PluginError:
+    what = _HOOKS[kind][1].removeprefix("commit ")
+    plugs: list[UrlPlug] = [one.plug for one in installed(kind) if one.plug]
     known = [f"{name}://" for one in plugs for name in one.schemes]
     text = f"no installed {what} takes {scheme}:// (installed: {', '.join(known) or 'none'})"
-    if plugin:
-        text += f". Install dengine-sm-{plugin} with: {install_command(plugin=plugin, extra=extra)}"
+
+    if plugin := BUNDLED_SCHEMES[kind].get(scheme):
+        command = install_command(plugin=plugin, extra=_PEERS if scheme == _PEERS else "")
+        text += f". Install dengine-sm-{plugin} with: {command}"
     else:
         text += _misplaced()
-    raise BackendNotFoundError(text, name=plugin or scheme, installed=[one.name for one in plugs])
-
-
-def _of_a_third_party(kind: type[UrlPlug], scheme: str) -> UrlPlug | None:
-    own = {GROUP, *(f"{GROUP}_{name}" for name in bundled_plugins())}
-    for point in installed_entry_points(GROUP):
-        with suppress(PluginError):
-            plugs = [] if point.module.partition(".")[0] in own else _load(point, kind)
-            if found := [one for one in plugs if scheme in one.schemes]:
-                return found[0]
-    return None
+    return BackendNotFoundError(text, name=plugin or scheme, installed=[one.name for one in plugs])
 
 
 def _has_only_others(point: EntryPoint, kind: type[Plug]) -> bool:
@@ -186,10 +204,10 @@ def _has_only_others(point: EntryPoint, kind: type[Plug]) -> bool:
 
 def installed_spelling(kind: type[Plug], name: str) -> str:
     """Return the one installed name that differs only in letter case; otherwise `name`."""
-    names = installed_entry_points(GROUP).names
-    if name in names or name.lower() not in map(str.lower, names):
+    other_names = installed_entry_points(GROUP).names - {name}
+    if name.lower() not in map(str.lower, other_names):
         return name
-    # A backend written for contract version 1 may have this very name, without an entry point.
+    # An entry point may be for another kind, and a backend for contract version 1 may have none.
     similar = {one.name for one in installed(kind) if one.name.lower() == name.lower()}
     return similar.pop() if len(similar) == 1 else name
 
@@ -232,8 +250,8 @@ def _load(point: EntryPoint, kind: type[Plug]) -> list[Plug]:
             text = f"{where}: {hook} returned {plug!r:.80}, expected {kind.__name__}"
             raise error(text)
     others = {plug.name for plug in plugs} - {point.name}
-    points = installed_entry_points(GROUP) if others else ()
-    hidden: set[str] = others - {one.name for one in points if one.module != _GIVES_WAY}
+    points = _other_points() if others else []
+    hidden = others - {one.name for one in points}
     old = {plug.name for plug in plugs if hasattr(plug.factory, "durability_for")}
     if hidden - old and point.dist:
         names = ", ".join(map(repr, sorted(hidden - old)))
@@ -298,3 +316,68 @@ def _misplaced(name: str | None = None) -> str:
             )
     damaged = [path for path, points in found.items() if points is None]
     return "".join(f". {path}/entry_points.txt is damaged: install that again" for path in damaged)
+
+
+# The precedence of `peers`
+#
+# An upgrade of the etcd plugin adds the entry point `peers`, but a plugin of another project may
+# already have that name or scheme. The rule is that such a *rival* keeps what it has, and the
+# bundled plugin gets the rest. It holds for each kind separately: a backend named `peers` leaves
+# the bundled log and the bundled command in place.
+
+_PEERS = "peers"
+_BUNDLED_PEERS = "dengine_sm_etcd.peers"
+
+
+def _rivals(kind: type[Plug]) -> list[Installed]:
+    """List what the plugins of other projects register, and import none of this project's."""
+    own = {GROUP, *(f"{GROUP}_{name}" for name in bundled_plugins())}
+    points = [one for one in _other_points() if one.module.partition(".")[0] not in own]
+    rivals = _listed(kind, points)
+
+    if all(one.name != _PEERS for one in points):
+        implied = _listed(kind, _implied_points(_PEERS))
+        rivals += [one for one in implied if one.name == _PEERS]
+    return rivals
+
+
+def _other_points() -> list[EntryPoint]:
+    """Return the installed entry points, except the bundled `peers`."""
+    return [one for one in installed_entry_points(GROUP) if one.module != _BUNDLED_PEERS]
+
+
+def _points_in_force(kind: type[Plug]) -> list[EntryPoint]:
+    """Return the installed entry points, without the bundled `peers` if a rival has its name."""
+    if any(one.name == _PEERS for one in _rivals(kind)):
+        return _other_points()
+    return [*installed_entry_points(GROUP)]
+
+
+def _with_peers_scheme(kind: type[UrlPlug]) -> list[UrlPlug]:
+    """Return the rivals that take `peers://`, or else the bundled log."""
+    if rivals := _taking(_PEERS, _rivals(kind)):
+        return [one for one in rivals if one.name == _PEERS] or rivals
+
+    if kind is LogBackend:
+        with suppress(BackendNotFoundError):
+            log = find(kind, _PEERS)
+            if _PEERS not in log.schemes:  # a configuration selects its log by the name alone
+                raise ConfigError("peers:// needs the name 'peers', which another plugin has")
+            return [log]
+    return []
+
+
+def _is_for_a_rival_backup(url: str) -> bool:
+    """Tell whether a `peers://` URL is left to the backup target of a rival.
+
+    The bundled log keeps only the URLs that it accepts, which name its hosts and its secret file.
+    """
+    if not _taking(_PEERS, _rivals(BackupBackend)):
+        return False
+
+    bundled = installed_entry_points(GROUP).select(module=_BUNDLED_PEERS)
+    for log in _taking(_PEERS, _listed(LogBackend, bundled)):
+        with suppress(ValueError, ConfigError):
+            structure_options(log, log.url_options(url))
+            return False
+    return True

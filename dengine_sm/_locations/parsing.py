@@ -114,14 +114,10 @@ def parse(given: str | os.PathLike[str], *, was_path: bool = False) -> Location:
 
 
 def _is_backup_scheme(url: str) -> bool:
-    from dengine_sm.plugins import BUNDLED_SCHEMES, BackupBackend, installed
+    from dengine_sm._loader.discovery import is_backup_url
 
     scheme = inputs.scheme(url).partition("+")[0]
-    if scheme == "file" or scheme in BUNDLED_SCHEMES[BackupBackend]:
-        return True
-    if any(scheme in schemes for schemes in BUNDLED_SCHEMES.values()):
-        return False  # the scheme is a bundled log's, so no plugin has to be imported
-    return any(one.plug and scheme in one.plug.schemes for one in installed(BackupBackend))
+    return scheme == "file" or is_backup_url(scheme, inputs.unquote(url))
 
 
 def _at(text: str) -> Location:

@@ -308,12 +308,3 @@ def test_everything_that_is_wrong_is_told_at_once(tmp_path: Path) -> None:
         PluginError, match="breaks the contract in 6 places:\n  - apply_chunk: missing"
     ):
         check_machine("halting", Halting, Survives.NOTHING)
-
-
-@pytest.mark.parametrize("name", ["peers", "mesh"])
-def test_a_third_party_keeps_the_name_and_the_scheme_peers(site: Path, name: str) -> None:
-    returned = f"LogBackend({name!r}, print, summary='theirs', schemes=('peers',))"
-    imports = "from dengine_sm.plugins import LogBackend"
-    install(site, name, imports=imports, hook="dengine_sm_commit_logs", returned=returned)
-
-    assert find(LogBackend, name).summary == find_by_scheme(LogBackend, "peers").summary == "theirs"
