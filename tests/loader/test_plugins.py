@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from support.nodes import JournalEngine
 
-from dengine_sm._base.installation import installed_entry_points
+from dengine_sm._base.installation import _entry_points, installed_entry_points
 from dengine_sm._loader.load import backend_source
 from dengine_sm._loader.structure import check_structure
 from dengine_sm._loader.trial_run import check_machine
@@ -235,6 +235,7 @@ def test_without_metadata_a_plugin_is_found_by_its_module(site: Path, monkeypatc
         shutil.rmtree(info)
     find(Backend, "file")  # imports what the plugins need
     monkeypatch.setattr(sys, "path", [str(site)])
+    _entry_points.cache_clear()  # in tests, the cache does not watch the environment's paths
 
     assert find(LogBackend, "embedded").name == "embedded"
     assert find(Backend, "my-own").name == "my-own"
