@@ -126,7 +126,8 @@ class StateMachineTests(  # pytest runs the tests of the last base first
     A call that exceeds `--dengine-sm-timeout` ends the run, because Python cannot stop it. The
     report has the plugin's frames and the history so far, which is not shrunk. If native code
     hangs while it holds the GIL, the run ends with each thread's stack. Without that option,
-    only calls in subprocesses have a limit, of 60 s.
+    only calls in subprocesses have a limit, of 60 s. The kit's own processes may take that limit,
+    and at least 60 s, to start. If one takes longer, the check that needs it is not tested.
 
     Kills are random, or aimed at the calls that rename, shorten or delete a file, as a compaction
     does. To test a compaction that needs more than 2,600 chunks or a few megabytes, lower its

@@ -116,14 +116,15 @@ class HoldingFixtures:
 
         def start(key: Hashable, of: Trial) -> Process | None:
             if key not in processes:
-                processes[key] = None
+                process = None
                 root = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="dengine-sm-"))
                 trial = Trial(of.subject, of.profile, Path(root), server=conformance_server)
                 cleanup.callback(trial.close)
                 with suppress(ProcessFailedError):  # the other checks report a failed process
                     if of.subject.load and trial.has_engine:
                         directory = trial.directory()
-                        processes[key] = trial.spawn(_hold_elsewhere, directory, *_effort(trial))
+                        process = trial.spawn(_hold_elsewhere, directory, *_effort(trial))
+                processes[key] = process  # after a `StartError`, the next test tries again
             return processes[key]
 
         with ExitStack() as cleanup:

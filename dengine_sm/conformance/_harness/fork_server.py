@@ -23,6 +23,7 @@ from typing import Any, NoReturn
 
 from dengine_sm._base.platform import open_paths
 from dengine_sm.conformance._harness.findings import HangError, describe_error
+from dengine_sm.conformance._harness.own_starts import StartError, own_start, wait_readable
 from dengine_sm.conformance._harness.watchdog import SAMPLES, Watchdog
 
 _TIMEOUT_S = 60.0
@@ -145,7 +146,7 @@ class ForkServer:
 
     Args:
         load: returns the subject in that process.
-        modules: the server imports these once, so that each fork need not import them.
+        modules: the server imports these before the subject, so that no fork has to import them.
         hash_seed: the server's `PYTHONHASHSEED`. If the calling process has the same seed, the
             server takes the next number.
     """
@@ -154,32 +155,70 @@ class ForkServer:
     """The time limit for one call of the plugin."""
 
     def __init__(self, load: Callable[[], object], *modules: str, hash_seed: int = 1) -> None:
+        self._began_s = time.monotonic()
+        self._is_ready = False
         self._control, theirs = socket.socketpair()
+
         code = f"from {__name__} import serve; serve({theirs.fileno()}, {modules})"
         environment = {
             "PYTHONPATH": os.pathsep.join(path or os.getcwd() for path in sys.path),
             "PYTHONHASHSEED": str(hash_seed + (os.environ.get("PYTHONHASHSEED") == str(hash_seed))),
             "TZ": "Pacific/Kiritimati",
         }
-        with theirs:
+        with theirs, own_start("its fork server"):
             self._server = subprocess.Popen(  # noqa: S603 - our own interpreter
                 [sys.executable, "-P", "-c", code],
                 pass_fds=[theirs.fileno()],
                 env=os.environ | environment,
                 stdin=subprocess.DEVNULL,
             )
-        with Connection(os.dup(self._control.fileno())) as connection:
+
+        # If the server has died, `start` reports that.
+        with Connection(os.dup(self._control.fileno())) as connection, suppress(ConnectionError):
             connection.send(load)
 
     def start(self, function: Callable[..., Iterator[Any]], *args: Any) -> Process:
-        """Run `function(subject, *args)` in a new process."""
+        """Run `function(subject, *args)` in a new process.
+
+        Raises:
+            StartError: the server or its fork has not started.
+            ProcessFailedError: the server could not load the subject.
+        """
+        if not self._is_ready:
+            self._wait_for_the_kit()
+            self._wait_for_the_import_of_the_plugin()
+            self._is_ready = True
+
         ours, theirs = Pipe()
-        with suppress(ConnectionError):  # the server has died, which `Process` reports
-            with theirs:
+        with own_start("a process of its fork server", self.timeout_s) as limit_s:
+            # If the server has died, `Process` reports that.
+            with theirs, suppress(ConnectionError):
                 socket.send_fds(self._control, [b"f"], [theirs.fileno()])
+                wait_readable(self._control, limit_s)
                 self._control.recv(1)  # macOS may lose a socket that is closed in transit
+            wait_readable(ours, limit_s)
+
+        process = Process(ours, self.timeout_s)
+        with suppress(ConnectionError):  # the process has died, which its first read reports
             ours.send((function, args))
-        return Process(ours, self.timeout_s)
+        return process
+
+    def _wait_for_the_kit(self) -> None:
+        """Wait until the server has imported the kit. No code of the plugin runs before that."""
+        sign = b""
+        with own_start("its fork server", self.timeout_s) as limit_s, suppress(ConnectionError):
+            # The limit counts from the server's launch, so that not every check waits anew.
+            wait_readable(self._control, self._began_s + limit_s - time.monotonic())
+            sign = self._control.recv(1)
+
+        if not sign:
+            remedy = "look for its error in the output of `pytest -s`"
+            raise StartError("its fork server ended before it loaded the plugin", remedy)
+
+    def _wait_for_the_import_of_the_plugin(self) -> None:
+        """Wait without a limit. If the import hangs, the watchdog reports this call by its name."""
+        with suppress(ConnectionError):
+            self._control.recv(1)
 
     def close(self) -> None:
         """End the server; the processes that it started run on until their connections close."""
@@ -198,9 +237,15 @@ def serve(fd: int, modules: Sequence[str]) -> NoReturn:
     """Load the subject, and fork for each connection until the kit closes the socket."""
     control = socket.socket(fileno=fd)
     with Connection(os.dup(fd)) as connection:
-        subject = connection.recv()()
+        load = connection.recv()
     for module in modules:
         importlib.import_module(module)
+
+    # The kit counts the time up to the first sign as its own, and the rest as the plugin's.
+    control.send(b"k")
+    subject = load()
+    control.send(b"p")
+
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for the forked children
     gc.freeze()  # a collection would copy all memory into each process
     while True:

@@ -37,6 +37,8 @@ class Watchdog:
     """A counter that a check increments when a long call makes progress, such as one chunk of a
     blob. The call then does not count as hanging.
     """
+    pauses = 0
+    """The number of the kit's own processes for whose start it is waiting; see `own_start`."""
 
     def __init__(self) -> None:
         self._ages: dict[object, int] = {}
@@ -48,6 +50,9 @@ class Watchdog:
         the call. The others name its inner frames, and then the calls of the plugin in other
         threads or tasks, for which it may be waiting.
         """
+        if self.pauses:
+            return ""
+
         with current_frames() as tops:
             waits = {(self.steps, key): calls for key, calls in _waits(tops)}
         self._ages = {key: self._ages.get(key, -1) + 1 for key in waits}

@@ -20,6 +20,7 @@ from dengine_sm._base.codec import decode_any, encode
 from dengine_sm._base.forks import uninherited
 from dengine_sm.conformance._harness.findings import HangError, describe_error
 from dengine_sm.conformance._harness.fork_server import ProcessFailedError, fork
+from dengine_sm.conformance._harness.own_starts import own_start
 from dengine_sm.conformance._harness.watchdog import Watchdog
 from dengine_sm.conformance._hosts.agent import Agent
 from dengine_sm.storage._model import MismatchError
@@ -28,6 +29,8 @@ _PAUSE = 0
 """The message number with which the agent announces a pause, and the kit ends the pause. Requests
 are numbered from 1.
 """
+_STARTED = -1
+"""The message number with which a new process announces that it takes requests."""
 
 
 class HostDiedError(ProcessFailedError):
@@ -48,7 +51,7 @@ class Host:
         self.is_alive = True
 
     async def fork(self) -> None:
-        """Move the agent into a process of its own."""
+        """Move the agent into a process of its own, and wait until that takes requests."""
         ours, theirs = socket.socketpair()
         uninherited(lambda: ours)
         with theirs:
@@ -59,7 +62,13 @@ class Host:
                 finally:
                     os._exit(0)
         reader, self._writer = await asyncio.open_connection(sock=ours)
+        started = self._expected(_STARTED)
         self._receiving = asyncio.create_task(self._receive(reader))
+
+        # If the process has died, the first request reports that.
+        with own_start("the process of a node", self._timeout_s) as limit_s:
+            async with asyncio.timeout(limit_s):
+                await asyncio.wait([started, self._receiving], return_when=asyncio.FIRST_COMPLETED)
 
     async def _receive(self, reader: asyncio.StreamReader) -> None:
         with suppress(EOFError, ConnectionError):
@@ -162,6 +171,8 @@ def _serve(agent: Agent, peer: socket.socket) -> None:
 
     agent.pause = pause
     threading.Thread(target=loop.run_forever, daemon=True).start()
+    send(_STARTED, None)
+
     stream, running = peer.makefile("rb"), set()
     while size := int.from_bytes(stream.read(4)):
         number, request = decode_any(stream.read(size))

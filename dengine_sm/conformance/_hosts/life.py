@@ -19,6 +19,7 @@ from dengine_sm._base.retries import Backoff
 from dengine_sm.conformance._harness.base_trial import BaseTrial
 from dengine_sm.conformance._harness.findings import Finding, expect, require
 from dengine_sm.conformance._harness.history import Note, Step, shortest_failure
+from dengine_sm.conformance._harness.own_starts import own_start
 from dengine_sm.conformance._hosts.agent import Agent
 from dengine_sm.conformance._hosts.host import Host, HostDiedError
 from dengine_sm.conformance._hosts.tripwire import NETWORK, WALK, points_for
@@ -95,6 +96,8 @@ class Life:
 
     def __init__(self, trial: BaseTrial, timeout_s: float, note: Note) -> None:
         self.trial, self.note, self._timeout_s = trial, note, timeout_s
+        self._request_s = 3 * timeout_s
+        """The time limit for a request, which may make several calls of the plugin."""
         self.rng = Step("begin").rng()
         self.numbers = itertools.count(1)
         self._hosts: list[Host] = []
@@ -124,10 +127,7 @@ class Life:
         self.trial.root.mkdir(parents=True, exist_ok=True)
         self.root = Path(tempfile.mkdtemp(dir=self.trial.root))
         try:
-            async with Agent().build(self.root / "twin"):
-                pass  # this imports what a node needs, so that no fork has to import it
-            self.twin = await self.host(Agent())
-            await self.twin.ask("start", str(self.root / "twin"))
+            await self._start_twin()
             self.note("the first start")
             self.witness = await self.host()
             await self.begin()
@@ -139,13 +139,21 @@ class Life:
             await asyncio.gather(*(host.kill() for host in self._hosts))
             shutil.rmtree(self.root, ignore_errors=True)
 
+    async def _start_twin(self) -> None:
+        directory = self.root / "twin"
+
+        with own_start("its reference replica", self._request_s) as limit_s:
+            async with asyncio.timeout(limit_s), Agent().build(directory):
+                pass  # this imports what a node needs, so that no fork has to import it
+            self.twin = await self.host(Agent())
+            await self.twin.ask("start", str(directory))
+
     async def host(self, agent: Agent | None = None) -> Host:
         """Start a process for `agent`, or for a new agent of the plugin, and return its `Host`.
 
         If `can_fork` is false, the agent stays in this process.
         """
-        # A request may make several calls, each with its own time limit.
-        self._hosts.append(host := Host(agent or self.agent(), 3 * self._timeout_s))
+        self._hosts.append(host := Host(agent or self.agent(), self._request_s))
         if self.can_fork:
             await host.fork()
         return host
@@ -222,7 +230,8 @@ class Life:
         """Return the test process into which faults are injected; start one if none is alive."""
         if self._victim is None or not self._victim.is_alive:
             self._victim = await self.host()
-            await self._victim.ask("observe")
+            with own_start("the process that gets the faults", self._request_s):
+                await self._victim.ask("observe")
             await self.connect(self._victim)
         return self._victim
 

@@ -67,8 +67,9 @@ async def _is_shared_by_forks(trial: StoreTrial) -> bool:
     name, sign = trial.new_name(), ""
     with suppress(MismatchError, ProcessFailedError):
         for _ in range(2):
-            await (host := Host(StoreAgent(trial, name), trial.recovery_s)).fork()
+            host = Host(StoreAgent(trial, name), trial.recovery_s)
             try:
+                await host.fork()
                 await host.ask("connect", name)
                 sign = await host.ask("sign_of_use")
                 await host.ask("call", "append", trial.key(), "log", b"", (0, 0))

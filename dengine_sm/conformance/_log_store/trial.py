@@ -43,7 +43,7 @@ async def together(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     try:
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(call) for call in calls]
-    except ExceptionGroup as errors:
+    except BaseExceptionGroup as errors:  # a `StartError` is no `Exception`
         first = errors.exceptions[0]
         raise first from first.__cause__
     return [task.result() for task in tasks]

@@ -1,0 +1,56 @@
+"""Keeps the time that the kit's own processes take to start from counting against the plugin."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from multiprocessing.connection import Connection, wait
+from socket import socket
+from typing import IO
+
+import pytest
+
+from dengine_sm.conformance._harness.findings import HangError
+from dengine_sm.conformance._harness.skips import NOT_TESTED, TO_TEST
+from dengine_sm.conformance._harness.watchdog import Watchdog
+
+LEAST_LIMIT_S = 60.0
+"""The time that a start may take, unless one call of the plugin may take longer."""
+
+
+class StartError(pytest.skip.Exception):  # type: ignore[name-defined, misc]  # pytest's `Skipped`
+    """A process of the kit has not started. The check is skipped, and the run is `incomplete`."""
+
+    def __init__(self, problem: str, remedy: str) -> None:
+        super().__init__(f"{NOT_TESTED}an error of the kit: {problem}{TO_TEST}{remedy}")
+
+
+@contextmanager
+def own_start(name: str, call_limit_s: float = 0) -> Iterator[float]:
+    """Run a block in which the kit waits for a process of its own, and calls no plugin.
+
+    The watchdog pauses meanwhile. A timeout within the block becomes a `StartError`.
+
+    Args:
+        name: names the process in the error, such as "its fork server".
+        call_limit_s: the time limit for one call of the plugin.
+
+    Yields:
+        The seconds for which the block may wait.
+    """
+    limit_s = max(call_limit_s, LEAST_LIMIT_S)
+
+    Watchdog.pauses += 1
+    try:
+        yield limit_s
+    except (TimeoutError, HangError):
+        problem = f"{name} did not start within {limit_s:g} s"
+        raise StartError(problem, "run the kit again when the host is less busy") from None
+    finally:
+        Watchdog.pauses -= 1
+
+
+def wait_readable(source: Connection | socket | IO[str], limit_s: float) -> None:
+    """Wait until a process has written to `source` or has closed it, or raise `TimeoutError`."""
+    if not wait([source.fileno()], limit_s):
+        raise TimeoutError
