@@ -258,7 +258,13 @@ def _go_on(
     later: Sequence[Call],
     most_s: float,
 ) -> Iterator[tuple[int, float] | None]:
-    """Yield after a start; after the upkeep, with the calls and work so far; and after a flush."""
+    """Do the work of `AimedKills.go_on` in the new process, and report its three stages.
+
+    Yields:
+        None, when the plugin has started on the files that the kill has left. Then the number of
+        calls made and their seconds of work, when the upkeep has recurred or the calls or `most_s`
+        have run out. Then None again, when the plugin has been flushed.
+    """
     owner = opener(subject, kill.directory)
     first = catch_up(owner, [*kill.calls, later[0]])
     yield None
