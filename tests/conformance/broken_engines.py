@@ -41,11 +41,16 @@ def _above_an_old_state(trial):
     operations.run_on_engine(trial, *past.runs(trial))
 
 
+def _steady_state(trial):
+    operations.run_on_engine(trial, *past.steady_runs(trial))
+
+
 PARTS = {
     "many_writes": ("APPLY-4", _run("many_writes")),
     "large_writes": ("APPLY-4", _run("large_writes")),
     "large_values": ("APPLY-4", _run("large_values")),
     "old_state": ("APPLY-4", _above_an_old_state),
+    "steady_state": ("APPLY-4", _steady_state),
     "each_write": ("SNAP-1", _run("each_write_beside_a_view", past)),
     "paused_reads": ("READ-1", _run("paused_reads", races)),
     "paused_writes": ("READ-1", _run("paused_writes", races)),
@@ -106,6 +111,62 @@ class KeepsOldRowsForAnIdleReader(DictEngine):
         with self.versions.open("ab" if self.has_been_read else "wb") as file:
             file.writelines(filter(None, rows.values()))
         super().write(rows)
+
+
+@found_by("steady_state")
+class CachesByPlaceInItsFile(DictEngine):
+    """A compaction begins the file anew, but the cache still has the rows at its old offsets."""
+
+    def open(self):
+        super().open()
+        self.places, self.cache, self.size = {}, {}, 0
+
+    def write(self, rows):
+        super().write(rows)
+
+        if self.size > (1 << 20) + 2 * sum(map(len, self.rows.values())):
+            rows, self.size = self.rows, 0
+        for key, value in rows.items():
+            self.places[key] = self.size
+            self.size += len(key) + len(value or b"")
+
+    def get(self, key):
+        if (value := self.rows.get(key)) is None:
+            return None
+        return self.cache.setdefault((key, self.places[key], len(value)), value)
+
+
+@found_by("steady_state")
+class KeepsAVersionInOneByte(DictEngine):
+    def open(self):
+        super().open()
+        self.versions, self.cache = {}, {}
+
+    def write(self, rows):
+        super().write(rows)
+        self.versions |= {key: (self.versions.get(key, 0) + 1) % 256 for key in rows}
+
+    def get(self, key):
+        if key not in self.cache or self.cache[key][0] != self.versions.get(key):
+            self.cache[key] = self.versions.get(key), self.rows.get(key)
+        return self.cache[key][1]
+
+
+@found_by("steady_state")
+class NeverUpdatesAHotRow(DictEngine):
+    def open(self):
+        super().open()
+        self.reads, self.hot = {}, {}
+
+    def write(self, rows):
+        super().write(rows)
+        self.reads |= dict.fromkeys(rows, 0)
+
+    def get(self, key):
+        self.reads[key] = self.reads.get(key, 0) + 1
+        if self.reads[key] == 1000:
+            self.hot[key] = self.rows.get(key)
+        return self.hot.get(key, self.rows.get(key))
 
 
 @found_by("many_writes")

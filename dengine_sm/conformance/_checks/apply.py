@@ -96,9 +96,13 @@ class ApplyChecks:
 
         Rows of an old state of 4 MB (`standard`: up to 32 MB) are deleted and overwritten in every
         order. They are read again after as many bytes of other writes, flushes and restarts.
+
+        A few rows are also overwritten with values of the same sizes, and read after each write, up
+        to 2,100 times (`standard`: 8,400) without a restart. That finds a cache that goes stale
+        when a file or a slot is used again.
         """
         run_on_engine(trial, operations.many_writes, operations.large_writes)
-        run_on_engine(trial, operations.large_values, *past.runs(trial))
+        run_on_engine(trial, operations.large_values, *past.runs(trial), *past.steady_runs(trial))
         if trial.findings:
             return
 

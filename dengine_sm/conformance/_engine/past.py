@@ -1,4 +1,4 @@
-"""Deletes and overwrites rows that have a past: below a large, old state, or pinned by a view.
+"""Changes rows that have a past: many versions, a large, old state below, or a view that pins them.
 
 A log-structured engine keeps old and new versions of a row in different files, and merges some of
 these files after further writes. A mistake in that merge needs all of this to show.
@@ -10,14 +10,17 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import cycle, islice, product
+from random import Random
 
-from dengine_sm.conformance._engine.writes import FEW_KEYS, writes_of_every_size
+from dengine_sm.conformance._engine.writes import FEW_KEYS, longest_value, writes_of_every_size
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.storage._model import MOST_KEYS, Changes, MismatchError, ModelledEngine, brief
 
 _ROW_BYTES = 1000
 _ROUNDS = 16
 """The number of rounds that change old rows, and then write other rows above them."""
+_SELDOM_READ = b"seldom read"
+_SELDOM_WRITTEN = b"seldom written"
 _LIVES = [
     (deletes, gap)
     for length in (1, 2, 3)
@@ -92,6 +95,64 @@ def above_an_old_state(
         else:
             _settle(trial, engine)
             changed.compare()
+
+
+def steady_runs(trial: Trial) -> list[Callable[[Trial, ModelledEngine], None]]:
+    """Return `steady_state` for short, medium and long values."""
+    scale = trial.effort(1, 4, 40)
+    shapes = [([8], 2100), ([100] * 4, 600), ([3000] * 3, 600), ([4, 60, 1000, 70_000], 130)]
+    return [
+        partial(steady_state, sizes=sizes, rounds=trial.if_fast(scale * rounds))
+        for sizes, rounds in shapes
+    ]
+
+
+def steady_state(
+    trial: Trial, engine: ModelledEngine, *, sizes: Sequence[int], rounds: int
+) -> None:
+    """Overwrite and read a few rows many times, without a restart.
+
+    Each row keeps the size of its value. So an engine that compacts or reuses its space puts a new
+    value at the very place of an old one, which a cache may still have. In the second half, rows
+    are also deleted, written one by one, and flushed.
+
+    Args:
+        trial: the run of the check.
+        engine: an empty engine.
+        sizes: the size of the value of each row that every round overwrites and reads.
+        rounds: the number of times that these rows are overwritten.
+    """
+    rng = Random(trial.seed)  # noqa: S311 - no secret
+    longest = longest_value(trial)
+    busy = {b"busy %d" % at: min(size, longest) for at, size in enumerate(sizes)}
+    keys = [*busy, _SELDOM_WRITTEN]
+
+    for number in range(1, rounds + 1):
+        # A counter of versions or of reads may wrap around after such a gap.
+        ends_a_gap = number.bit_count() == 1
+
+        rows: dict[bytes, bytes | None] = {key: rng.randbytes(size) for key, size in busy.items()}
+        rows[_SELDOM_READ] = rng.randbytes(8)
+        if ends_a_gap:
+            rows[_SELDOM_WRITTEN] = rng.randbytes(8)
+
+        writes = [rows]
+        if number > rounds // 2 and rng.random() < 0.2:
+            rows[rng.choice([*busy])] = None
+            writes = [{key: rows[key]} for key in rng.sample([*rows], len(rows))]
+
+        for changes in writes:
+            engine.write(changes)
+            engine.get(keys)
+
+        if number > rounds // 2 and rng.random() < 0.02:
+            engine.flush()
+        if ends_a_gap or number == rounds:
+            engine.compare([*keys, _SELDOM_READ])
+        elif number % 5 == 0:
+            engine.get_many(keys)
+            with engine.view() as view:
+                view.get(keys)
 
 
 def _settle(trial: Trial, engine: ModelledEngine) -> None:
