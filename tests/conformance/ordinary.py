@@ -158,6 +158,63 @@ class SavesTenItems(Shelf):
         path.write_text(json.dumps([dict(sorted(self.counts.items())[:10]), self.orders]))
 
 
+class Lockers(SimpleStateMachine):
+    """Counts the visits of lockers. Its commands call `key`, but `load` counts names as typed."""
+
+    commands = (b"rent B-12", b"visit B-12", b"visit C-13")
+    queries = (b"all",)
+
+    def __init__(self):
+        self.counts, self.visits = {}, []
+
+    def parse(self, command):
+        if not (found := re.fullmatch(rb"(rent|visit) ([A-Za-z]-[0-9]{2})", command)):
+            raise Rejected("expected rent or visit")
+        return found[1].decode(), found[2].decode()
+
+    def apply(self, command):
+        verb, name = self.parse(command)
+        if verb == "rent":
+            return b"%d" % self.counts.setdefault(self.key(name), 0)
+
+        if self.key(name) not in self.counts:
+            raise Rejected("not rented")
+        self.visits.append(name)
+        self.counts[self.key(name)] += 1
+        return b"%d" % self.counts[self.key(name)]
+
+    def query(self, query):
+        return json.dumps(self.counts).encode()
+
+    def save(self, path):
+        path.write_text(json.dumps([[*self.counts], self.visits]))
+
+    def load(self, path):
+        names, self.visits = json.loads(path.read_text())
+        self.counts = {name: self.visits.count(name) for name in names}
+
+
+class LoadsOnlyOneCase(Lockers):
+    expected = "SNAP-2", r"apply\(b'rent B-12'\).*apply\(b'visit b-12'\)"
+
+    def key(self, name):
+        return name.upper()
+
+
+class LoadsNoLeadingZero(Lockers):
+    commands = (b'{"op": "rent", "locker": "B-712"}', b'{"op": "visit", "locker": "B-712"}')
+    expected = "SNAP-2", '"visit","locker":"B-0712"'
+
+    def parse(self, command):
+        pattern = rb'{"op": ?"(rent|visit)", ?"locker": ?"(B-0*[1-9][0-9]{2})"}'
+        if not (found := re.fullmatch(pattern, command)):
+            raise Rejected("expected rent or visit")
+        return found[1].decode(), found[2].decode()
+
+    def key(self, name):
+        return f"B-{name[2:].lstrip('0')}"
+
+
 class ReadsTheClock(Shelf):
     expected = "DET-2", r"time.time\(\) while applying.*source .*: return time.time"
 

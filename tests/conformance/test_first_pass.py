@@ -14,12 +14,14 @@ from support.effort import EFFORT
 from support.variants import with_repeats
 
 from dengine_sm.conformance import Workload
-from dengine_sm.conformance._commands.variations import renamed, varied
+from dengine_sm.conformance._commands.messages import fields_of
+from dengine_sm.conformance._commands.variations import other_spellings, renamed, varied
 from dengine_sm.conformance._harness.findings import CLAUSES, shown_apart, shown_command
 from dengine_sm.conformance._search.first_pass import FirstPass
 from dengine_sm.conformance._subject.trial import Trial
 
 REPEATS = ["ListsASet", "RollsDiceForLargeOrders", "SavesByValue", "LosesACapacity"]
+REPEATS += ["LoadsNoLeadingZero"]
 SUITE = """
 import pytest
 from conformance import custom, ordinary
@@ -278,6 +280,23 @@ def test_queries_in_the_place_of_reads_are_refused():
 )
 def test_an_example_is_varied_in_its_own_format(example, variant):
     assert variant in varied([example])
+
+
+@pytest.mark.parametrize(
+    ("example", "spellings"),
+    [
+        (b"sell SKU-07", [b"sell sku-07", b"sell SKU-7", b"sell SKU-007", b"sell SKU07"]),
+        ("greet zo\u00eb".encode(), ["greet Zo\u00eb".encode(), "greet zoe\u0308".encode()]),
+        (b'{"who": "ann"}', [b'{"who":"ANN"}', b'{"who":" ann"}', b'{"who":"ann "}']),
+        (b'{"id": 7}', [b'{"id":"7"}', b'{"id":"07"}', b'{"id":7.0}']),
+        (b'{"items": {"tea": "2"}}', [b'{"items":{"TEA":"2"}}', b'{"items":{"tea":2}}']),
+        (b"\x82\x63add\x41a", [b"\x82\x63add\x41A"]),
+    ],
+)
+def test_a_value_is_spelled_in_other_ways(example, spellings):
+    observed = {one for field in fields_of(example) for one in other_spellings(field)}
+
+    assert set(spellings) <= observed
 
 
 def test_a_number_in_json_is_renamed_like_a_word():

@@ -117,6 +117,11 @@ class SnapshotChecks:
         difference, such as those in SQLite, get an eighth of the probes. Further histories with
         reloads take all names from a pool of four or five, so that the items relate to each other.
 
+        **Spellings.** In short histories with reloads, one command spells a value of the examples
+        differently: in another case, with leading zeros, with spaces around it, without its
+        punctuation, or as a text in place of a number. The machine may reject that command, or take
+        the value for the same name or for another one, but a reload must not change its answers.
+
         **Upgrades.** Each of `readable_formats` is tested with its entry in `earlier_versions`, or
         is listed as not tested. Given a class, the check runs 100 histories of the commands that
         this class accepts (`standard`: 400). The new code takes over each state in three ways: it

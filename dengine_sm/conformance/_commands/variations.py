@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import unicodedata
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from random import Random
@@ -55,6 +56,39 @@ def similar_to(text: str) -> list[str]:
         letters = "abcdefghijkl".upper() if text[:1].isupper() else "abcdefghijkl"
         others = [*_NAMES[:4], text.swapcase(), *(one + text[1:] for one in letters), *_NAMES[4:]]
     return [one for one in dict.fromkeys(others) if one != text]
+
+
+def other_spellings(field: Field) -> list[bytes]:
+    """Return the field's command with other spellings of its value, the most likely first.
+
+    A machine may take these for the same name: another case, leading zeros, spaces around it, no
+    punctuation, decomposed letters, and a number as a text or the reverse.
+    """
+    if field.form == "raw" or type(field.value) not in (str, bytes, int):
+        return []
+
+    text = text_of(field)
+    texts = [
+        text.lower(),
+        text.upper(),
+        re.sub("(?<![0-9])0+(?=[0-9])", "", text),
+        re.sub("(?=[0-9])", "0", text, count=1),
+        f"{text} ",
+        f" {text}",
+        text.title(),
+        re.sub(r"[\W_]", "", text),
+        unicodedata.normalize("NFD", text),
+    ]
+    values: list[object] = [
+        one.encode() if isinstance(field.value, bytes) else one
+        for one in texts
+        if one and one != text
+    ]
+
+    if field.form != "words" and re.fullmatch("-?[0-9]{1,15}", text):
+        as_other_types = [text, float(text)] if isinstance(field.value, int) else [int(text)]
+        values = [*as_other_types, *values]
+    return [*dict.fromkeys(map(field.holding, values))]
 
 
 def shape_of(text: str) -> str:

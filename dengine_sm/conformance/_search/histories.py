@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
-from itertools import chain, islice, zip_longest
+from itertools import chain, compress, islice, zip_longest
 from random import Random
+from typing import NamedTuple
 
 import attrs
 
 from dengine_sm.conformance._commands.messages import fields_of
 from dengine_sm.conformance._commands.mutations import FIXED, mutants_of, truncations
 from dengine_sm.conformance._commands.times import AWKWARD_TIMES_MS, FIRST_TIME_MS, GAPS_MS
-from dengine_sm.conformance._commands.variations import renamed, similar_to, values_in
+from dengine_sm.conformance._commands.variations import (
+    other_spellings,
+    renamed,
+    similar_to,
+    text_of,
+    values_in,
+)
 from dengine_sm.conformance._harness.findings import Steps
-from dengine_sm.conformance._subject.shared_histories import NamePool
+from dengine_sm.conformance._subject.shared_histories import NamePool, are_accepted
 from dengine_sm.conformance._subject.tally import Tally
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.contract import Entry
@@ -34,6 +42,16 @@ class History:
     """Whether the history also gets the tests that need another process, which cost more time."""
     is_short: bool = False
     """Whether the history has been shrunk already."""
+
+
+class _Spelling(NamedTuple):
+    """An example in which one value is spelled differently."""
+
+    place: int
+    """The position of the example among the others."""
+    command: bytes
+    value: str
+    """The value as the example has it."""
 
 
 class Histories:
@@ -96,6 +114,34 @@ class Histories:
             steps += [*self._entries([one] * self._trial.if_fast(110), FIRST_TIME_MS), None]
         yield History(steps)
 
+    def with_other_spellings(self) -> Iterator[History]:
+        """Yield histories in which one command spells a value differently from the examples.
+
+        If the commands take two spellings for one name and `load` does not, or the reverse, a
+        reload changes the state. One follows that command, each later example with the same value,
+        and a repetition of the examples, after which the machine has seen both spellings.
+        """
+        trial = self._trial
+        # A generated example may be accepted only after later ones.
+        log = [*self._examples[:_MOST_EXAMPLES]] * 2
+        examples = [*dict.fromkeys(filter(None, compress(log, are_accepted(trial, log))))]
+
+        most = trial.if_fast(trial.effort(30, 200, 2000))
+        accepted = (
+            one
+            for one in _spellings_in(examples)[: 4 * most]
+            if are_accepted(trial, [*examples[: one.place], one.command])[-1]
+        )
+
+        for place, command, value in islice(accepted, most):
+            steps = self._steps([])
+            steps += [*self._entries([*examples[:place], command], FIRST_TIME_MS), None]
+            for later in examples[place + 1 :]:
+                steps += self._entries([later], FIRST_TIME_MS)
+                steps += [None] * (value in values_in([later]))
+            steps += [*self._entries([*examples, command], FIRST_TIME_MS), None]
+            yield History(steps)
+
     def malformed(self) -> Steps:
         """Return a history of examples with a missing or wrong field, likely mistakes first."""
         examples = self._examples[:_MOST_EXAMPLES]
@@ -140,3 +186,22 @@ class Histories:
     @staticmethod
     def _entries(commands: Sequence[bytes], time_ms: int) -> list[Entry | None]:
         return [Entry(0, 1, time_ms, 1, command) for command in commands]
+
+
+def _spellings_in(examples: Sequence[bytes]) -> list[_Spelling]:
+    """Return the other spellings of all values in the examples, the most promising first.
+
+    A value that several examples share is probably a name. Each such value gets its most likely
+    spelling before any gets its second one.
+    """
+    counts = Counter(value for example in examples for value in values_in([example]))
+
+    ranked: list[tuple[int, _Spelling]] = []
+    for place, example in enumerate(examples):
+        for field in fields_of(example):
+            for turn, command in enumerate(other_spellings(field)):
+                value = text_of(field)
+                delay = 0 if counts[value] > 1 else 3 if counts[value] else 6
+                ranked.append((turn + delay, _Spelling(place, command, value)))
+
+    return [spelling for _, spelling in sorted(ranked)]

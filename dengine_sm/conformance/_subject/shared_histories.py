@@ -31,7 +31,7 @@ TEXT_SIZES = (300, 5000, 70_000, 140_000, 1_100_000)
 _MOST_EXAMPLES, _MOST_NAMES = 32, 5
 
 
-def _accepted(trial: Trial, commands: Sequence[bytes]) -> list[bool]:
+def are_accepted(trial: Trial, commands: Sequence[bytes]) -> list[bool]:
     """Tell which commands a new machine accepts. If one raises, all count as accepted."""
     with Case(trial, trial.with_settings(at_once(commands))) as case:
         return [one.succeeded for one in case.open().apply_all(case.chunks)[-len(commands) :]]
@@ -71,7 +71,7 @@ def long_fields(trial: Trial, sizes: Sequence[int] = TEXT_SIZES) -> Iterator[tup
     def longest(example: Example) -> int:
         length = 0
         for size in sizes:
-            if not _accepted(trial, [*example.earlier, example.field.holding("a" * size)])[-1]:
+            if not are_accepted(trial, [*example.earlier, example.field.holding("a" * size)])[-1]:
                 break
             length = size
         return length
@@ -100,12 +100,12 @@ class NamePool:
     def __init__(self, trial: Trial) -> None:
         self._rng = Random(trial.seed)  # noqa: S311 - no secret
         examples = (trial.given_examples or [*dict.fromkeys(trial.commands)])[:_MOST_EXAMPLES]
-        accepted, by_shape = _accepted(trial, examples), defaultdict(list)
+        accepted, by_shape = are_accepted(trial, examples), defaultdict(list)
         self._examples = [*compress(examples, accepted)] * 2 + examples
         for value in values_in(compress(examples, accepted))[: 2 * _MOST_EXAMPLES]:
             for other in alike(value)[:1]:
                 others = (renamed(one, value, other) for one in examples)
-                if any(map(str.isdigit, value)) or _accepted(trial, [*others]) == accepted:
+                if any(map(str.isdigit, value)) or are_accepted(trial, [*others]) == accepted:
                     by_shape[shape_of(value)].append(value)
         self._pools = {
             value: [*dict.fromkeys(same + alike(same[0]))][:_MOST_NAMES]
