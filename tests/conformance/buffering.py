@@ -37,6 +37,15 @@ class FlushesNothing(HasNoFlush):
         pass
 
 
+class EmptiesItsFileBeforeAWrite(HasNoFlush):
+    """Buffers nothing, so a flush would not help it."""
+
+    def write(self, rows):
+        super().write(rows)
+        self.path.unlink(missing_ok=True)
+        self.save()
+
+
 class RepeatsItsErrorInClose(Buffers):
     error = None
 

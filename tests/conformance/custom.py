@@ -751,6 +751,108 @@ class SavesItsIdAfterItsAccounts(DurableBank):
         self.saved = last
 
 
+class StoresTheIdOfAnEmptyChunk(DurableBank):
+    """Stores the new id beside the accounts of the last flush, since "nothing has changed"."""
+
+    clause = "CRASH-1"
+    finding = (
+        r"(?s)is older than its last_applied.*: an entry without data.*\n +the process is killed"
+    )
+
+    async def apply_chunk(self, chunk):
+        results = await super().apply_chunk(chunk)
+
+        if self.is_simple(chunk, results) and (self.directory / "bank").exists():
+            _, opened, accounts = json.loads((self.directory / "bank").read_text())
+            self.store([attrs.astuple(chunk[-1].log_id), opened, self.patched(accounts)])
+        return results
+
+    def is_simple(self, chunk, results):
+        return not any(entry.data for entry in chunk)
+
+    def patched(self, accounts):
+        return accounts
+
+    def store(self, record):
+        (self.directory / "new").write_text(json.dumps(record))
+        (self.directory / "new").replace(self.directory / "bank")
+
+
+class StoresTheIdOfARejectedChunk(StoresTheIdOfAnEmptyChunk):
+    finding = r"(?s)is older than its last_applied.*which is rejected\n +the process is killed"
+
+    def is_simple(self, chunk, results):
+        return not any(result.succeeded for result in results)
+
+
+class StoresAClosedAccountAtOnce(StoresTheIdOfAnEmptyChunk):
+    finding = r'its last_applied(?s:.*)"op": "close".*\n +the process is killed'
+
+    def is_simple(self, chunk, results):
+        return len(chunk) == 1 and results[0].succeeded and b'"close"' in chunk[0].data
+
+    def patched(self, accounts):
+        return {name: one for name, one in accounts.items() if name in self.now()[1]}
+
+
+class FlushesOnlyAfterAChange(DurableBank):
+    """Its flush may forget the id of a chunk without effect, which loses no write."""
+
+    is_dirty = False
+
+    async def apply_chunk(self, chunk):
+        before = self.now()[1]
+        results = await super().apply_chunk(chunk)
+        self.note_chunk(chunk, before != self.now()[1])
+        return results
+
+    def note_chunk(self, chunk, has_changed):
+        self.is_dirty |= has_changed
+
+    def flush(self):
+        if self.is_dirty:
+            super().flush()
+        self.is_dirty = False
+
+
+class TakesAnEmptyChunkForClean(FlushesOnlyAfterAChange):
+    clause = "CRASH-2"
+    finding = r"went back after the crash(?s:.*)an entry without data.*\n +flush"
+
+    def note_chunk(self, chunk, has_changed):
+        self.is_dirty = any(entry.data for entry in chunk)
+
+
+class SyncsOnlyTheIdOfAnEmptyChunk(DurableBank):
+    """Each chunk writes the accounts, so a kill loses none. The id has a file of its own."""
+
+    survives = Survives.POWER_LOSS
+    clause = "CRASH-3"
+    finding = r"is older than its last_applied(?s:.*)an entry without data.*\n +power fails"
+
+    def start(self):
+        super().start()
+        if (path := self.directory / "id").exists():
+            last, accounts = self.now()
+            self.state = max(last, LogId(*json.loads(path.read_text() or "[0, 0]"))), accounts
+
+    async def apply_chunk(self, chunk):
+        results = await super().apply_chunk(chunk)
+
+        if any(entry.data for entry in chunk):
+            (self.directory / "bank").write_text(self.dump())
+        else:
+            (self.directory / "id").write_text(json.dumps(attrs.astuple(chunk[-1].log_id)))
+            sync_path(self.directory / "id")
+            sync_path(self.directory)
+        return results
+
+    def flush(self):
+        (self.directory / "bank").write_text(self.dump())
+        sync_path(self.directory / "bank")
+        sync_path(self.directory)
+
+
 class JournalBank(DurableBank):
     """Each chunk appends the changed accounts as a line, which has a checksum."""
 

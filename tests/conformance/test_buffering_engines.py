@@ -5,7 +5,13 @@ from __future__ import annotations
 import json
 
 import pytest
-from conformance.buffering import Buffers, FlushesNothing, HasNoFlush, RepeatsItsErrorInClose
+from conformance.buffering import (
+    Buffers,
+    EmptiesItsFileBeforeAWrite,
+    FlushesNothing,
+    HasNoFlush,
+    RepeatsItsErrorInClose,
+)
 from conformance.command_lines import run
 from conformance.engines import DictEngine, subject_of
 from conformance.trials import ShortTrial, after
@@ -34,6 +40,16 @@ def test_a_missing_flush_is_named(failure_of, clause):
 
 def test_a_wrong_flush_is_not_called_missing(failure_of):
     assert "has no flush()" not in failure_of(FlushesNothing, "CRASH-2")
+
+
+def test_a_flush_is_not_advised_for_a_loss_within_a_write(failure_of, monkeypatch):
+    # A busy host must not use up the budget before the kill that shows the mistake.
+    monkeypatch.setattr("dengine_sm.conformance._faults.aimed_kills.work_s", lambda: 0.0)
+
+    text = failure_of(EmptiesItsFileBeforeAWrite, "CRASH-1")
+
+    assert "\n  flushed writes are lost after the crash\n" in text
+    assert "has no flush()" not in text
 
 
 def test_a_close_that_raises_after_a_failed_write_is_named(failure_of):

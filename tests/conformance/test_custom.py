@@ -7,10 +7,11 @@ import re
 import attrs
 import pytest
 from conformance.custom import BANKS, Bank, DurableBank, QueryBank, bank_subject
-from conformance.trials import ShortTrial
+from conformance.trials import ShortTrial, after
 from hypothesis import strategies as st
 from support.variants import with_repeats
 
+from dengine_sm.conformance._checks import crash
 from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.conformance._suite import CHECKS
@@ -31,6 +32,16 @@ def test_a_mistake_is_found(name, tmp_path, fork_server):
 
     with pytest.raises(pytest.fail.Exception, match=bank.finding):
         CHECKS[bank.clause](None, trial)
+
+
+@pytest.mark.slow
+def test_forgetting_a_last_chunk_without_effect_loses_no_write(tmp_path, fork_server):
+    subject = bank_subject("FlushesOnlyAfterAChange")
+
+    def kill(trial):
+        crash._crash_after_each_ending(trial, subject.survives, [True])
+
+    assert after(kill, subject, tmp_path, server=fork_server) == ([], [])
 
 
 def test_a_kill_is_not_tested_if_no_other_process_can_load_the_machine(tmp_path):

@@ -50,7 +50,7 @@ def test_a_machine_is_killed_within_its_compaction(
     ("machine", "expected"),
     [
         (compacting.SyncedTally, []),
-        (compacting.RenamesAnUnsyncedFile, ["last_applied() after the crash"]),
+        (compacting.RenamesAnUnsyncedFile, ["last_applied() went back after the crash"]),
     ],
 )
 def test_the_power_fails_within_a_compaction(machine, expected, tmp_path, fork_server):

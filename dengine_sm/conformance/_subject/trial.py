@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from hypothesis.errors import Flaky
 from hypothesis.strategies import SearchStrategy
 
-from dengine_sm._base.signatures import attribute, offered
+from dengine_sm._base.signatures import offered
 from dengine_sm._loader.load import survival_text
 from dengine_sm.conformance._commands.times import GAPS_MS
 from dengine_sm.conformance._commands.variations import varied
@@ -46,7 +46,6 @@ from dengine_sm.conformance.workload import Workload
 from dengine_sm.contract import SupportsEvaluation, SupportsSettings, Survives, destroy_method
 from dengine_sm.kv import (
     Configure,
-    Engine,
     KeyValueStateMachine,
     Limits,
     MemoryEngine,
@@ -57,9 +56,6 @@ T = TypeVar("T")
 _Run = Callable[[Case], None]
 
 LOAD_REMEDY = "put the class at module level, and let the fixture ask for no other fixtures"
-
-_NEED_A_FLUSH = ("CRASH-1", "CRASH-2", "CRASH-3")
-"""The clauses whose checks expect flushed writes to survive."""
 
 MOST_FINDINGS = 10
 _SMALL_BYTES = 4096
@@ -164,28 +160,12 @@ class Trial(BaseTrial):
         with suppress(Exception):  # the workload need not know hostile commands
             if self.workload.describe is not repr:
                 return shown(self.workload.describe(command))
-        return shown_command(command)
+        return shown_command(command) if command else "an entry without data"
 
     def _with_history(self, hang: Finding) -> Finding:
         # The commands of a `Machine` may have any name.
         own = "" if "unstarted" in vars(self) and self.logs_effects else clause_of_hang(hang)
         return attrs.evolve(hang, history=self.cases[-1].lines() if self.cases else (), clause=own)
-
-    def _judge(self, clause: str) -> None:
-        has_wrong_state = any(not finding.error for finding in self.findings.values())
-        if has_wrong_state and (self.clause or clause) in _NEED_A_FLUSH:
-            self._warn_of_missing_flush()
-
-        super()._judge(clause)
-
-    def _warn_of_missing_flush(self) -> None:
-        engine = type(engine_of(vars(self).get("unstarted")))
-
-        if attribute(engine, "flush") is Engine.flush:
-            self.warn(
-                f"{engine.__name__} has no flush() of its own, so each flush() did nothing",
-                "if its database buffers writes, add one that makes them survive this crash",
-            )
 
     def _located(self, finding: Finding, clause: str) -> Finding:
         machine = vars(self).get("unstarted")  # its constructor may be the call that hangs
@@ -244,7 +224,8 @@ class Trial(BaseTrial):
         self._states.update(one for one in args if isinstance(one, Path))
         server = self._server(self.subject.load)
         if hash_seed != 1 and hash_seed not in self._seeded:
-            self._seeded[hash_seed] = ForkServer(self.subject.load, hash_seed=hash_seed)
+            module = function.__module__
+            self._seeded[hash_seed] = ForkServer(self.subject.load, module, hash_seed=hash_seed)
             self._seeded[hash_seed].timeout_s = server.timeout_s
         self.note_fault()  # the lines of earlier processes do not meet the faults of this one
         process = self._seeded.get(hash_seed, server).start(function, *args)

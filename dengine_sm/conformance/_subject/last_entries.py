@@ -1,0 +1,91 @@
+"""Short histories that end in each kind of entry, after other entries that are not flushed.
+
+A machine may take a short cut for a chunk that changes little or nothing, such as storing only its
+id. The next ordinary chunk repairs that, so only a crash right after such a chunk shows it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from random import Random
+from typing import NamedTuple
+
+from dengine_sm.conformance._commands.times import WAITS_MS
+from dengine_sm.conformance._subject.case import Chunks
+from dengine_sm.conformance._subject.example_commands import at_once, by_kind
+from dengine_sm.conformance._subject.shared_histories import are_accepted
+from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.kv import Delete, Put, encode_command
+
+_MALFORMED = b"x"
+_DRAWN = 24
+
+
+class Ending(NamedTuple):
+    """A history with a flush between its two parts. The last chunk has a single entry."""
+
+    flushed: Chunks
+    unflushed: Chunks
+
+
+class _Last(NamedTuple):
+    """A command, and the accepted commands that lead to the state in which it runs."""
+
+    earlier: Sequence[bytes]
+    command: bytes
+
+
+def endings(trial: Trial) -> Iterator[Ending]:
+    """Yield histories that end in an empty entry, and in each kind of command."""
+    accepted, of_kinds = _commands(trial)
+
+    # Later commands may undo the earlier ones, so a short history is tried too.
+    for earlier in dict.fromkeys([tuple(accepted[:2]), tuple(accepted)]):
+        for command in b"", _MALFORMED:
+            yield _ending(_Last(earlier, command))
+
+    # The empty entry of a new leader has a higher term, and its time may let something expire.
+    parts = at_once(accepted[:1], accepted[1:2], accepted[2:])
+    yield Ending(parts[:1], [*parts[1:], [(b"", max(WAITS_MS))]])
+
+    yield from map(_ending, of_kinds[: trial.if_fast(trial.effort(20, 60, 400))])
+
+
+def _ending(last: _Last) -> Ending:
+    return Ending(at_once(last.earlier[:1]), at_once(last.earlier[1:], [last.command]))
+
+
+def _commands(trial: Trial) -> tuple[list[bytes], list[_Last]]:
+    """Return commands that are accepted in their order, and a last command of each kind."""
+    rng = Random(trial.seed)  # noqa: S311 - no secret
+
+    # In these two cases the library applies the entries, and it stores all commands alike.
+    if trial.logs_effects:
+        return rng.choices(trial.commands, k=_DRAWN), []
+    if trial.is_only_an_engine:
+        puts = [encode_command(Put(key, b"1")) for key in (b"a", b"b")]
+        return puts, [_Last(puts, puts[0]), _Last(puts, encode_command(Delete(b"a")))]
+
+    examples = trial.given_examples
+    kinds = by_kind([*examples, *trial.commands])
+    kind_of = {command: kind[0] for kind in kinds for command in kind}
+    kind_of |= {example: example for example in examples}  # `by_kind` can only guess the verbs
+
+    drawn = rng.choices(trial.commands, k=_DRAWN)
+    variants = [rng.choice(kind) for kind in kinds * 3]
+    log = [command for command in [*examples, *drawn, *variants, *examples] if command]
+
+    accepted: list[bytes] = []
+    of_accepted: dict[bytes, _Last] = {}
+    of_rejected: dict[bytes, _Last] = {}
+    for command, is_accepted in zip(log, are_accepted(trial, log), strict=True):
+        # Keep the first command of each kind that follows an unflushed one.
+        of_kinds = of_accepted if is_accepted else of_rejected
+        known = of_kinds.get(kind_of[command])
+        if known is None or len(known.earlier) < 2:
+            of_kinds[kind_of[command]] = _Last([*accepted], command)
+
+        if is_accepted:
+            accepted.append(command)
+
+    return accepted, [*of_accepted.values(), *of_rejected.values()]
