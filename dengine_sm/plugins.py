@@ -1,16 +1,19 @@
-"""Plugins: what they register, and how to find it. The loader in `_loader/` implements this.
+"""What a plugin registers, and the functions that find it.
 
-A plugin is a module that an entry point of the group `dengine_sm` names. The name of the entry
-point is what users write in the configuration, so that only the chosen module is imported:
+A plugin is a module that an entry point of the group `dengine_sm` names. Users write the name of
+the entry point in their configuration, so the loader imports only the module that they have chosen:
 
     [project.entry-points.dengine_sm]
     mine = "my_package"
 
-The module implements a hook such as `dengine_sm_backends`, and returns its `Backend`:
+The module implements a pluggy hook, such as `dengine_sm_backends`, and returns its `Backend`:
 
     @hookimpl
     def dengine_sm_backends():
         return [Backend("mine", MyStateMachine, survives=Survives.KILL)]
+
+The other hooks register commit logs, backup targets and commands. `_loader/hooks.py` specifies all
+four, and `_loader/__init__.py` lists the steps in which the loader checks a plugin.
 """
 
 from dengine_sm._base.deprecation import loaded

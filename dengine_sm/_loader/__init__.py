@@ -1,10 +1,11 @@
-"""The loader: from a name in the configuration to a state machine or a log that has been checked.
+"""The loader turns a name in the configuration into a state machine or a log that it has checked.
 
 `load.py` takes the steps in order, so read it first:
 
-1. `discovery.py` imports the plugin of that name, and asks the `hooks.py` what it registers.
+1. `discovery.py` imports the plugin of that name, and calls the hooks of `hooks.py` to learn what
+   the plugin registers.
 2. `options.py` turns the configuration's table into the plugin's options.
-3. `structure.py` compares its required and optional methods with their protocols.
+3. `structure.py` compares the plugin's required and optional methods with their protocols.
 4. `trial_run.py` runs a state machine and its engine in temporary directories.
 
 The result is the `MachineSource` of `source.py`. `backup_target.py` loads a backup target.

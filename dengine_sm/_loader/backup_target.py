@@ -12,6 +12,10 @@ from dengine_sm._loader.hooks import BackupBackend
 from dengine_sm.backup import BackupTarget
 from dengine_sm.errors import ContractViolationError, DEngineError
 
+_MAY_BE_STUBS = ("delete", "close")
+"""The methods that a node can do without. A backup without `delete` only grows."""
+_PASSWORD_IN_URL = re.compile("://[^:/@]*(:[^/]+@)")
+
 
 def load_target(scheme: str, url: str) -> BackupTarget:
     """Return the checked target of the plugin that takes a scheme."""
@@ -26,33 +30,48 @@ def _constructed(backend: BackupBackend, url: str) -> BackupTarget:
         raise
     except Exception as exc:
         finding = without_secrets(f"constructing it: {type(exc).__name__}: {exc}", url)
+
+    # The error is raised outside the `except` block, so that it has no context that quotes the URL.
     raise _violation(backend.name, [finding])
 
 
 def checked(name: str, target: BackupTarget) -> BackupTarget:
     """Return a target if it has the protocol's members, or raise `ContractViolationError`."""
-    findings = [] if isinstance(attribute(target, "name"), str) else ["name: expected a string"]
+    findings = []
+    if not isinstance(attribute(target, "name"), str):
+        findings.append("name: expected a string")
+
     for method, expected in methods_of(BackupTarget).items():
         findings += mismatches(expected, attribute(target, method))
-    # Without `delete`, a backup only grows; `check_url` reports that.
-    needed = [one for one in stubs_in(target, BackupTarget) if one not in ("delete", "close")]
-    if findings := findings + [f"{one}: {ONLY_A_STUB}" for one in needed]:
+
+    for method in stubs_in(target, BackupTarget):
+        if method not in _MAY_BE_STUBS:
+            findings.append(f"{method}: {ONLY_A_STUB}")
+
+    if findings:
         raise _violation(name, findings, target)
     return target
 
 
 def check_strictly(name: str, target: BackupTarget, url: str) -> None:
     """Raise for two mistakes that a node tolerates: no `delete`, and a password in `name`."""
-    findings = [f"delete: {ONLY_A_STUB}"] * ("delete" in stubs_in(target, BackupTarget))
-    if (password := re.search("://[^:/@]*(:[^/]+@)", url)) and password[1] in target.name:
+    findings = []
+    if "delete" in stubs_in(target, BackupTarget):
+        findings.append(f"delete: {ONLY_A_STUB}")
+
+    password = _PASSWORD_IN_URL.search(url)
+    if password and password[1] in target.name:
         findings.append("name: shows the password of the URL")
+
     if findings:
         raise _violation(name, findings, target)
 
 
 def _violation(name: str, findings: list[str], target: object = None) -> ContractViolationError:
-    lines = [
-        one + (defined_at(target, one.partition(":")[0]) if target else "") for one in findings
-    ]
-    text = "\n  - ".join([f"backup target {name!r} breaks the contract:", *lines])
-    return ContractViolationError(text, name=name, findings=findings)
+    lines = [f"backup target {name!r} breaks the contract:"]
+    for finding in findings:
+        member = finding.partition(":")[0]
+        place = defined_at(target, member) if target else ""
+        lines.append(finding + place)
+
+    return ContractViolationError("\n  - ".join(lines), name=name, findings=findings)

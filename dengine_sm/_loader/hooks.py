@@ -16,6 +16,8 @@ from dengine_sm.contract import OLDEST_CONTRACT_VERSION, PlainStateMachine, Stat
 from dengine_sm.log.contract import CommitLog
 
 GROUP = "dengine_sm"
+"""The group of the entry points, which is also the project's name for pluggy."""
+
 hookspec = pluggy.HookspecMarker(GROUP)
 hookimpl = pluggy.HookimplMarker(GROUP)
 
@@ -31,30 +33,36 @@ class Backend:
     """A state machine, as a plugin registers it."""
 
     name: str
-    """What users write in the configuration: the name of the entry point."""
+    """The name that users write in the configuration. It is the name of the entry point too."""
     factory: Callable[..., StateMachine | PlainStateMachine]
-    """Called with a directory, and with the options if there are any; touches nothing (START-1).
+    """Constructs a machine, and touches no file (START-1).
 
-    A plain class is called at each start instead, with keywords; see `PlainStateMachine`.
+    The node calls it with a directory, and with the options if the backend has any. It calls a
+    plain class at each start instead, with keywords; see `PlainStateMachine`.
     """
     survives: Survives = attrs.field(default=Survives.NOTHING, converter=Survives)
-    """What the stored state survives."""
+    """Which crashes the stored state survives."""
     options: type = NoOptions
-    """An attrs class whose fields have defaults; the configuration's table becomes one."""
+    """An attrs class whose fields have defaults. The loader fills it from the configuration."""
     contract_version: int = OLDEST_CONTRACT_VERSION
-    """The version that the plugin was written for, as a literal number."""
+    """The version of the contract that the plugin was written for, as a literal number."""
     summary: str = ""
     """One line for `dengine-sm backends`."""
     workload: Callable[[], Any] | None = None
     """Returns the `Workload` of the conformance kit; None for a key-value machine."""
     on_engine: Callable[[Path, Any, Any], StateMachine] | None = None
-    """For a machine that runs on any storage: takes a directory, an `Engine` and its options."""
+    """Constructs a machine that runs on any storage; None if the machine has its own storage.
+
+    The node calls it with a directory, an `Engine` and the options of that engine.
+    """
 
     def create(self, directory: Path, options: Any) -> StateMachine:
-        """Construct a machine."""
+        """Construct a machine on a directory."""
         from dengine_sm._simple.boundary import construct  # imported late, to keep plugins light
 
-        return construct(self.factory, directory, *([] if self.options is NoOptions else [options]))
+        if self.options is NoOptions:
+            return construct(self.factory, directory)
+        return construct(self.factory, directory, options)
 
 
 class LocalServers(Protocol):
@@ -64,21 +72,27 @@ class LocalServers(Protocol):
         """Start the servers, with the data of the last run if there is any.
 
         Yields:
-            Each server's process, and what users are shown: `name`, `url`, and optionally more.
-            None of that may be a secret.
+            The process of each server, and the details that users see: `name`, `url`, and
+            optionally more. No detail may be a secret.
         """
         ...
 
     def options(self) -> Mapping[str, Any]:
-        """Return `[log.options]` for the nodes; called after `start`, and kept in private files."""
+        """Return `[log.options]` for the nodes.
+
+        `cluster up` calls this after `start`, and keeps the result in private files.
+        """
         ...
 
     def is_ready(self) -> bool:
-        """Tell whether the log takes writes."""
+        """Tell whether the log accepts writes."""
         ...
 
     def stop(self) -> None:
-        """End the servers, and wait for them; also called if `start` failed or was interrupted."""
+        """End the servers, and wait until they have exited.
+
+        `cluster up` also calls this if `start` has failed or was interrupted.
+        """
         ...
 
 
@@ -88,14 +102,18 @@ class LogBackend:
     """A commit log, as a plugin registers it."""
 
     name: str
+    """The name that users write in the configuration. It is the name of the entry point too."""
     factory: Callable[[Path, Any], CommitLog]
-    """Called with a directory and the options; touches nothing."""
+    """Constructs the log from a directory and the options, and touches no file or network."""
     options: type = NoOptions
+    """An attrs class, which the loader fills from `[log.options]`."""
     summary: str = ""
+    """One line for `dengine-sm backends`."""
     local_servers: Callable[[Path, int], LocalServers] | None = None
-    """For `cluster up`: called with the cluster's directory and a port; starts nothing.
+    """Describes the servers that `cluster up` runs, and starts none of them.
 
-    The servers may listen on 127.0.0.1, in `[port + 10, port + 40)`.
+    It gets the cluster's directory and a port. The servers may listen on 127.0.0.1, on the ports
+    in `[port + 10, port + 40)`.
     """
     schemes: tuple[str, ...] = attrs.field(
         default=(), kw_only=True, validator=attrs.validators.instance_of(tuple)
@@ -115,15 +133,15 @@ class LogBackend:
     `urllib.parse.unquote`.
     """
     start_timeout_s: Callable[[Any], float | None] | None = attrs.field(default=None, kw_only=True)
-    """For a `SharedLog` whose servers start with the application: called with the options.
+    """Returns how long a starting node waits for servers that start with the application.
 
-    It returns how long a starting node waits for the servers, or None for the log's usual timeout,
-    which tools and clients always have. A signal or the `shutdown_event` ends such a start.
+    It is meant for a `SharedLog`, and gets the options. With None, the node has the log's usual
+    timeout, as tools and clients always do. A signal or the `shutdown_event` ends such a start.
     """
     not_purged: str = attrs.field(default="", kw_only=True)
-    """For `dengine-sm purge`: where the servers may keep erased values, and the remedy.
+    """Tells users of `dengine-sm purge` where the servers may keep erased values, and the remedy.
 
-    To have it shown for a server's address too, let `describe` return this log's name as `log`.
+    To show the text for a server's address too, let `describe` return this log's name as `log`.
     """
 
 
@@ -132,12 +150,19 @@ class BackupBackend:
     """A kind of backup target, as a plugin registers it."""
 
     name: str
+    """The name of the entry point."""
     factory: Callable[[str], BackupTarget]
-    """Called with the URL; raises `ValueError` if that is malformed, and touches no network."""
+    """Constructs the target of a URL, and touches no network.
+
+    It raises `ValueError` if the URL is malformed.
+    """
     schemes: tuple[str, ...] = attrs.field(
         kw_only=True, validator=attrs.validators.instance_of(tuple)
     )
-    """The schemes of its URLs, in lower case; `name` also stands for `name+anything`."""
+    """The schemes of the URLs that select this target, in lower case.
+
+    A scheme `name` also stands for `name+anything`.
+    """
     summary: str = ""
     """One line for `dengine-sm backends`."""
 
@@ -147,9 +172,11 @@ class CliCommand:
     """A command of `dengine-sm`, as a plugin registers it."""
 
     name: str
+    """The word that users type after `dengine-sm`. It is the name of the entry point too."""
     factory: Callable[[], Any]
-    """Returns the `click.Command`, when the user asks for it."""
+    """Returns the `click.Command`. It is called only when a user asks for this command."""
     summary: str = ""
+    """One line for `dengine-sm --help`."""
 
 
 @hookspec

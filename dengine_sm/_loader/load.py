@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import attrs
 
@@ -32,9 +32,27 @@ from dengine_sm.log.contract import CommitLog
 
 ON = " on "
 """Joins the names of a `Machine` and its storage, in the status and in the data directory."""
+
 _DEFAULT_STORAGE = ("file", "memory", "machine")
+"""The backends that do not count as a choice of storage for a `Machine`, and need no check."""
 
 logger = logging.getLogger("dengine_sm.node")
+
+
+class _Configured(NamedTuple):
+    """A backend with its options."""
+
+    backend: Backend
+    options: object
+    survives: Survives
+    """Which crashes the state survives with these options."""
+
+    def create(self, directory: Path) -> StateMachine:
+        """Construct a machine of the backend."""
+        return self.backend.create(directory, self.options)
+
+
+# A backend that is selected by name
 
 
 def named_machine(name: str, section: StateMachineSection) -> MachineSource:
@@ -42,15 +60,18 @@ def named_machine(name: str, section: StateMachineSection) -> MachineSource:
     backend = find(Backend, name)
     if backend.on_engine is not None:
         return machine_on_storage(name, backend, section)
+
     if section.storage:
         raise ConfigError(
             f"state_machine.storage: the backend {name!r} is no Machine, and has a "
             "storage of its own; remove this setting"
         )
-    return backend_source(name, section.options if name == section.backend else {})
+
+    table = section.options if name == section.backend else {}
+    return backend_source(name, table)
 
 
-def backend_source(name: str, table: Any = None, *, is_thorough: bool = False) -> MachineSource:
+def backend_source(name: str, table: object = None, *, is_thorough: bool = False) -> MachineSource:
     """Find a backend, configure it with a table of options, and check its state machine.
 
     See `check_machine` for `is_thorough`.
@@ -58,13 +79,13 @@ def backend_source(name: str, table: Any = None, *, is_thorough: bool = False) -
     Raises:
         PluginError, ConfigError: see `NodeBuilder.build`.
     """
-    backend, options, survives = _configured(name, table)
-    source = MachineSource(name, lambda path: backend.create(path, options), survives)
-    return _checked(source, is_thorough)
+    configured = _configured(name, table)
+    source = MachineSource(name, configured.create, configured.survives)
+    return _checked(source, is_thorough=is_thorough)
 
 
-def _configured(name: str, table: Any) -> tuple[Backend, Any, Survives]:
-    """Return a backend, its options, and which crashes its state survives with these options."""
+def _configured(name: str, table: object) -> _Configured:
+    """Take the loader's first two steps: find a backend, and structure its options."""
     backend = find(Backend, name)
     if backend.contract_version not in range(OLDEST_CONTRACT_VERSION, CONTRACT_VERSION + 1):
         raise ContractViolationError(
@@ -72,36 +93,62 @@ def _configured(name: str, table: Any) -> tuple[Backend, Any, Survives]:
             f"this is version {CONTRACT_VERSION}: see its changelog for what changed",
             name=name,
         )
+
     options = structure_options(backend, table)
+
     # In version 1 of the contract, what a state survives could depend on the options.
-    survives = getattr(backend.factory, "survives_with", lambda _: backend.survives)(options)
-    return backend, options, survives
+    survives_with = getattr(backend.factory, "survives_with", lambda _: backend.survives)
+    return _Configured(backend, options, survives_with(options))
 
 
-def _checked(source: MachineSource, is_thorough: bool = False) -> MachineSource:
-    shares_state, empty_len = check_machine(
-        source.name, source.create, source.survives, is_thorough=is_thorough
+def _checked(source: MachineSource, *, is_thorough: bool = False) -> MachineSource:
+    """Take the last two steps: check a machine's methods, and give it a trial run."""
+    observed = check_machine(source.name, source.create, source.survives, is_thorough=is_thorough)
+
+    return attrs.evolve(
+        source,
+        destroys=destroy_method(source.sample()) is not None,
+        shares_state=observed.shares_state,
+        empty_len=observed.empty_len,
     )
-    destroys = destroy_method(source.sample()) is not None
-    return attrs.evolve(source, destroys=destroys, shares_state=shares_state, empty_len=empty_len)
+
+
+# A state machine that the program gives
 
 
 def given_machine(machine: Any, section: StateMachineSection) -> MachineSource:
     """Check a state machine that the program gives: a class, a function or an instance."""
-    is_instance = not isinstance(machine, type) and (
-        hasattr(machine, "apply_chunk") or is_plain_object(machine) or not callable(machine)
-    )
-    name = (
-        class_of(machine).__name__
-        if is_instance
-        else getattr(plain_class_of(machine) or machine, "__qualname__", repr(machine))
-    )
+    is_instance = _is_instance(machine)
+    name = class_of(machine).__name__ if is_instance else _name_of_factory(machine)
     if section != StateMachineSection():
         logger.warning("[state_machine] has no effect: the program has chosen %s", name)
-    if is_instance:
-        check_instance(name, machine := adapter_of(machine))
-        return MachineSource(name, lambda _: machine, Survives.NOTHING, is_one_instance=True)
-    return _checked(MachineSource(name, machine, declared_survives(machine)))
+
+    if not is_instance:
+        return _checked(MachineSource(name, machine, declared_survives(machine)))
+
+    instance = adapter_of(machine)
+    check_instance(name, instance)
+    return MachineSource(name, lambda _: instance, Survives.NOTHING, is_one_instance=True)
+
+
+def _is_instance(machine: object) -> bool:
+    """Tell whether an object is a state machine itself, and not its class or its factory."""
+    if isinstance(machine, type):
+        return False
+    return hasattr(machine, "apply_chunk") or is_plain_object(machine) or not callable(machine)
+
+
+def _name_of_factory(factory: object) -> str:
+    return getattr(plain_class_of(factory) or factory, "__qualname__", repr(factory))
+
+
+def declared_survives(machine: object) -> Survives:
+    """Return what a class or a factory declares that its state survives."""
+    declared = attribute(machine, "survives")
+    for survives in Survives:
+        if declared in (survives, survives.value):
+            return survives
+    return Survives.NOTHING
 
 
 def survival_text(survives: Survives) -> str:
@@ -116,10 +163,7 @@ def survival_text(survives: Survives) -> str:
     }[survives]
 
 
-def declared_survives(machine: object) -> Survives:
-    """Return what a class or a factory declares that its state survives."""
-    declared = attribute(machine, "survives")
-    return next((one for one in Survives if declared in (one, one.value)), Survives.NOTHING)
+# A `Machine`, which runs on the storage engine of another backend
 
 
 def machine_on_storage(
@@ -128,39 +172,59 @@ def machine_on_storage(
     """Return the source of a `Machine` that runs on the configured backend's storage engine."""
     on_engine = application.on_engine
     assert on_engine is not None
-    named = section.backend
-    if named in _DEFAULT_STORAGE:
-        named = ""
-    elif (other := find(Backend, named)).on_engine is not None:  # the backend is itself a `Machine`
-        if len({format_of(construct(one.factory, Path())) for one in (application, other)}) > 1:
-            logger.warning("backend %r has no effect: the program has chosen %s", named, name)
-        named = ""
-    if named and section.storage not in ("", named):
-        raise ConfigError(
-            f"state_machine: backend is {named!r} and storage is {section.storage!r}; expected "
-            f"one storage for {name}"
-        )
-    storage = section.storage or named or "file"
-    backend, options, survives = _configured(storage, section.options)
-    if getattr(options, "history_bytes", None) is not None:
+
+    storage_name = _storage_name(name, application, section)
+    storage = _configured(storage_name, section.options)
+    if getattr(storage.options, "history_bytes", None) is not None:
         logger.warning("state_machine.options.history_bytes has no effect on a Machine")
 
     def create(directory: Path) -> StateMachine:
-        engine = engine_of(backend.create(directory, options))
-        if engine is None or backend.on_engine is not None:
+        engine = engine_of(storage.create(directory))
+        if engine is None or storage.backend.on_engine is not None:
             raise ConfigError(
-                f"the backend {storage!r} has no storage engine that could hold {name}; "
+                f"the backend {storage_name!r} has no storage engine that could hold {name}; "
                 "'dengine-sm backends' lists others"
             )
-        return on_engine(directory, engine, options)
+        return on_engine(directory, engine, storage.options)
 
-    if storage in _DEFAULT_STORAGE:
-        return MachineSource(application.name, create, survives)
-    source = MachineSource(f"{name}{ON}{storage}", create, survives)
+    if storage_name in _DEFAULT_STORAGE:
+        return MachineSource(application.name, create, storage.survives)
+
+    source = MachineSource(f"{name}{ON}{storage_name}", create, storage.survives)
     # This raises if the chosen backend has no engine. The check below would report that as a fault
     # of the plugin.
     source.formats()
     return _checked(source)
+
+
+def _storage_name(name: str, application: Backend, section: StateMachineSection) -> str:
+    """Return the backend that stores a `Machine`, which `storage` or `backend` may name."""
+    in_backend = _storage_in_backend(name, application, section.backend)
+    if in_backend and section.storage not in ("", in_backend):
+        raise ConfigError(
+            f"state_machine: backend is {in_backend!r} and storage is {section.storage!r}; "
+            f"expected one storage for {name}"
+        )
+    return section.storage or in_backend or "file"
+
+
+def _storage_in_backend(name: str, application: Backend, setting: str) -> str:
+    """Return the setting `backend` if it chooses a storage; empty if it does not."""
+    if setting in _DEFAULT_STORAGE:
+        return ""
+
+    backend = find(Backend, setting)
+    if backend.on_engine is None:
+        return setting
+
+    # The setting names a `Machine`, which may be another one than the program has given.
+    formats = {format_of(construct(one.factory, Path())) for one in (application, backend)}
+    if len(formats) > 1:
+        logger.warning("backend %r has no effect: the program has chosen %s", setting, name)
+    return ""
+
+
+# The log, and the names in a configuration
 
 
 def checked_log(name: str | CommitLog, config: NodeConfig) -> CommitLog:
@@ -168,8 +232,11 @@ def checked_log(name: str | CommitLog, config: NodeConfig) -> CommitLog:
     if not isinstance(name, str):
         check_log(type(name).__name__, name)
         return name
+
     backend = find(LogBackend, name)
-    options = structure_options(backend, config.log.options if name == config.log.engine else {})
+    table = config.log.options if name == config.log.engine else {}
+    options = structure_options(backend, table)
+
     try:
         log = backend.factory(config.node.data_dir / "log", options)
     except DEngineError:
@@ -178,20 +245,23 @@ def checked_log(name: str | CommitLog, config: NodeConfig) -> CommitLog:
         finding = f"constructing it: {type(exc).__name__}: {exc}{raised_at(exc)}"
         text = f"the commit log {name!r} breaks the contract: {finding}"
         raise ContractViolationError(text, name=name, findings=[finding]) from exc
+
     check_log(name, log)
     return log
 
 
 def with_installed_names(config: NodeConfig) -> NodeConfig:
-    """Spell the names of plugins as they are installed: a data directory records them."""
-    section, log = config.state_machine, config.log
+    """Spell the names of plugins as they are installed, because a data directory records them."""
+    section = config.state_machine
     backend = installed_spelling(Backend, section.backend)
     storage = section.storage and installed_spelling(Backend, section.storage)
-    engine = installed_spelling(LogBackend, log.engine)
-    if (backend, storage, engine) == (section.backend, section.storage, log.engine):
+    engine = installed_spelling(LogBackend, config.log.engine)
+
+    if backend == section.backend and storage == section.storage and engine == config.log.engine:
         return config
+
     return attrs.evolve(
         config,
         state_machine=attrs.evolve(section, backend=backend, storage=storage),
-        log=attrs.evolve(log, engine=engine),
+        log=attrs.evolve(config.log, engine=engine),
     )

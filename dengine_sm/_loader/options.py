@@ -12,7 +12,9 @@ from dengine_sm.errors import ConfigError, ContractViolationError
 
 
 def structure_options(plug: Backend | LogBackend, table: Any) -> Any:
-    """Return a configuration's table as the options class of a plugin.
+    """Return a configuration's table as an object of the plugin's options class.
+
+    In place of a table, it also takes an object of that class, or of one of its base classes.
 
     Raises:
         ConfigError: the table does not fit the options; the error lists every problem.
@@ -22,9 +24,11 @@ def structure_options(plug: Backend | LogBackend, table: Any) -> Any:
         return table
     if attrs.has(type(table)) and issubclass(plug.options, type(table)):
         return plug.options(**attrs.asdict(table, recurse=False))
+
     where = "state_machine.options" if isinstance(plug, Backend) else "log.options"
     if table and not attrs.fields(plug.options):
         raise ConfigError(f"{where}: {plug.name!r} takes no options, observed {', '.join(table)}")
+
     try:
         return structure(plug.options, table or {}, where=where)
     except NameError as exc:

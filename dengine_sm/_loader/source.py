@@ -18,6 +18,9 @@ from dengine_sm._traits import traits_of
 from dengine_sm.contract import SnapshotMetadata, StateMachine, Survives, destroy_method
 from dengine_sm.files import remove_directory
 
+CreateMachine = Callable[[Path], StateMachine]
+"""Constructs a state machine on a directory."""
+
 _ANSWERS_BYTES = 64 << 20
 """The most memory that the large answers to one chunk's commands may take together.
 
@@ -30,17 +33,17 @@ logger = logging.getLogger("dengine_sm.node")
 
 @attrs.frozen
 class MachineSource:
-    """Constructs and destroys a node's state machines, and has what the loader learnt of them."""
+    """Constructs and destroys a node's state machines, and keeps what the loader has learnt."""
 
     name: str
     """The name of the backend, or of the class that the program has given."""
-    create: Callable[[Path], StateMachine] = attrs.field(converter=adapted)
+    create: CreateMachine = attrs.field(converter=adapted)
     survives: Survives
+    """Which crashes the stored state survives."""
     is_one_instance: bool = False
     """Whether `create` returns the same machine each time."""
     destroys: bool = False
-    """Whether the node calls `destroy_state` to delete a state that is stored outside its
-    directory.
+    """Whether the node calls `destroy_state` to delete data outside a state's directory.
 
     It is False for a machine without that method. It is also False if the program has given an
     instance instead of a class, because the node empties an instance with `reset`.
@@ -85,6 +88,7 @@ class MachineSource:
         belongs to the original.
         """
         identity = identity_of(directory)
+
         if identity and self.destroys and identity.backend == self.name:
             try:
                 if destroy := destroy_method(self.create(directory)):
@@ -96,8 +100,12 @@ class MachineSource:
             logger.warning(
                 "%s: %r cannot destroy the state %s of the backend %r; delete its data on the "
                 "server manually",
-                *(directory, self.name, identity.id, identity.backend or "unknown"),
+                directory,
+                self.name,
+                identity.id,
+                identity.backend or "unknown",
             )
+
         remove_directory(directory)
 
     def discard_tree(self, root: Path) -> None:
@@ -110,16 +118,20 @@ class MachineSource:
 def format_of(machine: StateMachine) -> str:
     """Return the format under which a machine's data is stored; see `format_names.py`."""
     name: str = getattr(machine, "snapshot_format", "")
-    return (
-        as_custom(name) if is_built_in(name) and traits_of(machine).is_versioned_by_node else name
-    )
+
+    if is_built_in(name) and traits_of(machine).is_versioned_by_node:
+        return as_custom(name)
+    return name
 
 
 def formats_of(machine: StateMachine) -> list[str]:
     """Return the stored formats that a machine reads; it writes the first."""
     names = [getattr(machine, "snapshot_format", ""), *getattr(machine, "readable_formats", ())]
+
     if any(map(is_built_in, names)) and traits_of(machine).is_versioned_by_node:
-        return [*dict.fromkeys([*map(as_custom, names), *names])]  # 0.5.0 stored no prefix
+        # Release 0.5.0 stored these formats without the prefix, so both spellings are read.
+        prefixed = [as_custom(name) for name in names]
+        return list(dict.fromkeys(prefixed + names))
     return names
 
 
@@ -139,7 +151,7 @@ async def install_into(machine: StateMachine, metadata: SnapshotMetadata, direct
 
 
 async def snapshot_into(directory: Path, machine: StateMachine) -> SnapshotMetadata:
-    """Write the state of a machine that applies nothing meanwhile into an empty directory."""
+    """Write a machine's state into an empty directory; it must apply no entry meanwhile."""
     last = machine.last_applied()
     checksum = await machine.generate_snapshot_data(directory, last)
     return SnapshotMetadata(last, checksum, format_of(machine))

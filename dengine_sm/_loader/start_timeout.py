@@ -16,7 +16,7 @@ def start_timeout_of(section: LogSection) -> float | None:
     if section.engine == LogSection().engine:
         return None
 
-    with suppress(DEngineError):  # building the node reports it
+    with suppress(DEngineError):  # the error is reported when the node is built
         backend = find(LogBackend, installed_spelling(LogBackend, section.engine))
         if backend.start_timeout_s is not None:
             return backend.start_timeout_s(structure_options(backend, section.options))

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import NamedTuple
 
 from dengine_sm._base.signatures import (
     ONLY_A_STUB,
@@ -22,25 +22,47 @@ from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.log.store import LogStore
 from dengine_sm.storage.engine import SupportsSharedReaders
 
-_STORE_ATTRIBUTES: Mapping[str, tuple[str, Callable[[Any], bool]]] = {
-    "name": ("text that is not empty", lambda one: isinstance(one, str) and one != ""),
-    "max_record_bytes": (
-        "an int of at least 32768",
-        lambda one: isinstance(one, int) and one >= 32 << 10,
+
+class _Requirement(NamedTuple):
+    """What the value of an attribute has to be."""
+
+    expected: str
+    is_met_by: Callable[[object], bool]
+
+
+_STORE_ATTRIBUTES: Mapping[str, _Requirement] = {
+    "name": _Requirement(
+        "text that is not empty",
+        lambda value: isinstance(value, str) and value != "",
     ),
-    "max_bytes": (
+    "max_record_bytes": _Requirement(
+        "an int of at least 32768",
+        lambda value: isinstance(value, int) and value >= 32768,
+    ),
+    "max_bytes": _Requirement(
         "at least 32768, or math.inf",
-        lambda one: isinstance(one, int | float) and one >= 32 << 10,
+        lambda value: isinstance(value, int | float) and value >= 32768,
     ),
 }
 
-_SNAPSHOT_METHODS = "generate_snapshot_data", "apply_snapshot_from_file"
-_NEEDED: Mapping[type, str] = {
-    StateMachine: "apply_chunk last_applied generate_snapshot_data apply_snapshot_from_file",
-    SupportsSharedReaders: "open_shared_reader",
-    CommitLog: "append follow bytes_since",
-    SharedCommitLog: "read_barrier",
-    LogStore: "open append read tail write_blob read_blob read_manifest swap_manifest members",
+_SNAPSHOT_METHODS = ("generate_snapshot_data", "apply_snapshot_from_file")
+
+_NEEDED: Mapping[type, Collection[str]] = {
+    StateMachine: ("apply_chunk", "last_applied", *_SNAPSHOT_METHODS),
+    SupportsSharedReaders: ("open_shared_reader",),
+    CommitLog: ("append", "follow", "bytes_since"),
+    SharedCommitLog: ("read_barrier",),
+    LogStore: (
+        "open",
+        "append",
+        "read",
+        "tail",
+        "write_blob",
+        "read_blob",
+        "read_manifest",
+        "swap_manifest",
+        "members",
+    ),
 }
 """For each protocol, the methods that a class must implement rather than inherit as stubs.
 
@@ -50,6 +72,28 @@ _NEEDED: Mapping[type, str] = {
 logger = logging.getLogger("dengine_sm.node")
 
 
+# State machines
+
+
+def check_structure(machine: object) -> list[str]:
+    """Compare a machine's methods with those of the contract, and return the findings."""
+    broken, _ = check_capabilities(machine)
+    return broken + missing_in(machine, StateMachine)
+
+
+def check_and_warn(name: str, machine: object) -> list[str]:
+    """Return the findings of `check_structure`, and log the mistakes that the node tolerates."""
+    _, ignored = check_capabilities(machine)
+    for finding in ignored:
+        located = _located(finding, machine)
+        logger.warning("the node ignores a method of the state machine %r: %s", name, located)
+
+    findings = check_structure(machine)
+    if not findings:
+        _warn_of_stubs(machine, StateMachine)
+    return findings
+
+
 def check_instance(name: str, machine: object) -> None:
     """Check the methods of a machine that may hold data; none of them is called.
 
@@ -57,6 +101,7 @@ def check_instance(name: str, machine: object) -> None:
         PluginError: `findings` has everything that was found.
     """
     findings = check_and_warn(name, machine)
+
     if findings == [f"{one}: {ONLY_A_STUB}" for one in _SNAPSHOT_METHODS]:
         # Release 0.4.0 runs an instance whose two snapshot methods are stubs. It writes no
         # snapshot, so its log stays whole.
@@ -67,8 +112,9 @@ def check_instance(name: str, machine: object) -> None:
 
 def check_can_install(machine: object) -> None:
     """Raise `PluginError` if `apply_snapshot_from_file` is a stub, which would lose the state."""
-    if (name := "apply_snapshot_from_file") in stubs_in(machine, StateMachine):
-        refuse("state machine", type(machine).__name__, [f"{name}: {ONLY_A_STUB}"], machine)
+    method = "apply_snapshot_from_file"
+    if method in stubs_in(machine, StateMachine):
+        refuse("state machine", type(machine).__name__, [f"{method}: {ONLY_A_STUB}"], machine)
 
 
 def check_shared_reader(name: str, engine: object) -> None:
@@ -80,29 +126,54 @@ def check_shared_reader(name: str, engine: object) -> None:
     refuse("state machine", name, missing_in(engine, SupportsSharedReaders), engine)
 
 
+# Logs
+
+
 def check_log(name: str, log: object, *, is_open: bool = False) -> None:
     """Check the methods of a commit log and of its store, and their attributes once it is open.
 
     Raises:
         PluginError: `findings` has everything that was found.
     """
-    protocols = (CommitLog, SharedCommitLog) if attribute(log, "is_shared") else (CommitLog,)
+    protocols: list[type] = [CommitLog]
+    if attribute(log, "is_shared"):
+        protocols.append(SharedCommitLog)
     findings = missing_in(log, *protocols)
-    names = [
-        name for of in protocols for name, one in vars(of).items() if isinstance(one, property)
-    ]
-    has_store = attribute(type(log), "has_log_store")
-    if has_store and (of_store := _store_findings(attribute(log, "store"), is_open)):
-        findings += [f"store.{finding}" for finding in of_store]
-        names = []  # the log's properties are derived from the store's attributes
-    for one in names if is_open else ["is_shared"]:
-        value = attribute(log, one)
-        if value is None or callable(value):
-            findings.append(f"{one}: {'missing' if value is None else 'expected a property'}")
+
+    of_store = []
+    if attribute(type(log), "has_log_store"):
+        of_store = _store_findings(attribute(log, "store"), is_open)
+    findings += [f"store.{finding}" for finding in of_store]
+
+    if not is_open:
+        findings += _property_findings(log, ["is_shared"])
+    elif not of_store:  # the log derives its properties from the attributes of its store
+        findings += _property_findings(log, _properties_of(protocols))
     refuse("commit log", name, findings, log)
+
     if not is_open:
         _warn_of_stubs(log, *protocols)
         _warn_of_stubs(attribute(log, "store"), LogStore)
+
+
+def _properties_of(protocols: Sequence[type]) -> list[str]:
+    return [
+        name
+        for protocol in protocols
+        for name, member in vars(protocol).items()
+        if isinstance(member, property)
+    ]
+
+
+def _property_findings(log: object, names: Sequence[str]) -> list[str]:
+    findings = []
+    for name in names:
+        value = attribute(log, name)
+        if value is None:
+            findings.append(f"{name}: missing")
+        elif callable(value):
+            findings.append(f"{name}: expected a property")
+    return findings
 
 
 def check_store(store: object, *, is_open: bool = False) -> None:
@@ -116,28 +187,37 @@ def check_store(store: object, *, is_open: bool = False) -> None:
 
 def _store_findings(store: object, is_open: bool) -> list[str]:
     findings = missing_in(store, LogStore)
-    for name, (expected, is_valid) in _STORE_ATTRIBUTES.items():
+
+    for name, requirement in _STORE_ATTRIBUTES.items():
         value = attribute(store, name)
-        if (is_open or name == "name") and not is_valid(value):
-            # Only numbers are quoted, because another value may reveal the store's options.
-            shown = repr(value) if isinstance(value, int | float) else type(value).__name__
-            problem = "missing" if value is None else f"expected {expected}, observed {shown}"
-            findings.append(f"{name}: {problem}")
+        is_due = is_open or name == "name"  # a store may learn its limits from its server
+        if is_due and not requirement.is_met_by(value):
+            findings.append(f"{name}: {_problem_of(value, requirement)}")
     return findings
 
 
-def check_structure(machine: Any) -> list[str]:
-    """Compare a machine's methods with the contract's; return what differs."""
-    return check_capabilities(machine)[0] + missing_in(machine, StateMachine)
+def _problem_of(value: object, requirement: _Requirement) -> str:
+    if value is None:
+        return "missing"
+
+    # Only numbers are quoted, because another value may reveal the store's options.
+    shown = repr(value) if isinstance(value, int | float) else type(value).__name__
+    return f"expected {requirement.expected}, observed {shown}"
 
 
-def check_and_warn(name: str, machine: object) -> list[str]:
-    """Return the findings of `check_structure`, and log what the node will tolerate."""
-    for finding in check_capabilities(machine)[1]:
-        located = _located(finding, machine)
-        logger.warning("the node ignores a method of the state machine %r: %s", name, located)
-    if not (findings := check_structure(machine)):
-        _warn_of_stubs(machine, StateMachine)
+# Any protocol
+
+
+def missing_in(owner: object, *protocols: type) -> list[str]:
+    """Return a finding for each method that is missing, does not fit, or is only a stub."""
+    findings = []
+    for name, expected in methods_of(*protocols).items():
+        findings += mismatches(expected, attribute(owner, name))
+
+    for protocol in protocols:
+        for name in stubs_in(owner, protocol):
+            if name in _NEEDED.get(protocol, ()):
+                findings.append(f"{name}: {ONLY_A_STUB}")
     return findings
 
 
@@ -145,28 +225,10 @@ def _warn_of_stubs(owner: object, *protocols: type) -> None:
     if stubs := stubs_in(owner, *protocols):
         logger.warning(
             "%s%s inherits only the protocol's stub, which does nothing, for: %s",
-            *(class_of(owner).__name__, defined_at(owner, ""), ", ".join(stubs)),
+            class_of(owner).__name__,
+            defined_at(owner, ""),
+            ", ".join(stubs),
         )
-
-
-def missing_in(owner: object, *protocols: type) -> list[str]:
-    """Return a finding for each method that is missing, does not fit, or is only a stub."""
-    return [
-        finding
-        for name, expected in methods_of(*protocols).items()
-        for finding in mismatches(expected, attribute(owner, name))
-    ] + [
-        f"{name}: {ONLY_A_STUB}"
-        for protocol in protocols
-        for name in stubs_in(owner, protocol)
-        if name in _NEEDED.get(protocol, "").split()
-    ]
-
-
-def _located(finding: str, owner: object) -> str:
-    """Add the file and line of the member that a finding begins with, such as `store.read`."""
-    part, _, name = finding.partition(":")[0].rpartition(".")
-    return finding + defined_at(attribute(owner, part) if part else owner, name)
 
 
 def refuse(kind: str, name: str, findings: list[str], owner: object = None) -> None:
@@ -175,8 +237,19 @@ def refuse(kind: str, name: str, findings: list[str], owner: object = None) -> N
     Each finding names a member of `owner`, the checked object, and gets that member's file and
     line.
     """
-    if findings:
-        places = "1 place" if len(findings) == 1 else f"{len(findings)} places"
-        text = f"the {kind} {name!r} breaks the contract in {places}:"
-        lines = [text, *(_located(finding, owner) for finding in findings)]
-        raise ContractViolationError("\n  - ".join(lines), name=name, findings=findings)
+    if not findings:
+        return
+
+    places = "1 place" if len(findings) == 1 else f"{len(findings)} places"
+    lines = [f"the {kind} {name!r} breaks the contract in {places}:"]
+    lines += [_located(finding, owner) for finding in findings]
+    raise ContractViolationError("\n  - ".join(lines), name=name, findings=findings)
+
+
+def _located(finding: str, owner: object) -> str:
+    """Add the file and line of the member that a finding begins with, such as `store.read`."""
+    member = finding.partition(":")[0]
+    part, _, name = member.rpartition(".")
+    if part:
+        owner = attribute(owner, part)
+    return finding + defined_at(owner, name)

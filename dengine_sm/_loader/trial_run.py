@@ -1,4 +1,11 @@
-"""Runs a state machine and its storage engine briefly, in temporary directories."""
+"""Runs a state machine and its storage engine briefly, in temporary directories.
+
+`check_machine` decides which of three runs are needed:
+
+- `_EngineRun` compares a storage engine with a dict.
+- `_ScenarioRun` gives an engine short scenarios, whose failure names the engine's mistake.
+- `_MachineRun` applies entries to a state machine, and installs its snapshot in a second one.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +19,7 @@ from contextvars import copy_context
 from hashlib import shake_128
 from pathlib import Path
 from traceback import walk_stack
-from typing import Any
+from typing import Any, NamedTuple
 
 from dengine_sm._base.frames import current_frames
 from dengine_sm._base.library_errors import catchable
@@ -26,12 +33,13 @@ from dengine_sm._base.source_lines import defined_at, raised_at, running_at
 from dengine_sm._base.threads import awaited
 from dengine_sm._capabilities import length_of
 from dengine_sm._identity import create_identity
-from dengine_sm._loader.source import format_of, install_into
+from dengine_sm._loader.source import CreateMachine, format_of, install_into
 from dengine_sm._loader.structure import check_and_warn, missing_in, refuse
 from dengine_sm._simple.adapter import Adapter
 from dengine_sm._simple.boundary import authors_object
 from dengine_sm._simple.plain import PlainAdapter
 from dengine_sm.contract import (
+    ApplyResult,
     Entry,
     LogId,
     SnapshotMetadata,
@@ -42,7 +50,7 @@ from dengine_sm.contract import (
 from dengine_sm.errors import NotRunningError, SnapshotCorruptionError, StorageError
 from dengine_sm.snapshots import checksum_of
 from dengine_sm.storage._model import MOST_KEYS, MismatchError, ModelledEngine, ModelledView, brief
-from dengine_sm.storage._scenarios import scenarios, short_history
+from dengine_sm.storage._scenarios import Scenario, scenarios, short_history
 from dengine_sm.storage.engine import (
     Engine,
     ExternalEngine,
@@ -51,21 +59,56 @@ from dengine_sm.storage.engine import (
     shared_reader_method,
 )
 
+
+class Observations(NamedTuple):
+    """What a trial run has learnt about a state machine that it accepts."""
+
+    shares_state: bool = False
+    """Whether two machines from the same factory share their state."""
+    empty_len: int | None = None
+    """The `len()` of a new machine, if it is known."""
+
+
+class _Subject(NamedTuple):
+    """The state machine that a run checks."""
+
+    create: CreateMachine
+    survives: Survives
+    sample: StateMachine
+    """A machine from `create`, which is never started."""
+
+    @property
+    def is_durable(self) -> bool:
+        """Whether the state is declared to survive a restart."""
+        return self.survives is not Survives.NOTHING
+
+
+class _Range(NamedTuple):
+    """The arguments of a scan."""
+
+    start: bytes
+    stop: bytes | None
+
+
 _TIMEOUT_S = 20.0
 """The time limit for one call, or for one row of a scan; the whole check may take longer."""
-
-_KEYS = (b"\0", b"\0S", b"\1", b"A", b"B", b"a", b"a\0", b"a\0b", b"aa", b"b", b"\xff", b"\xff\xff")
-_LOOKED_AT = (*_KEYS, b"absent", b"c", b"empty", b"large")
-_RANGES = ((b"", None), (b"a", b"b"), (b"\0", b"a\0"), (b"\xff", None))
-_KEY_BYTES = 1 << 16
-_VALUE_BYTES = 250_000
-_CHECK = "cannot check the state machine {!r}"
 _ROOM_BYTES = 16 << 20
 """The free space that a trial run needs; with less, a full disk could look like a plugin's fault.
 """
 
+_KEYS = (b"\0", b"\0S", b"\1", b"A", b"B", b"a", b"a\0", b"a\0b", b"aa", b"b", b"\xff", b"\xff\xff")
+"""Keys that an engine confuses or misorders if it treats them as text."""
+_KEYS_TO_READ = (*_KEYS, b"absent", b"c", b"empty", b"large")
+_KEYS_WITH_A = _Range(b"a", b"b")
+_RANGES = (_Range(b"", None), _KEYS_WITH_A, _Range(b"\0", b"a\0"), _Range(b"\xff", None))
+_KEY_BYTES = 1 << 16
+"""The length of the longest key, for an engine that declares no limit."""
+_VALUE_BYTES = 250_000
+
 _LAST = LogId(1, 2)
 """The id of the last entry that the trial run applies to a machine."""
+
+_CANNOT_CHECK = "cannot check the state machine {!r}"
 _NO_DATA = (
     "; the entry had no data, like those that a node writes itself: if entry.data is empty, only "
     "advance last_applied() and return a result (APPLY-5)"
@@ -81,11 +124,11 @@ logger = logging.getLogger("dengine_sm.node")
 
 def check_machine(
     name: str,
-    create: Callable[[Path], StateMachine],
+    create: CreateMachine,
     survives: Survives,
     *,
     is_thorough: bool = False,
-) -> tuple[bool, int | None]:
+) -> Observations:
     """Check a state machine in temporary directories, and destroy the states that it made there.
 
     Args:
@@ -96,46 +139,76 @@ def check_machine(
             node starts with an engine that fails them, as earlier releases do, and runs them only
             to explain a refusal.
 
-    Returns:
-        Whether two machines from `create` share their state, and the `len()` of a new machine if it
-        is known.
-
     Raises:
         PluginError: `findings` has everything that was found.
     """
     with scratch_directory("dengine-sm-check-") as root:
-        try:
-            with catchable():
-                machine = create(root / "structure")
-            findings = check_and_warn(name, machine)
-        except Exception as exc:
-            raise_if_shortage(exc, _CHECK.format(name))
-            findings = [f"constructing it: {type(exc).__name__}: {exc}{raised_at(exc)}"]
-            refuse("state machine", name, findings)
-        refuse("state machine", name, findings, machine)
-        if not (root.is_dir() and shutil.disk_usage(root).free > _ROOM_BYTES):
+        sample = _checked_sample(name, create, root / "structure")
+        if not _has_room(root):
             logger.info("%s: only its methods were checked: no temporary directory has room", name)
-            return False, None
-        has_engine = bool(_engine_to_check(machine))
-        # The kit does not run the scenarios on an `ExternalEngine` either.
-        is_thorough &= not isinstance(_engine_to_check(machine), ExternalEngine)
-        causes = _ScenarioRun(create, survives, Path(root, "scenarios"), machine)
-        if has_engine:
-            engine_run = _EngineRun(create, survives, Path(root, "engine"), machine)
-            findings = (is_thorough and causes.check()) or engine_run.check()
-        run = _MachineRun(create, survives, Path(root, "machine"), machine)
-        if not findings:
-            findings = run.check()
-            if findings and has_engine and not (is_thorough or run.hangs):
-                # A failed scenario names the engine's mistake, whereas the machine's finding would
-                # speak of its internal rows.
-                findings = causes.check() or findings
-    for finding in findings:  # what the host lacks is no fault of the plugin
-        raise_if_shortage(RuntimeError(finding), _CHECK.format(name))
-        if str(root) in finding and (advice := missing_feature_in(finding)):
-            raise StorageError(f"{_CHECK.format(name)} in TMPDIR: {finding}{advice}")
+            return Observations()
+
+        subject = _Subject(create, survives, sample)
+        machine_run = _MachineRun(subject, root / "machine")
+        if _engine_to_check(sample):
+            findings = _check_with_engine(subject, root, machine_run, is_thorough)
+        else:
+            findings = machine_run.check()
+
+    _raise_if_the_host_is_at_fault(name, findings, root)
     refuse("state machine", name, findings)
-    return run.shares_state, run.empty_len
+    return Observations(machine_run.shares_state, machine_run.empty_len)
+
+
+def _checked_sample(name: str, create: CreateMachine, directory: Path) -> StateMachine:
+    """Construct a machine, and return it if its methods fit the contract."""
+    try:
+        with catchable():
+            sample = create(directory)
+        findings = check_and_warn(name, sample)
+    except Exception as exc:
+        raise_if_shortage(exc, _CANNOT_CHECK.format(name))
+        finding = f"constructing it: {type(exc).__name__}: {exc}{raised_at(exc)}"
+        refuse("state machine", name, [finding])
+
+    refuse("state machine", name, findings, sample)
+    return sample
+
+
+def _has_room(root: Path) -> bool:
+    return root.is_dir() and shutil.disk_usage(root).free > _ROOM_BYTES
+
+
+def _check_with_engine(
+    subject: _Subject, root: Path, machine_run: _MachineRun, is_thorough: bool
+) -> list[str]:
+    """Check a machine's engine, and then the machine; return the findings of the first failure."""
+    # The kit does not run the scenarios on an `ExternalEngine` either.
+    is_external = isinstance(_engine_to_check(subject.sample), ExternalEngine)
+    needs_scenarios = is_thorough and not is_external
+    scenario_run = _ScenarioRun(subject, root / "scenarios")
+
+    if needs_scenarios and (findings := scenario_run.check()):
+        return findings
+    if findings := _EngineRun(subject, root / "engine").check():
+        return findings
+
+    findings = machine_run.check()
+    if findings and not (needs_scenarios or machine_run.hangs):
+        # A failed scenario names the engine's mistake, whereas the machine's finding would speak of
+        # its internal rows.
+        return scenario_run.check() or findings
+    return findings
+
+
+def _raise_if_the_host_is_at_fault(name: str, findings: list[str], root: Path) -> None:
+    """Raise `StorageError` if a finding only shows what the host lacks, such as free space."""
+    cannot_check = _CANNOT_CHECK.format(name)
+
+    for finding in findings:
+        raise_if_shortage(RuntimeError(finding), cannot_check)
+        if str(root) in finding and (advice := missing_feature_in(finding)):
+            raise StorageError(f"{cannot_check} in TMPDIR: {finding}{advice}")
 
 
 def check_checksum(name: str, machine: StateMachine, checksum: bytes, snapshot: Path) -> None:
@@ -175,82 +248,98 @@ def _sees_entries(machine: StateMachine) -> bool:
     return not (isinstance(machine, Adapter) or _engine_to_check(machine))
 
 
-def _checksum_finding(machine: StateMachine, checksum: Any, snapshot: Path) -> str:
+def _checksum_finding(machine: StateMachine, checksum: bytes, snapshot: Path) -> str:
     """Return the finding if a machine has returned a wrong checksum for a snapshot; else empty."""
-    with suppress(TypeError, ValueError):
-        if not isinstance(checksum, int) and bytes(checksum) == checksum_of(snapshot):
-            return ""
+    if _is_checksum_of(snapshot, checksum):
+        return ""
+
     expected = "dengine_sm.snapshots.checksum_of(new_snapshot_dir)"
     place = defined_at(machine, "generate_snapshot_data")
     return f"SNAP-1: checksum: expected {expected}, observed {brief(checksum)}{place}"
 
 
-def _engine_to_check(machine: Any) -> Any:
+def _is_checksum_of(snapshot: Path, returned: Any) -> bool:
+    if isinstance(returned, int):  # `bytes` would allocate that many zeros
+        return False
+
+    with suppress(TypeError, ValueError):
+        return bytes(returned) == checksum_of(snapshot)
+    return False
+
+
+def _engine_to_check(machine: object) -> Any:
     """Return a machine's storage engine; None if it has none, or the engine needs no check.
 
     An engine's class opts out with `skips_preflight`, as the in-memory engine does.
     """
     engine = attribute(machine, "storage_engine")
     is_engine = hasattr(engine, "max_key_bytes")  # the machine may mean something else by the name
-    return engine if is_engine and not attribute(type(engine), "skips_preflight") else None
+
+    if is_engine and not attribute(type(engine), "skips_preflight"):
+        return engine
+    return None
 
 
 class _Run:
     """Runs a plugin's code in a thread, where it may block, and cleans up after it.
 
     Args:
-        create: constructs a machine on a directory.
-        survives: what the state is declared to survive.
+        subject: the state machine to check.
         root: the parent of the directories of this run.
-        sample: a machine from `create`.
     """
 
-    def __init__(
-        self, create: Callable[[Path], StateMachine], survives: Survives, root: Path, sample: object
-    ) -> None:
+    def __init__(self, subject: _Subject, root: Path) -> None:
         self.findings: list[str] = []
         self.hangs = False
-        self.step = "starting"
-        self._steps = 0
+
+        self._subject = subject
+        self._root = root
+        self._destroys = destroy_method(subject.sample) is not None
+        self._engines: list[ModelledEngine] = []
+        self._cleanup = ExitStack()
+
+        self._step = "starting"
+        """The name of the present step, with which its findings begin."""
+        self._steps_begun = 0
         self._when = ""
         """A phrase that findings append to a step's name, such as " after a later write"."""
         self._advice = ""
         """A phrase that ends the findings of the present step."""
-        self._engines: list[ModelledEngine] = []
-        self._create = create
-        self._survives = survives
-        self._root = root
-        self._sample = sample
-        self._destroys = destroy_method(sample) is not None
-        self._cleanup = ExitStack()
 
     def check(self) -> list[str]:
         """Run the check in a thread, and return the findings; a step that hangs is a finding."""
-        run = copy_context().run  # the thread inherits context variables, as a node's threads do
-        thread = threading.Thread(target=run, args=[self._run_and_clean_up], daemon=True)
+        context = copy_context()  # the thread inherits context variables, as a node's threads do
+        thread = threading.Thread(target=context.run, args=[self._run_and_clean_up], daemon=True)
         thread.start()
+
         while True:
             progress = self._progress()
             thread.join(_TIMEOUT_S)
             if not thread.is_alive():
                 return self.findings
+
             if progress == self._progress():
                 self.hangs = True
-                with current_frames() as tops:
-                    calls = [*walk_stack(tops[thread.ident])] if thread.ident in tops else []
-                place = running_at(reversed(calls)) or self._place()
-                cause = _FORKED if is_forked_child() else ""
-                finding = f"{self.step}: still busy after {_TIMEOUT_S:g} s{place}{cause}"
-                return [*self.findings, finding]
+                hang = self._describe_hang(thread)
+                return [*self.findings, hang]
+
+    def _progress(self) -> int:
+        return self._steps_begun + sum(engine.rows_compared for engine in self._engines)
+
+    def _describe_hang(self, thread: threading.Thread) -> str:
+        with current_frames() as frames:
+            calls = [*walk_stack(frames[thread.ident])] if thread.ident in frames else []
+
+        place = running_at(reversed(calls)) or self._place()
+        cause = _FORKED if is_forked_child() else ""
+        return f"{self._step}: still busy after {_TIMEOUT_S:g} s{place}{cause}"
 
     def _place(self) -> str:
         """Return the file and line of the plugin's method that the present step calls."""
         if self._engines:
-            return defined_at(*self._engines[-1].called)
-        return defined_at(self._sample, self.step)
-
-    def _progress(self) -> int:
-        return self._steps + sum(engine.rows_compared for engine in self._engines)
+            owner, method = self._engines[-1].called
+            return defined_at(owner, method)
+        return defined_at(self._subject.sample, self._step)
 
     def _run(self) -> None:
         raise NotImplementedError
@@ -264,44 +353,140 @@ class _Run:
                 self._report(exc)
 
     def _report(self, error: Exception) -> None:
+        """Add an error to the findings, with the present step and the place in the plugin."""
         problem = f"{type(error).__name__}: {error}"
         if isinstance(error, MismatchError):
-            problem = "expected {1}, observed {2}".format(*error.args)
+            _, expected, observed = error.args
+            problem = f"expected {expected}, observed {observed}"
+
         place = raised_at(error) or self._place()
-        self.findings.append(f"{self.step}: {problem.removesuffix(place)}{place}{self._advice}")
+        self.findings.append(f"{self._step}: {problem.removesuffix(place)}{place}{self._advice}")
 
     def _begin(self, step: str) -> None:
-        self.step = step + self._when
-        self._steps += 1
+        self._step = step + self._when
+        self._steps_begun += 1
         self._advice = ""
 
     def _new_machine(self, name: str) -> StateMachine:
+        """Construct a machine on the directory `name`, which is created at its first use."""
         directory = self._root / name
         if not directory.exists():
             directory.mkdir(parents=True)
             if self._destroys:
                 create_identity(directory)
                 self._cleanup.callback(self._destroy, directory)
-        return self._create(directory)
+
+        return self._subject.create(directory)
 
     def _destroy(self, directory: Path) -> None:
         for step in ("destroy_state()", "destroy_state() a second time"):
             self._begin(step)
-            if destroy := destroy_method(self._create(directory)):
+            if destroy := destroy_method(self._subject.create(directory)):
                 destroy()
 
 
 class _EngineRun(_Run):
     """Compares a storage engine with a dict, and reports the first failure of each kind of read."""
 
+    def __init__(self, subject: _Subject, root: Path) -> None:
+        super().__init__(subject, root)
+        self._failed_reads: set[str] = set()
+
     def _run(self) -> None:
-        self._wrong: set[str] = set()
         try:
             if engine := self._open_empty("first"):
                 self._exercise(engine)
                 self._open_empty("second")
         finally:
             self._leave("first")
+
+    def _exercise(self, engine: ModelledEngine) -> None:
+        self._check_first_write(engine)
+        self._check_view_during_write(engine)
+        if shared_reader_method(engine.engine):
+            self._check_shared_reader(engine)
+        self._check_close(engine)
+
+    def _check_first_write(self, engine: ModelledEngine) -> None:
+        rows = _first_rows(engine.engine.max_key_bytes or _KEY_BYTES)
+        self._when = " (declare a limit for keys as max_key_bytes)"
+        engine.write(rows)
+        self._compare(engine, "")
+
+        # The inherited `get_many` only calls `get`, which would be slow for so many keys.
+        if getattr(engine.engine.get_many, "__func__", None) is not Engine.get_many:
+            keys = [*_KEYS_TO_READ, *rows]
+            self._read(engine.get_many, keys[:MOST_KEYS])
+
+    def _check_view_during_write(self, engine: ModelledEngine) -> None:
+        view = engine.view()
+        self._when = " while a view is open"
+        engine.write({b"a": b"changed", b"b": None, b"c": b"new"})
+
+        self._when = " after a later write"
+        self._compare_view(view)
+        self._compare(engine, " after a second write")
+
+    def _check_shared_reader(self, writer: ModelledEngine) -> None:
+        """Check the engine's `open_shared_reader`, through which other processes read its data.
+
+        A view that is opened before a write must not show that write, and a later view must.
+        """
+        engine = _engine_to_check(self._new_machine("first"))
+        self._when = ""
+        self._begin("shared readers")
+        writer.called = (engine, "open_shared_reader")
+        _require_methods(engine, SupportsSharedReaders)
+
+        reader = writer.method(engine, "open_shared_reader")()
+        _require_methods(reader, SharedReader)
+
+        with closing(reader):
+            self._when = " of a shared reader"
+            earlier_view = writer.view(reader)
+            writer.write({b"a": b"shared"})
+            self._compare_view(earlier_view, [_KEYS_WITH_A])
+            self._compare_view(writer.view(reader), [_KEYS_WITH_A])
+        self._when = " after a shared reader has closed"
+
+    def _check_close(self, engine: ModelledEngine) -> None:
+        engine.flush()
+        engine.write({b"c": b"written before close()"})
+        engine.close()
+
+        if self._subject.is_durable:
+            self._when = " after close() and open()"
+            engine.reopen()
+            self._compare(engine, self._when)
+            engine.close()
+
+    def _compare(self, engine: ModelledEngine, when: str) -> None:
+        self._when = when
+        self._read(engine.get, _KEYS_TO_READ)
+        self._read(engine.get_many, _KEYS_TO_READ)
+        self._compare_view(engine.view())
+
+    def _compare_view(self, view: ModelledView, ranges: Iterable[_Range] = _RANGES) -> None:
+        self._read(view.get, _KEYS_TO_READ)
+        for one in ranges:
+            self._read(view.scan, one.start, one.stop)
+        view.close()
+
+    def _read(self, compare: Callable[..., None], *arguments: object) -> None:
+        """Call `compare`, which checks one of the engine's read methods, such as `get` or `scan`.
+
+        A failure becomes a finding, and the run goes on. That method is then not checked again, so
+        that one mistake is reported once.
+        """
+        if compare.__qualname__ in self._failed_reads:
+            return
+
+        try:
+            with catchable():
+                compare(*arguments)
+        except Exception as exc:
+            self._failed_reads.add(compare.__qualname__)
+            self._report(exc)
 
     def _open(self, name: str) -> ModelledEngine:
         engine = ModelledEngine(
@@ -315,19 +500,18 @@ class _EngineRun(_Run):
         """Open an engine in a new directory; return None if it has rows, which may be real data."""
         self._when = " in a new directory"
         engine = self._open(name)
+
         view = engine.view()
-        row = next(iter(engine.method(view.view, "scan", "b'', None")(b"", None)), None)
+        scan = engine.method(view.view, "scan", "b'', None")
+        row = next(iter(scan(b"", None)), None)
         if row is not None:
             self.findings.append(
-                f"{self.step}: expected no rows, observed the key {brief(row[0])}; each directory "
+                f"{self._step}: expected no rows, observed the key {brief(row[0])}; each directory "
                 f"needs storage of its own, see dengine_sm.kv.state_id{self._place()}"
             )
         view.close()
-        return engine if row is None else None
 
-    def _close_all(self) -> None:
-        for engine in self._engines:
-            engine.abandon()  # `_exercise` reports what `close` raises
+        return engine if row is None else None
 
     def _leave(self, name: str) -> None:
         """Close all engines of this run, and delete the rows that it wrote in the directory `name`.
@@ -337,91 +521,41 @@ class _EngineRun(_Run):
         """
         self._when = ""
         self._close_all()
+
         # Both are restored below, because a failure is reported after this method, and has to name
         # its own step.
-        step, engines = self.step, [*self._engines]
+        step = self._step
+        engines = [*self._engines]
+
         if engines and engines[0].written and not self._destroys:
             with suppress(Exception), catchable():
                 self._open(name).write(dict.fromkeys(engines[0].written))
             self._close_all()
-        self.step, self._engines = step, engines
 
-    def _exercise(self, engine: ModelledEngine) -> None:
-        rows = {key: b"value of " + key for key in _KEYS}
-        rows |= {b"empty": b"", b"large": b"v" * _VALUE_BYTES}
-        # The key is incompressible, because some limits apply after compression.
-        longest = b"k" + shake_128().digest((engine.engine.max_key_bytes or _KEY_BYTES) - 1)
-        rows[longest] = b"value of the longest key"
-        rows |= {b"n%d" % number: b"%d" % number for number in range(1100)}
-        changes = {b"a": b"changed", b"b": None, b"c": b"new"}
-        self._when = " (declare a limit for keys as max_key_bytes)"
-        engine.write(rows)
-        self._compare(engine, "")
-        # The inherited `get_many` only calls `get`, which would be slow for so many keys.
-        if getattr(engine.engine.get_many, "__func__", None) is not Engine.get_many:
-            self._read(engine.get_many, [*_LOOKED_AT, *rows][:MOST_KEYS])
-        view, self._when = engine.view(), " while a view is open"
-        engine.write(changes)
-        self._when = " after a later write"
-        self._compare_view(view)
-        self._compare(engine, " after a second write")
-        if shared_reader_method(engine.engine):
-            self._share(engine)
-        engine.flush()
-        engine.write({b"c": b"written before close()"})
-        engine.close()
-        if self._survives is not Survives.NOTHING:
-            self._when = " after close() and open()"
-            engine.reopen()
-            self._compare(engine, self._when)
-            engine.close()
+        self._step = step
+        self._engines = engines
 
-    def _share(self, writer: ModelledEngine) -> None:
-        """Check the engine's `open_shared_reader`, through which other processes read its data.
+    def _close_all(self) -> None:
+        for engine in self._engines:
+            engine.abandon()  # `_check_close` reports what `close` raises
 
-        A view that is opened before a write must not show that write, and a later view must.
-        """
-        engine, self._when = _engine_to_check(self._new_machine("first")), ""
-        self._begin("shared readers")
-        writer.called = engine, "open_shared_reader"
-        if findings := missing_in(engine, SupportsSharedReaders):
-            raise TypeError("; ".join(findings))
-        reader = writer.method(engine, "open_shared_reader")()
-        if findings := missing_in(reader, SharedReader):
-            raise TypeError("; ".join(findings))
-        with closing(reader):
-            self._when = " of a shared reader"
-            view = writer.view(reader)
-            writer.write({b"a": b"shared"})
-            self._compare_view(view, _RANGES[1:2])
-            self._compare_view(writer.view(reader), _RANGES[1:2])
-        self._when = " after a shared reader has closed"
 
-    def _compare(self, engine: ModelledEngine, when: str) -> None:
-        self._when = when
-        self._read(engine.get, _LOOKED_AT)
-        self._read(engine.get_many, _LOOKED_AT)
-        self._compare_view(engine.view())
+def _first_rows(key_bytes: int) -> dict[bytes, bytes]:
+    """Return rows with awkward keys and values, and enough others to fill a page of a scan."""
+    rows = {key: b"value of " + key for key in _KEYS}
+    rows[b"empty"] = b""
+    rows[b"large"] = b"v" * _VALUE_BYTES
 
-    def _compare_view(self, view: ModelledView, ranges: Iterable[Any] = _RANGES) -> None:
-        self._read(view.get, _LOOKED_AT)
-        for start, stop in ranges:
-            self._read(view.scan, start, stop)
-        view.close()
+    # The key is incompressible, because some limits apply after compression.
+    longest = b"k" + shake_128().digest(key_bytes - 1)
+    rows[longest] = b"value of the longest key"
 
-    def _read(self, compare: Callable[..., None], *arguments: Any) -> None:
-        """Call `compare`, which checks one of the engine's read methods, such as `get` or `scan`.
+    return rows | {b"n%d" % number: b"%d" % number for number in range(1100)}
 
-        A failure becomes a finding, and the run goes on. That method is then not checked again, so
-        that one mistake is reported once.
-        """
-        if compare.__qualname__ not in self._wrong:
-            try:
-                with catchable():
-                    compare(*arguments)
-            except Exception as exc:
-                self._wrong.add(compare.__qualname__)
-                self._report(exc)
+
+def _require_methods(owner: object, protocol: type) -> None:
+    if findings := missing_in(owner, protocol):
+        raise TypeError("; ".join(findings))
 
 
 class _ScenarioRun(_EngineRun):
@@ -430,33 +564,162 @@ class _ScenarioRun(_EngineRun):
     The finding lists the calls that led to the failure.
     """
 
+    def __init__(self, subject: _Subject, root: Path) -> None:
+        super().__init__(subject, root)
+        self._calls: list[str] = []
+
     def _run(self) -> None:
-        for number, (clause, scenario) in enumerate(
-            scenarios(self._survives is not Survives.NOTHING)
-        ):
-            self._calls: list[str] = []
-            self._engines = []
+        for number, (clause, scenario) in enumerate(scenarios(self._subject.is_durable)):
+            name = str(number)
             try:
                 with catchable():
-                    if engine := self._open_empty(str(number)):
-                        self._when, self._calls = "", self._calls[:1]
-                        scenario(engine)
-                        engine.close()
+                    self._play(scenario, name)
             except Exception as exc:
                 self._report(exc)
-                self.findings[-1] += "\n      ".join(
-                    [f"\n    history, which breaks {clause}:", *short_history(self._calls)]
-                )
-            self._leave(str(number))
+                self.findings[-1] += self._history(clause)
+
+            self._leave(name)
             if self.findings:
                 return
+
+    def _play(self, scenario: Scenario, name: str) -> None:
+        self._calls = []
+        self._engines = []
+
+        if engine := self._open_empty(name):
+            self._when = ""
+            del self._calls[1:]  # the history shows `open`, but not the check for rows
+            scenario(engine)
+            engine.close()
+
+    def _history(self, clause: str) -> str:
+        lines = [f"\n    history, which breaks {clause}:", *short_history(self._calls)]
+        return "\n      ".join(lines)
 
     def _begin(self, step: str) -> None:
         super()._begin(step)
         self._calls.append(step)
 
 
-def _indices(results: Any) -> list[int]:
+class _MachineRun(_Run):
+    """Checks a state machine's basic methods against the contract, in temporary directories.
+
+    It applies two empty entries, takes a snapshot, and installs that in a second machine.
+    """
+
+    def __init__(self, subject: _Subject, root: Path) -> None:
+        super().__init__(subject, root)
+        self.shares_state = False
+        self.empty_len: int | None = None
+
+        self._running: list[StateMachine] = []
+        self._snapshot = root / "snapshot"
+
+    def _run(self) -> None:
+        # `asyncio.run` would not do: a worker may become the primary worker while its process
+        # exits.
+        run_in_new_loop(self._run_and_stop())
+
+    async def _run_and_stop(self) -> None:
+        try:
+            await self._exercise()
+        finally:
+            for machine in self._running:
+                with suppress(Exception), catchable():  # there is a finding already
+                    await awaited(machine.stop())
+
+    async def _exercise(self) -> None:
+        machine = self._new_machine("first")
+        self._check_stopped(machine)
+
+        await self._start(machine)
+        applied = machine.last_applied()
+        self._expect("APPLY-2", "last_applied() of a new machine", LogId.ZERO, applied)
+        if applied != LogId.ZERO:
+            return  # the machine ignores its directory, so its state may be real data
+
+        self.empty_len = length_of(machine)
+        format = await self._check_apply(machine)
+
+        checksum = await self._write_snapshot(machine)
+        if finding := _checksum_finding(machine, checksum, self._snapshot):
+            self.findings.append(finding)
+            return  # an install may fail for the same reason
+
+        await self._check_install(machine, SnapshotMetadata(_LAST, checksum, format))
+        await self._check_restart()
+
+    def _check_stopped(self, machine: StateMachine) -> None:
+        with suppress(NotRunningError):
+            machine.last_applied()
+            place = defined_at(machine, "last_applied")
+            self.findings.append(f"START-3: last_applied() answers before start(){place}")
+
+    async def _check_apply(self, machine: StateMachine) -> str:
+        """Apply two entries without data, and return the format that they were written for."""
+        self._begin("apply_chunk")
+        self._advice = no_data_advice(machine, [b""])
+        format = format_of(machine)
+
+        indices = []
+        for index in (1, _LAST.index):
+            entry = Entry(index, _LAST.term, time_ms=1000, elapsed_ms=1000, data=b"", format=format)
+            indices += _indices(await machine.apply_chunk([entry]))
+
+        self._expect("APPLY-1", "indices of results", [1, 2], indices)
+        self._expect_last(machine, "apply_chunk", "APPLY-2")
+        return format
+
+    async def _write_snapshot(self, machine: StateMachine) -> bytes:
+        """Have a machine write a snapshot, and return the checksum that it gives."""
+        self._begin("generate_snapshot_data")
+        self._snapshot.mkdir()
+
+        checksum = await machine.generate_snapshot_data(self._snapshot, machine.last_applied())
+        if checksum is None or isinstance(checksum, str):
+            raise MismatchError("", "checksum_of(new_snapshot_dir) as its result", brief(checksum))
+        return checksum
+
+    async def _check_install(self, first: StateMachine, metadata: SnapshotMetadata) -> None:
+        self._begin("apply_snapshot_from_file")
+        second = self._new_machine("second")
+        await self._start(second)
+        self.shares_state = _share_state(first, second)
+
+        await install_into(second, metadata, self._snapshot)
+        self._expect_last(second, "a snapshot", "SNAP-2")
+
+    async def _check_restart(self) -> None:
+        self._begin("stop")
+        while self._running:
+            await self._stop_newest()
+
+        self._begin("starting again")
+        if self._subject.is_durable:
+            machine = self._new_machine("first")
+            await self._start(machine)
+            self._expect_last(machine, "stop and start", "CRASH-2")
+            await self._stop_newest()
+
+    async def _start(self, machine: StateMachine) -> None:
+        self._running.append(machine)
+        await awaited(machine.start())
+
+    async def _stop_newest(self) -> None:
+        machine = self._running.pop()
+        await awaited(machine.stop())
+
+    def _expect(self, clause: str, what: str, expected: object, observed: object) -> None:
+        if expected != observed:
+            text = f"{clause}: {what}: expected {expected}, observed {observed}"
+            self.findings.append(text + self._place() + self._advice)
+
+    def _expect_last(self, machine: StateMachine, after: str, clause: str) -> None:
+        self._expect(clause, f"last_applied() after {after}", _LAST, machine.last_applied())
+
+
+def _indices(results: Iterable[ApplyResult]) -> list[int]:
+    """Return the indices of what `apply_chunk` has returned, which may have any type."""
     try:
         return [int(result.index) for result in results]
     except (TypeError, AttributeError):
@@ -470,98 +733,31 @@ def _share_state(used: StateMachine, new: StateMachine) -> bool:
     `used` has applied entries, and `new` has not. They share state if their `last_applied()` does
     not show that, or if both have the very same empty dict, list or set as an attribute.
     """
-    pair = authors_object(used), authors_object(new)
-    # A `PlainAdapter` checks the containers of its class itself.
-    owners = [] if isinstance(new, PlainAdapter) else type(pair[1]).__mro__
-    names = {name for owner in (pair[1], *owners) for name in getattr(owner, "__dict__", ())}
-    for name in names - {"readable_formats", "same_commands_as"}:
-        one, other = (inspect.getattr_static(machine, name, None) for machine in pair)
-        if one is other and isinstance(one, dict | list | set) and not one and name[:2] != "__":
-            return True
+    if _share_a_container(used, new):
+        return True
+
     with suppress(Exception):
-        return (used.last_applied(), new.last_applied()) != (_LAST, LogId.ZERO)
+        observed = [used.last_applied(), new.last_applied()]
+        return observed != [_LAST, LogId.ZERO]
     return True
 
 
-class _MachineRun(_Run):
-    """Checks a state machine's basic methods against the contract, in temporary directories.
+def _share_a_container(used: StateMachine, new: StateMachine) -> bool:
+    used_object = authors_object(used)
+    new_object = authors_object(new)
 
-    It applies two empty entries, takes a snapshot, and installs that in a second machine.
-    """
+    owners = [new_object]
+    if not isinstance(new, PlainAdapter):  # that adapter checks the containers of its class itself
+        owners += type(new_object).__mro__
+    names = {name for owner in owners for name in getattr(owner, "__dict__", ())}
 
-    shares_state = False
-    empty_len: int | None = None
+    for name in names - {"readable_formats", "same_commands_as"}:
+        value = inspect.getattr_static(used_object, name, None)
+        is_shared = value is inspect.getattr_static(new_object, name, None)
+        if is_shared and _is_empty_container(value) and not name.startswith("__"):
+            return True
+    return False
 
-    def _run(self) -> None:
-        # `asyncio.run` would not do: a worker may become the primary worker while its process
-        # exits.
-        run_in_new_loop(self._run_and_stop())
 
-    async def _run_and_stop(self) -> None:
-        self._running: list[StateMachine] = []
-        try:
-            await self._exercise()
-        finally:
-            for machine in self._running:
-                with suppress(Exception), catchable():  # there is a finding already
-                    await awaited(machine.stop())
-
-    async def _start(self, machine: StateMachine) -> StateMachine:
-        self._running.append(machine)
-        await awaited(machine.start())
-        return machine
-
-    async def _stop(self) -> None:
-        await awaited(self._running.pop().stop())
-
-    def _expect(self, clause: str, what: str, expected: object, observed: object) -> None:
-        if expected != observed:
-            text = f"{clause}: {what}: expected {expected}, observed {observed}"
-            self.findings.append(text + self._place() + self._advice)
-
-    async def _exercise(self) -> None:
-        machine = self._new_machine("first")
-        try:
-            machine.last_applied()
-            place = defined_at(machine, "last_applied")
-            self.findings.append(f"START-3: last_applied() answers before start(){place}")
-        except NotRunningError:
-            pass
-        applied = (await self._start(machine)).last_applied()
-        self._expect("APPLY-2", "last_applied() of a new machine", LogId.ZERO, applied)
-        if applied != LogId.ZERO:
-            return  # the machine ignores its directory, so its state may be real data
-        self.empty_len = length_of(machine)
-        self._begin("apply_chunk")
-        self._advice = no_data_advice(machine, [b""])
-        format, indices = format_of(machine), []
-        for index in (1, _LAST.index):
-            entry = Entry(index, _LAST.term, 1000, 1000, b"", format=format)
-            indices += _indices(await machine.apply_chunk([entry]))
-        self._expect("APPLY-1", "indices of results", [1, 2], indices)
-        self._check_last(machine, "apply_chunk", "APPLY-2")
-        self._begin("generate_snapshot_data")
-        snapshot = self._root / "snapshot"
-        snapshot.mkdir()
-        checksum: Any = await machine.generate_snapshot_data(snapshot, machine.last_applied())
-        if checksum is None or isinstance(checksum, str):
-            raise MismatchError("", "checksum_of(new_snapshot_dir) as its result", brief(checksum))
-        if finding := _checksum_finding(machine, checksum, snapshot):
-            self.findings.append(finding)
-            return  # an install may fail for the same reason
-        self._begin("apply_snapshot_from_file")
-        other = await self._start(self._new_machine("second"))
-        self.shares_state = _share_state(machine, other)
-        await install_into(other, SnapshotMetadata(_LAST, checksum, format), snapshot)
-        self._check_last(other, "a snapshot", "SNAP-2")
-        self._begin("stop")
-        await self._stop()
-        await self._stop()
-        self._begin("starting again")
-        if self._survives is not Survives.NOTHING:
-            machine = await self._start(self._new_machine("first"))
-            self._check_last(machine, "stop and start", "CRASH-2")
-            await self._stop()
-
-    def _check_last(self, machine: StateMachine, after: str, clause: str) -> None:
-        self._expect(clause, f"last_applied() after {after}", _LAST, machine.last_applied())
+def _is_empty_container(value: object) -> bool:
+    return isinstance(value, dict | list | set) and not value
