@@ -1,83 +1,96 @@
 """The state machine contract, version 2. Read this first.
 
 A replicated state machine applies committed log entries in order, answers reads, and writes and
-installs snapshots. A class is one by having the twenty methods of `StateMachine`; it need not
-inherit. `BaseStateMachine` supplies the twelve that most machines would write alike.
+installs snapshots. Any class with the twenty methods of the protocol `StateMachine` is such a
+machine, and needs no base class. `BaseStateMachine` supplies the twelve methods that most machines
+would write alike.
 
-**Source of truth.** The node's commit log and its snapshots are durable and checksummed. What a
-machine stores is derived from them: a missing, damaged or outdated state is rebuilt by the node. So
-a machine may lose its state, but it must never present a wrong one.
+**Source of truth.** The node's commit log and its snapshots are durable and checksummed. A
+machine's stored state is derived from them, and the node rebuilds a state that is missing, damaged
+or outdated. So a machine may lose its state, but it must never present a wrong one.
 
 **What the node does**, and a machine relies on:
 
-- NODE-1: it locks its data directory. The machine's directory is private to it, and is empty or as
-  the machine left it; with `SupportsDestroy`, it also holds the state's identity.
-- NODE-2: it calls `apply_chunk` from one task, never twice at a time. The first entry follows
-  `last_applied()`, and a chunk has no gap and no repetition.
-- NODE-3: it replaces a state as a whole, by filling a new machine in an empty directory.
-- NODE-4: it verifies a snapshot before a machine sees it.
-- NODE-5: it rebuilds a state that does not open, is damaged, too old, or may not have survived.
-- NODE-6: it refuses to start when something would be lost, and names the way out.
-- NODE-7: it refuses an empty data directory where data is expected.
-- NODE-8: it stops when a machine raises an undocumented error. No entry is skipped.
-- NODE-9: it keeps the log back to the second-newest snapshot, at least. It uses a custom machine's
-  snapshot only after installing it in a scratch directory, or says that it could not.
-- NODE-10: settings that change results or state are in the log, equal for all replicas.
-- NODE-11: a change of a custom machine's `snapshot_format` is an entry in the log, with a snapshot.
-  Nodes with an older version stop there, and `Entry.format` names the version of each entry. Before
-  that entry, a new node that lacks their state loads their snapshot; if that fails, they serve on.
+- NODE-1: The node locks its data directory. A machine has a directory of its own, which is empty or
+  as the machine left it. With `SupportsDestroy`, that directory also holds the state's identity.
+- NODE-2: The node calls `apply_chunk` from one task, and never twice at a time. The first entry of
+  a chunk follows `last_applied()`, and a chunk has no gap and no repetition.
+- NODE-3: The node replaces a state as a whole, by filling a new machine in an empty directory.
+- NODE-4: The node verifies a snapshot before a machine sees it.
+- NODE-5: The node rebuilds a state that does not open, is damaged, is too old, or may not have
+  survived a crash.
+- NODE-6: The node refuses to start if data would be lost, and its error names the remedy.
+- NODE-7: The node refuses an empty data directory where it expects data.
+- NODE-8: The node stops when a machine raises an undocumented error. It never skips an entry.
+- NODE-9: The node keeps the log at least back to the second-newest snapshot. It installs a custom
+  machine's snapshot in a scratch directory before it uses that snapshot, or reports that it could
+  not do so.
+- NODE-10: Settings that change results or the state are in the log, so all replicas have the same.
+- NODE-11: A change of a custom machine's `snapshot_format` is an entry in the log, with a snapshot.
+  Nodes with an older version stop at that entry, and `Entry.format` names the version of each
+  entry. A new node first loads a snapshot of the old nodes. If that fails, the old nodes keep
+  serving.
 
 **What a machine promises**
 
 Starting and stopping:
-    START-1: constructing a machine touches no file; `start` opens it.
-    START-2: `start` and `stop` may be repeated and alternate without limit, and leak nothing. No
-        call changes the state of another directory.
-    START-3: while stopped, calls that read or change state raise `NotRunningError`.
+    START-1: constructing a machine touches no file; only `start` opens its state.
+    START-2: `start` and `stop` may be repeated and may alternate without limit, and they leak no
+        resource. No call changes the state in another directory.
+    START-3: while a machine is stopped, calls that read or change its state raise
+        `NotRunningError`.
 
 Applying:
-    APPLY-1: one result per entry, in order, with the entry's index.
-    APPLY-2: state and `last_applied()` change together, for observers in every thread.
-    APPLY-3: if `apply_chunk` raises, nothing has changed, or the machine refuses everything until
-        it is started again.
-    APPLY-4: where the log is cut into chunks changes neither results nor state; an entry sees the
-        effects of earlier entries of its chunk. Only `SupportsAnswerLimit` may omit a value.
+    APPLY-1: `apply_chunk` returns one result per entry, in order, and each has its entry's index.
+    APPLY-2: the state and `last_applied()` change together, for observers in every thread.
+    APPLY-3: if `apply_chunk` raises, either nothing has changed, or the machine refuses every call
+        until it is started again.
+    APPLY-4: the results and the state do not depend on where the log is cut into chunks. An entry
+        sees the effects of the earlier entries of its chunk. Only a machine with
+        `SupportsAnswerLimit` may omit the value of a result.
     APPLY-5: a malformed or unknown command is `REJECTED`, and the next entry is applied. An entry
         without data only advances `last_applied()` and the time. No command makes a later call
-        raise, and a rejected one leaves nothing that a restart or a snapshot would lose.
+        raise, and a rejected command leaves nothing that a restart or a snapshot would lose.
 
 After a crash, for machines that survive it (`Survives`):
-    CRASH-1: killed at any instant and started again, the state is exactly that of its own
-        `last_applied()`, which is the end of a chunk.
-    CRASH-2: that id is at least what `last_applied()` was before the latest `flush` or `stop` that
-        returned.
-    CRASH-3: a machine that declares `POWER_LOSS` keeps both even if everything unsynced is lost.
-    CRASH-4: a full or failing disk raises `StorageError`; with room again, a restart is right.
+    CRASH-1: if a machine is killed at any instant and started again, it has exactly the state that
+        belongs to its `last_applied()`, and that id is the end of a chunk.
+    CRASH-2: after a restart, `last_applied()` is at least what it was before the latest `flush` or
+        `stop` that returned.
+    CRASH-3: a machine that declares `POWER_LOSS` keeps CRASH-1 and CRASH-2 even if all data that
+        was not synced is lost.
+    CRASH-4: a machine raises `StorageError` if its disk is full or fails. Once the disk has room
+        again, a restart gives a correct state.
 
 Snapshots:
-    SNAP-1: a snapshot holds exactly the state at its label, whatever is applied meanwhile.
-    SNAP-2: installed into an empty machine and followed by the rest of the log, it gives the same
-        state and results as the whole log. One of `readable_formats` keeps what that version had.
-    SNAP-3: equal states give identical bytes in the portable key-value format, and if a machine
-        declares `has_reproducible_snapshots = True`. The nodes of a cluster compare these.
-    SNAP-4: writing and installing take bounded memory, unless the state is in memory anyway.
+    SNAP-1: a snapshot holds exactly the state at its `last_included`, whichever entries are applied
+        while it is written.
+    SNAP-2: an empty machine that installs a snapshot and applies the rest of the log has the same
+        state and results as one that applies the whole log. A snapshot in one of the
+        `readable_formats` keeps the data that its version had.
+    SNAP-3: equal states give snapshots with identical bytes, if a machine has the portable
+        key-value format or declares `has_reproducible_snapshots = True`. The nodes of a cluster
+        compare such snapshots.
+    SNAP-4: writing and installing a snapshot take bounded memory, unless the state is in memory
+        anyway.
     SNAP-5: a snapshot that fails or is cancelled changes no state and leaves no snapshot behind.
 
 Reading:
-    READ-1: any thread may read at any time, and sees whole chunks.
-    READ-2: a read of several keys or a range is one point in time; a range returns its id.
-    READ-3: an empty value is a value. Keys and values are any bytes within the limits; more is
-        `REJECTED`, never cut.
-    READ-4: a storage failure raises; it is never reported as "absent".
+    READ-1: any thread may read at any time, and sees only the effects of whole chunks.
+    READ-2: a read of several keys or of a range shows one point in time. The result for a range has
+        the log id of that point.
+    READ-3: an empty value differs from an absent key. Keys and values may be any bytes within the
+        machine's limits; a larger one is `REJECTED`, and never truncated.
+    READ-4: a read raises if the storage fails, and never reports such a failure as an absent key.
     READ-5: a query (`SupportsQueries`) sees one point in time and changes nothing. Equal states
         give equal answers. A bad query raises `QueryError`, and is never reported as damage.
 
 Determinism:
-    DET-1: equal logs give equal states and results, on every host, Python and hash seed, whatever
-        reads, snapshots, restarts and restores have come between the entries.
-    DET-2: applying looks at the entry and the state only: no clock, randomness, environment, files
-        or network.
-    DET-3: expiry follows the time of the log; every command and read agrees on what has expired.
+    DET-1: equal logs give equal states and results, on every host and with every Python and hash
+        seed, whichever reads, snapshots, restarts and restores have come between the entries.
+    DET-2: applying an entry depends only on that entry and the state. It uses no clock, randomness,
+        environment, files or network.
+    DET-3: expiry follows the time of the log, and all commands and reads agree on what has expired.
 """
 
 from __future__ import annotations
@@ -104,24 +117,28 @@ _SyncOrAsync = Awaitable[None] | None
 """The result of a method that may be a `def` or an `async def`."""
 
 CONTRACT_VERSION = 2
-"""Rises when nodes need something new of every plugin; the changelog lists stricter checks."""
-OLDEST_CONTRACT_VERSION = 2
-"""The oldest version that nodes load, and that of every plugin which declares none.
+"""The version of this contract, which rises when nodes need something new of every plugin.
 
-It does not rise with `CONTRACT_VERSION`: such a plugin was not written for later clauses.
+A stricter check alone does not raise it; the changelog lists such checks.
+"""
+
+OLDEST_CONTRACT_VERSION = 2
+"""The oldest version that nodes load. A plugin that declares no version has this one.
+
+It does not rise with `CONTRACT_VERSION`, because such a plugin was not written for later clauses.
 """
 
 
 @attrs.frozen(order=True)
 class LogId:
-    """Identity of a log entry, ordered by term, then index. Source: Raft paper §5.3."""
+    """The identity of a log entry, ordered by term and then by index. Source: Raft paper §5.3."""
 
     ZERO: ClassVar[LogId]
-    """Nothing applied."""
+    """The id of a state to which no entry has been applied."""
 
     term: int
     index: int
-    """Position in the log, from 1."""
+    """The position in the log; the first entry has the index 1."""
 
     def __str__(self) -> str:
         return f"{self.term}:{self.index}"
@@ -138,31 +155,40 @@ class Entry:
     index: int
     term: int
     time_ms: int
-    """Wall-clock time in milliseconds since 1970, for people and calendars; never goes back."""
+    """The wall-clock time in milliseconds since 1970, for people and calendars.
+
+    It never goes back.
+    """
     elapsed_ms: int
-    """Milliseconds that nodes of this log have been running, for everything that expires."""
+    """How many milliseconds the nodes of this log have been running; use it for all expiry."""
     data: bytes
-    """The command; empty for an entry that only advances index and time."""
+    """The command. It is empty in an entry that only advances the index and the time."""
     format: str = attrs.field(default="", kw_only=True, eq=False, repr=False)
-    """The `snapshot_format` of the custom machine that it was written for; empty if unknown."""
+    """The custom machine's `snapshot_format` that the entry was written for; empty if unknown."""
 
     @property
     def timestamp_ms(self) -> int:
-        """The old name of `time_ms`. It does not warn: applying must not depend on a filter."""
+        """The old name of `time_ms`.
+
+        It gives no warning, because a filter for warnings could then change an entry's result.
+        """
         return self.time_ms
 
     @property
     def log_id(self) -> LogId:
-        """Term and index."""
+        """The entry's term and index."""
         return LogId(self.term, self.index)
 
 
 class Outcome(enum.Enum):
-    """What became of an entry."""
+    """Whether a machine has applied or rejected an entry."""
 
     APPLIED = "applied"
     REJECTED = "rejected"
-    """Malformed, or a precondition failed: deterministic, and the state is unchanged."""
+    """The command was malformed, or its precondition failed.
+
+    Every replica rejects the same commands, and the state is unchanged.
+    """
 
 
 _APPLIED = Outcome.APPLIED  # looking up a member is slow before Python 3.12
@@ -173,9 +199,10 @@ class ApplyResult:
     """The result of one entry."""
 
     index: int
+    """The index of the entry."""
     outcome: Outcome
     value: bytes | None = None
-    """The machine's answer, in its own language."""
+    """The answer to the command, in an encoding that the machine chooses."""
 
     @property
     def succeeded(self) -> bool:
@@ -185,57 +212,61 @@ class ApplyResult:
 
 @attrs.frozen
 class SnapshotMetadata:
-    """What identifies a snapshot."""
+    """The facts that identify a snapshot."""
 
     last_included: LogId
     """The entry that the snapshot ends with."""
     checksum: bytes
-    """32 bytes: `dengine_sm.snapshots.checksum_of` the snapshot's directory."""
+    """The 32 bytes that `dengine_sm.snapshots.checksum_of` gives for the snapshot's directory."""
     format: str = ""
-    """Names the layout of the directory, such as `kv/3`."""
+    """The name of the directory's layout, such as `kv/3`."""
 
 
 @keeps_defaults
 @attrs.frozen
 class ScanResult:
-    """A range, read at one point in time."""
+    """A range of keys and their values, read at one point in time."""
 
     entries: tuple[tuple[bytes, bytes], ...]
-    """`(key, value)` pairs in key order."""
+    """The `(key, value)` pairs, in the order of their keys."""
     last_applied: LogId
-    """Id of the state that was read."""
+    """The id of the state that was read."""
     is_cut: bool = False
-    """More entries follow, which `max_bytes` has left out."""
+    """Whether the range has more entries, which `max_bytes` has left out."""
     revision: int | None = attrs.field(default=None, eq=False)
-    """Of the state that was read, if the machine counts revisions."""
+    """The revision of the state that was read, if the machine counts revisions."""
 
 
 class Survives(enum.Enum):
-    """What a machine's stored state survives; declared when a backend registers."""
+    """Which crashes a machine's stored state survives. A backend declares it when it registers."""
 
     NOTHING = "nothing"
-    """The state is in memory: the node rebuilds it at every start."""
+    """The state is in memory, so the node rebuilds it at every start."""
     KILL = "kill"
-    """A killed process. After a reboot that was no clean stop, the node rebuilds the state."""
+    """The state survives a killed process.
+
+    If the host has rebooted without a clean stop of the node, the node rebuilds the state.
+    """
     POWER_LOSS = "power loss"
-    """The loss of everything that was not synced, too."""
+    """The state also survives the loss of all data that was not synced."""
 
 
 class ReadConsistency(enum.Enum):
-    """What a read through a node may miss."""
+    """Which entries a read through a node may miss."""
 
     LINEARIZABLE = "linearizable"
-    """Nothing that was acknowledged before the read began."""
+    """The read sees every entry that was acknowledged before it began."""
     EVENTUAL = "eventual"
-    """The newest entries: answered from the local state, without asking the log."""
+    """The read may miss the newest entries, because the node answers without asking the log."""
 
 
 @runtime_checkable
 class StateMachine(Protocol):
-    """A replicated state machine; the module's docstring has its promises.
+    """A replicated state machine. The docstring of this module lists its promises.
 
-    The node calls everything but the reads from one task, never two at a time; a snapshot being
-    written goes on beside later applies. Any thread may read, and may call `flush`.
+    The node calls all methods except the reads from one task, and never two of them at a time. Only
+    the writing of a snapshot goes on while later entries are applied. Any thread may read, and may
+    call `flush`.
 
     `isinstance(x, StateMachine)` tests that the twenty names exist; the loader also checks their
     signatures.
@@ -243,50 +274,53 @@ class StateMachine(Protocol):
     The node refuses a call that needs something which a custom machine does not have. `query_bytes`
     needs `SupportsQueries`, `scan` needs `SupportsScan`, and `dengine-sm user` needs
     `SupportsUsers`; without that, log in with the root token. Transactions, leases, locks and
-    watches of keys need a key-value machine, and a node's `execute` and `query` need a `Machine`. A
-    `Node` raises `UnsupportedError`. A client raises `ClientError` with the code `UNIMPLEMENTED`,
-    or `NOT_FOUND` for the queries and jobs of a `Machine`. Snapshots, backups, restores, the
-    history and clusters work for every machine.
+    watches of keys need a key-value machine, and a node's `execute` and `query` need a `Machine`.
+
+    For such a call, a `Node` raises `UnsupportedError`. A client raises `ClientError` with the code
+    `UNIMPLEMENTED`, or `NOT_FOUND` for the queries and jobs of a `Machine`. Snapshots, backups,
+    restores, the history and clusters work for every machine.
     """
 
     def start(self) -> _SyncOrAsync:
-        """Open the state and become running; does nothing while running.
+        """Open the state, unless the machine is already running.
 
         The node calls a `def` in a thread, and awaits an `async def` on its event loop.
 
         Raises:
-            StorageError: the disk refused, or (`CorruptionError`) the state is damaged.
+            StorageError: the disk has failed. The subclass `CorruptionError` reports a damaged
+                state.
         """
         ...
 
     def stop(self) -> _SyncOrAsync:
-        """Close everything; does nothing while stopped, and works after a failure. May be async.
+        """Close the state, unless the machine is already stopped. This must work after a failure.
 
-        Release resources here, and not in `__del__` or with `atexit`.
+        It may be a `def` or an `async def`. Release resources here, and not in `__del__` or with
+        `atexit`.
         """
         ...
 
     def is_running(self) -> bool:
-        """Tell whether the machine is started; always answers."""
+        """Tell whether the machine is started. This method never raises."""
         ...
 
     async def apply_chunk(self, chunk: Sequence[Entry]) -> Sequence[ApplyResult]:
-        """Apply committed entries: at least one, the first following `last_applied()`.
+        """Apply one or more committed entries, of which the first follows `last_applied()`.
 
         Returns:
             One result per entry, in order (APPLY-1).
 
         Raises:
-            StorageError: the disk refused; see APPLY-3.
+            StorageError: the disk is full or has failed; see APPLY-3.
         """
         ...
 
     def last_applied(self) -> LogId:
-        """Return the id of the last entry applied, `LogId.ZERO` at first."""
+        """Return the id of the last entry applied, or `LogId.ZERO` if there was none."""
         ...
 
     def get(self, key: bytes) -> bytes | None:
-        """Read one value; None when the key is absent.
+        """Return the value of a key, or None if the key is absent.
 
         The node calls it in a thread, so it may be slow. A machine whose `get` never waits can
         save that hand-off with the attribute `has_fast_get = True`.
@@ -294,7 +328,7 @@ class StateMachine(Protocol):
         ...
 
     def len(self) -> int:
-        """Return the number of live entries in the state; may take time in proportion."""
+        """Return the number of live entries in the state. Counting them may take linear time."""
         ...
 
     def is_empty(self) -> bool:
@@ -304,13 +338,13 @@ class StateMachine(Protocol):
     async def generate_snapshot_data(self, new_snapshot_dir: Path, last_included: LogId) -> bytes:
         """Write the present state into a directory, as regular files without subdirectories.
 
-        The state is pinned before the first suspension; entries are applied meanwhile (SNAP-1).
-        A cancelled call ends its work before it raises `CancelledError`.
-        The files may have any names in UTF-8, except `SNAPSHOT` and `SNAPSHOT.tmp`.
+        Pin the state before the method first suspends, because the node applies entries from then
+        on (SNAP-1). A cancelled call must end its work before it raises `CancelledError`. The files
+        may have any names in UTF-8, except `SNAPSHOT` and `SNAPSHOT.tmp`.
 
         Args:
-            new_snapshot_dir: exists and is empty; the node publishes or removes it.
-            last_included: equals `last_applied()`.
+            new_snapshot_dir: an empty directory, which the node later publishes or removes.
+            last_included: the id of the snapshot's last entry, which equals `last_applied()`.
 
         Returns:
             `dengine_sm.snapshots.checksum_of(new_snapshot_dir)`.
@@ -337,15 +371,15 @@ class StateMachine(Protocol):
         ...
 
     def update_last_applied(self, last_applied: LogId) -> None:
-        """Confirm the applied id; it moves by `apply_chunk` only."""
+        """Confirm that an id equals `last_applied()`, which only `apply_chunk` advances."""
         ...
 
     def persist_last_applied(self, last_applied: LogId) -> None:
-        """Confirm the applied id, and `flush`."""
+        """Confirm that an id equals `last_applied()`, and then `flush`."""
         ...
 
     def snapshot_metadata(self) -> SnapshotMetadata | None:
-        """Return what was last recorded as the newest snapshot, since the start."""
+        """Return the snapshot that was last recorded as the newest since the machine's start."""
         ...
 
     def update_last_snapshot_metadata(self, snapshot_metadata: SnapshotMetadata) -> None:
@@ -353,7 +387,7 @@ class StateMachine(Protocol):
         ...
 
     def persist_last_snapshot_metadata(self, snapshot_metadata: SnapshotMetadata) -> None:
-        """Record which snapshot is the newest, and `flush`."""
+        """Record which snapshot is the newest, and then `flush`."""
         ...
 
     def save_hard_state(self) -> None:
@@ -361,7 +395,7 @@ class StateMachine(Protocol):
         ...
 
     def flush(self) -> None:
-        """Make everything applied durable (CRASH-2)."""
+        """Make the effects of all applied entries durable (CRASH-2)."""
         ...
 
     async def flush_async(self) -> None:
@@ -369,7 +403,7 @@ class StateMachine(Protocol):
         ...
 
     async def reset(self) -> None:
-        """Return to the empty state. The node calls it only to refill an instance it was given."""
+        """Return to the empty state. The node calls this only to refill a given instance."""
         ...
 
 
@@ -386,15 +420,15 @@ class PlainStateMachine(Protocol):
     `has_reproducible_snapshots`; see `BaseStateMachine`. The rules of `SimpleStateMachine` with
     `strict=True` apply; that base class adds `entry`, `loaded_format`, `close` and reads by key.
 
-    Each instance gets a copy of a list, dict or set in the class body, unless the name is in
-    capitals. Where that is impossible, as with slots, the class is refused.
+    Each instance gets its own copy of a list, dict or set in the class body, unless the name is in
+    capitals. Where that is impossible, as with slots, the loader refuses the class.
     """
 
     # The loader checks this attribute. It is hidden from type checkers, because no annotation lets
     # pyright accept it both with and without `ClassVar`.
     if not TYPE_CHECKING:
         snapshot_format: str
-        """Its name and version, such as `wallet/1`, as a class attribute."""
+        """A class attribute with the machine's name and version, such as `wallet/1`."""
 
     def apply(self, command: bytes, /) -> bytes | None:
         """Execute a command and return the answer, or raise `Rejected` before any change."""
@@ -415,7 +449,10 @@ class PlainStateMachine(Protocol):
 
 @runtime_checkable
 class SupportsGetMany(Protocol):
-    """A machine that reads several keys at once. Without it, such a read may pause applying."""
+    """A machine that reads several keys at once.
+
+    Without this method, the node may stop applying entries while it reads several keys.
+    """
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return what `get` returns for each key, in order, at one point in time (READ-2)."""
@@ -461,25 +498,26 @@ class SupportsScan(Protocol):
         start_after: bytes | None = None,
         max_bytes: int | None = None,
     ) -> ScanResult:
-        """List entries by key, at one point in time (READ-2).
+        """List entries in the order of their keys, at one point in time (READ-2).
 
         Args:
-            prefix: of the keys.
-            limit: most entries to return.
-            start_after: return only greater keys.
-            max_bytes: end with the entry with which keys and values have as many bytes.
+            prefix: the bytes with which all listed keys begin.
+            limit: the maximum number of entries.
+            start_after: a key; only greater keys are listed.
+            max_bytes: the list ends with the entry at which its keys and values reach this size.
         """
         ...
 
 
 @runtime_checkable
 class SupportsPreparing(Protocol):
-    """A machine that computes while the log is synced."""
+    """A machine that begins its work on entries while the node still syncs them to the log."""
 
     def prepare(self, chunk: Sequence[Entry]) -> None:
-        """Get ready for entries; raise nothing, and change nothing that anybody can see.
+        """Prepare for entries that are not committed yet, and may never be.
 
-        If they are committed, `apply_chunk` gets the same object next. They may never be.
+        This must not raise, and must change nothing that a reader can see. If the entries are
+        committed, the next `apply_chunk` gets the same `chunk` object.
         """
         ...
 
@@ -489,9 +527,9 @@ class SupportsDeadlines(Protocol):
     """A machine in which something expires."""
 
     def next_deadline(self) -> int | None:
-        """Return the elapsed time at which something is due next, in ms; None for never.
+        """Return the `elapsed_ms` of the next deadline, or None if there is none.
 
-        The node appends an empty entry then, if nothing else was appended (DET-3).
+        At that time the node appends an empty entry, unless it has appended another one (DET-3).
         """
         ...
 
@@ -502,19 +540,19 @@ class SupportsDeadlines(Protocol):
 
 @runtime_checkable
 class SupportsSettings(Protocol):
-    """A machine with settings that change results or state (NODE-10)."""
+    """A machine with settings that change its results or its state (NODE-10)."""
 
     def settings_command(self, node: str) -> bytes | None:
-        """Return a command that the node has to commit; None for nothing.
+        """Return a command that the node has to commit, or None if none is needed.
 
         The node asks before it serves, and every minute. It asks a machine with a `kv/` snapshot
-        format only before it serves: the limits of the node that started last stay in force.
+        format only before it serves, so the limits of the node that started last stay in force.
 
         Args:
-            node: name of this node among those of its log; empty if there are no others.
+            node: this node's name among the nodes of its log; empty if there are no others.
 
         Raises:
-            ConfigError: the log's settings are beyond what this machine can do.
+            ConfigError: this machine cannot follow the settings that are in the log.
         """
         ...
 
@@ -524,9 +562,10 @@ class SupportsAnswerLimit(Protocol):
     """A machine whose answers can be far larger than its commands."""
 
     def limit_answers(self, max_bytes: int) -> None:
-        """Bound the memory for the large answers of one chunk; called before `start`.
+        """Limit the memory that the large answers of one chunk take together.
 
-        Beyond the limit, results keep their outcome and have no value. The state is not affected.
+        The node calls this before `start`. Beyond the limit, a result keeps its outcome and has no
+        value. The limit does not affect the state.
         """
         ...
 
@@ -535,14 +574,14 @@ class SupportsAnswerLimit(Protocol):
 class SupportsDestroy(Protocol):
     """A machine or engine that stores its state outside its directory, such as on a server.
 
-    It names that storage by `dengine_sm.kv.state_id(directory)`.
+    It names that storage after `dengine_sm.kv.state_id(directory)`.
     """
 
     def destroy_state(self) -> None:
-        """Delete what is stored outside the directory; the caller then removes the directory.
+        """Delete the data outside the directory; the caller then removes the directory.
 
-        Called on a stopped or newly constructed object. It must be idempotent, and harmless for a
-        state that was never opened. If it raises, a node keeps the directory and retries later.
+        The object is stopped, or newly constructed. The method must be idempotent, and harmless for
+        a state that was never opened. If it raises, a node keeps the directory and retries later.
         """
         ...
 
@@ -552,7 +591,7 @@ class SupportsUsers(Protocol):
     """A machine that executes `SetUsers`, so that all nodes know the same users."""
 
     def users(self) -> bytes:
-        """Return the command that was executed last; the same object until there is another."""
+        """Return the last `SetUsers` command, as the same object until another one is executed."""
         ...
 
 
@@ -562,7 +601,7 @@ class SupportsEngine(Protocol):
 
     @property
     def storage_engine(self) -> Any:
-        """The `dengine_sm.kv.Engine`; before `start`, it is not open."""
+        """The machine's `dengine_sm.kv.Engine`, which is not open before `start`."""
         ...
 
 
@@ -570,10 +609,11 @@ class EvaluationContext(Protocol):
     """The parts of a node that an `Evaluator` uses."""
 
     node: str
-    """Name of this node among those of its log; empty if there are no others."""
+    """This node's name among the nodes of its log; empty if there are no others."""
     directory: Path
     """The node's data directory, which outlasts a rebuilt state."""
     max_entry_bytes: int
+    """The size of the largest entry that the log accepts."""
 
     def machine(self) -> Any:
         """Return the state machine in use; a rebuild replaces it."""
@@ -584,7 +624,7 @@ class EvaluationContext(Protocol):
         ...
 
     def append(self, entry: bytes) -> Awaitable[ApplyResult]:
-        """Commit and apply an entry; raises as `Node.propose` does."""
+        """Commit and apply an entry. This raises the same errors as `Node.propose`."""
         ...
 
     def is_rebuilding(self) -> bool:
@@ -592,11 +632,11 @@ class EvaluationContext(Protocol):
         ...
 
     async def wait_applied(self, index: int) -> None:
-        """Return when `machine` has applied an index, and is not being replaced."""
+        """Wait until `machine` has applied an index, and is not being replaced."""
         ...
 
     async def repair(self, damage: CorruptionError, machine: Any) -> None:
-        """Return when a damaged machine was replaced."""
+        """Wait until the node has replaced a damaged machine."""
         ...
 
 
@@ -608,23 +648,29 @@ class Evaluator(Protocol):
     """Turns clients' commands into log entries, on the node's event loop."""
 
     async def start(self) -> int:
-        """Get ready, after the node has caught up; return an index that needs a snapshot, or 0."""
+        """Get ready, after the node has caught up with the log.
+
+        Returns:
+            A log index at which the node has to take a snapshot, or 0 if it needs none.
+        """
         ...
 
     def parse(self, command: bytes) -> Any:
-        """Return a command as a request; raise TypeError to refuse it."""
+        """Turn a command into a request, or raise `TypeError` to refuse it."""
         ...
 
     async def commit(self, requests: Sequence[Any]) -> Sequence[Any]:
-        """Commit the first requests; never called twice at a time.
+        """Commit the first of the waiting requests. The node never calls this twice at a time.
 
-        After a wait it may commit none, and is then called again with all that wait by now.
+        After a wait, the method may commit no request. The node then calls it again, with all the
+        requests that are waiting by then.
 
         Returns:
-            An outcome for each: the `ApplyResult` of a parsed command, or an exception to raise.
+            An outcome for each request that it took: the `ApplyResult` of a parsed command, or an
+            exception to raise.
 
         Raises:
-            DEngineError: for all requests; none was committed.
+            DEngineError: no request was committed, and all of them fail with this error.
         """
         ...
 
@@ -633,7 +679,7 @@ class Evaluator(Protocol):
         ...
 
     def close(self) -> None:
-        """Release everything."""
+        """Release the evaluator's resources."""
         ...
 
 
@@ -641,11 +687,11 @@ class TaskRunner(Protocol):
     """Does the work that committed commands have left, such as sending e-mail."""
 
     async def run(self) -> None:
-        """Work until it is cancelled."""
+        """Run tasks until this call is cancelled."""
         ...
 
     async def finish(self) -> None:
-        """Begin nothing more, and wait briefly for what has begun; the node is stopping."""
+        """Begin no more tasks, and wait briefly for the running ones; the node is stopping."""
         ...
 
 
@@ -660,7 +706,7 @@ class SupportsTasks(Protocol):
 
 @runtime_checkable
 class SupportsEvaluation(Protocol):
-    """A machine that logs the effects of commands: no client's bytes become a log entry."""
+    """A machine that logs the effects of commands, so a client's bytes never become an entry."""
 
     def open_evaluator(self, host: EvaluationContext) -> Evaluator:
         """Return the evaluator for one run of a node."""
@@ -680,11 +726,11 @@ class SupportsOperations(SupportsEvaluation, Protocol):
         ...
 
     def run_query(self, call: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Run a query on one state; called in any thread."""
+        """Run a query on the state at one point in time. Any thread may call this."""
         ...
 
     def describe_machine(self) -> Mapping[str, Any]:
-        """Return JSON values for the node's status; called in any thread."""
+        """Return JSON values for the node's status. Any thread may call this."""
         ...
 
 
@@ -695,13 +741,18 @@ class BaseStateMachine:
     `generate_snapshot_data` and `apply_snapshot_from_file`.
 
     Args:
-        directory: private to the machine; a machine in memory leaves it alone.
+        directory: the machine's own directory, which a machine in memory does not use.
     """
 
     survives: ClassVar[Survives] = Survives.NOTHING
-    """For a class that is given to a node directly; a backend declares it where it registers."""
+    """Which crashes the state survives, if a program gives this class to a node directly.
+
+    A backend declares that where it registers instead.
+    """
     snapshot_format: str = ""
-    """Its name and version, as `wallet/1`. Raise it when a command or a file changes (NODE-11).
+    """The machine's name and version, such as `wallet/1`.
+
+    Raise the version when a command or a file changes (NODE-11).
 
     Code with a higher number appends a version entry to the log, and takes a snapshot there, which
     also goes to the backup. Later starts and restores begin after it. In a cluster, the new node
@@ -753,7 +804,7 @@ class BaseStateMachine:
     has_fast_get: bool = False
     """Whether `get` never waits, so that the node may call it on its event loop."""
     has_key_value_commands: bool | None = None
-    """Whether it executes the commands of `dengine_sm.kv`; with None, a server finds that out.
+    """Whether the machine executes the commands of `dengine_sm.kv`, or None to let a server try.
 
     With False, the server refuses them before they reach the log. With None, it tries a put, a
     delete and a malformed command on a new machine in a temporary directory, when the first such
@@ -770,13 +821,13 @@ class BaseStateMachine:
         self.directory = directory
         self._newest_snapshot: SnapshotMetadata | None = None
 
-    if TYPE_CHECKING:  # written by the subclass; the loader names those that are missing
+    if TYPE_CHECKING:  # the subclass writes these, and the loader names any that are missing
 
         def start(self) -> _SyncOrAsync:
             """Open the state; see `StateMachine.start`."""
 
         def stop(self) -> _SyncOrAsync:
-            """Close everything; see `StateMachine.stop`."""
+            """Close the state; see `StateMachine.stop`."""
 
         def last_applied(self) -> LogId:
             """Return the id of the last entry applied; see `StateMachine.last_applied`."""
@@ -799,15 +850,17 @@ class BaseStateMachine:
         return self.len() == 0
 
     def entry_term(self, entry_id: int) -> int | None:
-        """Return the term of the last entry applied, and None for others."""
+        """Return the term of the last entry applied, and None for any other entry."""
         last = _whole(self).last_applied()
-        return last.term if entry_id == last.index and entry_id else None
+        if entry_id and entry_id == last.index:
+            return last.term
+        return None
 
     def update_last_applied(self, last_applied: LogId) -> None:
-        """Confirm the applied id.
+        """Confirm that an id equals `last_applied()`.
 
         Raises:
-            ValueError: it is another one; ids move by `apply_chunk` only.
+            ValueError: the id is another one. Only `apply_chunk` advances `last_applied()`.
         """
         machine = _whole(self)
         if last_applied != machine.last_applied():
@@ -817,37 +870,32 @@ class BaseStateMachine:
             )
 
     def persist_last_applied(self, last_applied: LogId) -> None:
-        """Confirm the applied id, and flush."""
+        """Confirm that an id equals `last_applied()`, and then flush."""
         machine = _whole(self)
         machine.update_last_applied(last_applied)
         machine.flush()
 
     def snapshot_metadata(self) -> SnapshotMetadata | None:
         """Return the newest snapshot that was recorded since the start."""
-        machine = _whole(self)
-        machine.last_applied()
-        return machine._newest_snapshot
+        return _running(self)._newest_snapshot
 
     def update_last_snapshot_metadata(self, snapshot_metadata: SnapshotMetadata) -> None:
         """Record which snapshot is the newest."""
-        machine = _whole(self)
-        machine.last_applied()
-        machine._newest_snapshot = snapshot_metadata
+        _running(self)._newest_snapshot = snapshot_metadata
 
     def persist_last_snapshot_metadata(self, snapshot_metadata: SnapshotMetadata) -> None:
-        """Record which snapshot is the newest, and flush."""
+        """Record which snapshot is the newest, and then flush."""
         machine = _whole(self)
         machine.update_last_snapshot_metadata(snapshot_metadata)
         machine.flush()
 
     def save_hard_state(self) -> None:
-        """Flush."""
+        """Do what `flush` does."""
         _whole(self).flush()
 
     def flush(self) -> None:
-        """Sync every file in the machine's directory; none for a machine in memory."""
-        machine = _whole(self)
-        machine.last_applied()
+        """Sync every file in the machine's directory. A machine in memory has none."""
+        machine = _running(self)
         with storage_errors(machine.directory, "sync"):
             sync_tree(machine.directory)
 
@@ -857,15 +905,19 @@ class BaseStateMachine:
 
     async def reset(self) -> None:
         """Stop, destroy the state, empty the machine's directory, and start again."""
-        machine = _whole(self)
-        machine.last_applied()
+        machine = _running(self)
         await awaited(machine.stop())
-        if (destroy := destroy_method(machine)) and not is_copy(machine.directory):
+
+        # If the directory is a copy, the data outside it belongs to the original.
+        destroy = destroy_method(machine)
+        if destroy and not is_copy(machine.directory):
             destroy()
+
         if machine.directory.exists():
             shutil.rmtree(machine.directory)
             machine.directory.mkdir()
         machine._newest_snapshot = None
+
         await awaited(machine.start())
 
 
@@ -878,6 +930,13 @@ def _whole(machine: BaseStateMachine) -> BaseStateMachine:
     """
     adapter_of = getattr(type(machine), "__adapter__", None)
     return machine if adapter_of is None else adapter_of(machine)
+
+
+def _running(machine: BaseStateMachine) -> BaseStateMachine:
+    """Return `_whole(machine)`, or raise `NotRunningError` if the machine is stopped (START-3)."""
+    whole = _whole(machine)
+    whole.last_applied()
+    return whole
 
 
 def destroy_method(owner: object) -> Callable[[], None] | None:
