@@ -1,8 +1,9 @@
-"""What a storage engine offers, to become a backend for key-value data and for applications.
+"""The protocol of a storage engine, which makes it a backend for key-value data and applications.
 
-An engine is an ordered map of bytes to bytes. It needs no lock on its directory, no format mark, no
-protection against half-written states and no replacement of everything: the node does that. If an
-engine does not open, or finds damage, the node rebuilds the state from snapshot and log.
+An engine is an ordered map of bytes to bytes, and each of its pairs is a *row*. The node does the
+rest: it locks the directory, records the format, guards against a half-written state, and replaces
+a whole state. If an engine does not open, or finds damage, the node rebuilds the state from a
+snapshot and the log.
 
 Optional:
     SHARE-1: an engine's shared readers see each write whole and in order, from any process, and
@@ -14,11 +15,11 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, cast
 
 
 class Reader(Protocol):
-    """Reads rows."""
+    """An object that reads rows by their keys."""
 
     @abstractmethod
     def get(self, key: bytes) -> bytes | None:
@@ -27,9 +28,10 @@ class Reader(Protocol):
 
 
 class View(Reader, Protocol):
-    """One state, pinned: later writes do not show. Used by one thread at a time.
+    """The rows at one point in time, which later writes do not change.
 
-    It stays valid until it is closed: a snapshot may hold it for minutes, over many writes.
+    Only one thread at a time uses a view. It stays valid until it is closed, and a snapshot may
+    hold it for minutes, during many writes.
 
     On a database without read snapshots, let each view keep the old values of the rows that change
     while it is open. Its memory grows with those rows:
@@ -49,12 +51,15 @@ class View(Reader, Protocol):
 
     @abstractmethod
     def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the rows with `start <= key < stop` in key order; None: to the end."""
+        """Yield the rows with `start <= key < stop`, in key order.
+
+        If `stop` is None, the scan goes on to the last row.
+        """
         ...
 
     @abstractmethod
     def close(self) -> None:
-        """Release what the view holds, also that of a scan which was not finished."""
+        """Release the view's resources, including those of any unfinished scan."""
         ...
 
 
@@ -70,31 +75,32 @@ class Engine(Reader, Protocol):
     `BaseException`, such as a panic in a PyO3 binding. An engine must not skip a damaged block,
     because a row's checksum cannot reveal that the row is missing.
 
-    An engine on a server names its storage by `state_id(directory)`, and adds `destroy_state()`;
+    An engine on a server names its storage after `state_id(directory)`, and adds `destroy_state()`;
     see `dengine_sm.contract.SupportsDestroy`. No call may show or change another directory's rows:
     the loader refuses an engine that has rows in a new directory. The loader's check allows 20 s
     for each call, and for each row of a scan.
     """
 
     max_key_bytes: int | None = None
-    """Longest key that the engine can store; None if there is no limit."""
+    """The length of the longest key that the engine can store; None if there is no limit."""
     has_checksums: bool = False
     """Whether the engine notices flipped bits by itself, on every read.
 
     LevelDB, for example, does so only with `verify_checksums=True` on each `get` and iterator.
 
-    Otherwise each row gets a checksum, all keys are listed in rows that begin with two zero bytes,
-    which proves a key absent, and a start reads all rows.
+    Otherwise the node adds a checksum to each row, and reads all rows at a start. It also lists all
+    keys in rows that begin with two zero bytes, so that it can tell an absent key from a lost row.
 
     An engine whose state is wholly in the files of its directory, without subdirectories, may add
     a method `skip_next_check()`. A clean stop then records checksums of these files. If they match
     at the next start, the node calls that method before `open`, which may omit its own checks, and
     reads all rows in the background.
 
-    If it also raises on any damaged page, and never crashes, it may add two more methods, so that
-    a start after a kill does the same. `is_as_written()` is called before `open`, and tells in
-    constant time that nothing but the engine has changed its files. `check_pages(is_closing)` does
-    the omitted checks in a thread beside the writes, and returns early once `is_closing()` is true.
+    If such an engine also raises on any damaged page, and never crashes, it may add two more
+    methods, so that a start after a kill is as quick. The node calls `is_as_written()` before
+    `open`. That method tells in constant time whether only the engine has changed its files.
+    `check_pages(is_closing)` does the omitted checks in a thread beside the writes, and returns
+    early once `is_closing()` is true.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -102,64 +108,68 @@ class Engine(Reader, Protocol):
 
     @abstractmethod
     def open(self) -> None:
-        """Open what is in the directory, which exists; empty, it is an empty map."""
+        """Open the rows in the directory. The directory exists; if it is empty, so is the map."""
         ...
 
     @abstractmethod
     def close(self) -> None:
-        """Release everything; nothing reads, and views are closed.
+        """Do what `flush` does, and release all resources.
 
-        It also does what `flush` does. After a failed write or flush it must still succeed, so
-        ignore that error if the database repeats it; the node replays what was not flushed. `open`
-        may follow.
+        By then all reads have ended, and all views are closed. The node may call `open` again.
+
+        This method must succeed even after a failed write or flush, so ignore that error if the
+        database repeats it. The node replays the entries that were not flushed.
         """
         ...
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Return the values of several keys, at most 1,024; called like `write`.
+        """Return the values of up to 1,024 keys, in order.
 
-        Worth writing where it is faster than `get`.
+        As with `write`, only one thread at a time calls this method. Override it if the database
+        can do that faster than by one `get` for each key.
         """
-        return [*map(self.get, keys)]
+        return list(map(self.get, keys))
 
     @abstractmethod
     def view(self) -> View:
-        """Pin the present state, in constant time."""
+        """Return a view of the present rows, in constant time."""
         ...
 
     @abstractmethod
     def write(self, rows: Mapping[bytes, bytes | None]) -> None:
-        """Set rows, or delete those with None: all or nothing, for readers and after a kill.
+        """Set rows, and delete those whose value is None, in one atomic step.
 
-        One thread at a time. The rows may wait in a buffer, if `flush` writes that out. If it
-        raises, all reads still agree with each other, also after `close` and `open`: fill a cache
-        after the commit.
+        Readers see all of the changes or none, and so does a start after a kill. Only one thread at
+        a time calls this method. The rows may wait in a buffer, if `flush` writes that buffer out.
+
+        If the method raises, all reads must still agree with each other, also after `close` and
+        `open`. So update a cache only after the database has committed the rows.
         """
         ...
 
     def flush(self) -> None:
-        """Make all earlier writes survive the declared crash; may run beside a write.
+        """Make all earlier writes survive the declared crash. This may run during a `write`.
 
-        With `Survives.KILL`, it is needed if the database buffers writes in the process. It has to
-        pass them to the operating system, and the node syncs the files after `close`.
+        With `Survives.KILL`, an engine needs this method if its database buffers writes in the
+        process. It passes them to the operating system, and the node syncs the files after `close`.
 
-        With `Survives.POWER_LOSS`, it has to sync them too. A storage that syncs only with a write
-        may delete the empty key for that. Directory entries count too: LevelDB, for example, needs
-        a sync of its directory after it opens.
+        With `Survives.POWER_LOSS`, the method has to sync the writes too. If the database syncs
+        only with a write, delete the empty key for that. Directory entries count too: LevelDB, for
+        example, needs a sync of its directory after it opens.
         """
 
 
 class SharedReader(Protocol):
-    """Reads what an engine in any process writes; see `SupportsSharedReaders`."""
+    """Reads the rows that an engine in any process writes; see `SupportsSharedReaders`."""
 
     @abstractmethod
     def view(self) -> View:
-        """Pin the state of the writer's latest write; many threads may call it at once."""
+        """Return a view of the rows after the latest write. Many threads may call this at once."""
         ...
 
     @abstractmethod
     def close(self) -> None:
-        """Release everything but what open views need, without waiting for them.
+        """Release all resources except those that open views need, and do not wait for the views.
 
         Those views go on working or raise. Once they are closed, a forked child can open the state.
         A second call does nothing.
@@ -168,7 +178,7 @@ class SharedReader(Protocol):
 
 
 class SupportsSharedReaders(Protocol):
-    """An engine whose state other processes can read while a node writes it. Optional.
+    """An engine whose state other processes can read while a node writes it. This is optional.
 
     The writer may be in another process or in the reader's; either may open or close first.
 
@@ -190,23 +200,24 @@ class SupportsSharedReaders(Protocol):
     """
 
     def open_shared_reader(self) -> SharedReader:
-        """Open the directory's state for reading; called on an engine that is not open."""
+        """Open the state in the directory for reading. The engine itself is not open."""
         ...
 
 
 def shared_reader_method(engine: object) -> Callable[[], SharedReader] | None:
     """Return an engine's `open_shared_reader`; None if it lacks the capability."""
-    for members in map(vars, type(engine).__mro__):
-        if "open_shared_reader" in members:
-            method: Callable[[], SharedReader] | None = getattr(engine, "open_shared_reader")  # noqa: B009
-            return method
-        if "view" in members:  # an inherited reader would bypass what this `view` does to rows
-            break
+    for cls in type(engine).__mro__:
+        if "open_shared_reader" in vars(cls):
+            return cast("SupportsSharedReaders", engine).open_shared_reader
+
+        # An inherited reader would bypass what the `view` of this class does to the rows.
+        if "view" in vars(cls):
+            return None
     return None
 
 
 class ExternalEngine(Engine):
-    """An engine whose storage no node manages, so it may hold another format. Not public."""
+    """An engine whose storage no node manages, so it may hold another format. It is not public."""
 
     @abstractmethod
     def other_format(self) -> str | None:
@@ -214,4 +225,4 @@ class ExternalEngine(Engine):
 
     @abstractmethod
     def clear(self) -> None:
-        """Delete all rows; called while the engine is closed."""
+        """Delete all rows. The engine is closed during this call."""
