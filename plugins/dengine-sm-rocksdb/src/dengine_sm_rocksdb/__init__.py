@@ -1,8 +1,11 @@
-"""The backend `rocksdb`: all rows in one RocksDB database.
+"""The backend `rocksdb`, which stores all rows in one RocksDB database.
 
-RocksDB writes no log of its own: the node has one. New rows are in memory until 16 MiB of them
-become a table file, which is synced. So the state survives a killed process and a power failure:
-it is then as of the latest table file, and the node applies what followed.
+RocksDB's write-ahead log is turned off, because the node has a log of its own. New rows stay in
+memory until 16 MiB of them become a table file, which RocksDB syncs. After a kill or a power loss,
+the state is that of the latest table file, and the node replays the entries after it.
+
+This module is the engine and its hook. `on_python_rocksdb.py` and `on_rocksdict.py` give the same
+two classes for RocksDB's two bindings, and the version of Python selects one of them.
 """
 
 from __future__ import annotations
@@ -34,12 +37,18 @@ except ModuleNotFoundError as exc:
 
 __all__ = ["Compression", "RocksDBEngine", "RocksDBOptions", "RocksDBView", "dengine_sm_backends"]
 
+_Row = tuple[bytes, bytes]
+"""A key and its value."""
+
+_FIRST_PAGE_ROWS = 64
+"""The first page of a scan is short, because many callers need only the first rows."""
 _PAGE_BYTES = 1 << 20
 _FILES_AT_START = 6
+"""How many descriptors have to be free before RocksDB starts."""
 
 
 class RocksDBView:
-    """A native iterator, which pins the state of the moment in which it was made."""
+    """The rows at one point in time, which an iterator of RocksDB keeps from its creation on."""
 
     def __init__(self, cursor: Cursor) -> None:
         self._rows = cursor.rows
@@ -53,27 +62,35 @@ class RocksDBView:
 
     def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         """Yield the rows of a range, in key order."""
-        count = 64  # many callers need the first rows only
+        # All reads of a view share one iterator, which the caller may move between two rows. So the
+        # scan reads whole pages, and seeks the start of each.
+        count = _FIRST_PAGE_ROWS
         while page := self._page(start, stop, count):
             yield from page
-            start = page[-1][0] + b"\0"
+
+            last_key, _ = page[-1]
+            start = last_key + b"\0"
             count *= 4
 
-    def _page(self, start: bytes, stop: bytes | None, count: int) -> list[tuple[bytes, bytes]]:
-        page: list[tuple[bytes, bytes]] = []
+    def _page(self, start: bytes, stop: bytes | None, count: int) -> list[_Row]:
+        """Return the first `count` rows of a range, or fewer if they are large."""
+        page: list[_Row] = []
         size = 0
+
         for key, value in self._rows(start):
             if stop is not None and key >= stop:
                 break
             if len(page) == count or size >= _PAGE_BYTES:
                 break
+
             page.append((key, value))
             size += len(key) + len(value)
+
         return page
 
 
 class RocksDBEngine(Engine):
-    """Rows in the default column family."""
+    """A storage engine that keeps its rows in the default column family of a RocksDB database."""
 
     has_checksums = True
 
@@ -82,14 +99,12 @@ class RocksDBEngine(Engine):
         self._directory = directory
 
     def open(self) -> None:
-        """Open the database."""
-        # RocksDB misreports running out of descriptors early in its start, and then even refuses
-        # the directory until the process ends. So the shortage is met here first.
-        with ExitStack() as files:
-            for _ in range(_FILES_AT_START):
-                files.enter_context(open(os.devnull, "rb", buffering=0))
+        """Open the database, or create it in an empty directory."""
+        _require_free_descriptors()
         self._database = Database(self._directory, self._tuning)
-        self.get = self._database.get  # type: ignore[method-assign]  # without a call between
+
+        # Reads go straight to the binding, which saves one call for each.
+        self.get = self._database.get  # type: ignore[method-assign]  # the signatures are equal
 
     def close(self) -> None:
         """Close the database."""
@@ -104,28 +119,40 @@ class RocksDBEngine(Engine):
         return self._database.get_many(keys)
 
     def write(self, rows: Mapping[bytes, bytes | None]) -> None:
-        """Set and delete rows, all at once."""
+        """Set and delete rows, in one atomic write batch."""
         self._database.write(rows)
 
     def flush(self) -> None:
-        """Write a table file."""
+        """Write the rows that are still in memory to a table file."""
         self._database.flush()
 
     def view(self) -> RocksDBView:
-        """Pin the present state."""
+        """Return a view of the present rows."""
         return RocksDBView(self._database.cursor())
+
+
+def _require_free_descriptors() -> None:
+    """Raise `OSError` if the process has too few free descriptors for RocksDB's start.
+
+    If RocksDB runs out of them early in its start, it reports a wrong cause, and then refuses the
+    directory until the process ends.
+    """
+    with ExitStack() as files:
+        for _ in range(_FILES_AT_START):
+            files.enter_context(open(os.devnull, "rb", buffering=0))
 
 
 @hookimpl
 def dengine_sm_backends() -> list[Backend]:
-    """Return the backend."""
-    summary = "on disk, for many writes and more data than memory"
-    survives = Survives.POWER_LOSS
-    return [
-        key_value_backend(
-            "rocksdb", RocksDBEngine, survives=survives, options=RocksDBOptions, summary=summary
-        )
-    ]
+    """Register the backend `rocksdb`."""
+    backend = key_value_backend(
+        "rocksdb",
+        RocksDBEngine,
+        survives=Survives.POWER_LOSS,
+        options=RocksDBOptions,
+        summary="on disk, for many writes and more data than memory",
+    )
+    return [backend]
 
 
 old_names(

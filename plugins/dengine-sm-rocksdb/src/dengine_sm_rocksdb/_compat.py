@@ -1,4 +1,4 @@
-"""Deprecated names of d706cf8."""
+"""The deprecated names of the first 0.1 preview."""
 
 from enum import Enum
 from functools import partial
@@ -10,7 +10,7 @@ create_rocksdb = partial(standalone_machine, RocksDBEngine)
 
 
 class Binding(Enum):
-    """Values of the retired option `binding`."""
+    """The values of the retired option `binding`."""
 
     ROCKSDICT = "rocksdict"
     PYTHON_ROCKSDB = "python-rocksdb"

@@ -12,7 +12,7 @@ from dengine_sm.plugin_support import Retired, retired
 
 
 class Compression(Enum):
-    """How blocks of table files are compressed."""
+    """How the blocks of table files are compressed."""
 
     NONE = "none"
     SNAPPY = "snappy"
@@ -27,13 +27,16 @@ class Compression(Enum):
 )
 @attrs.frozen(kw_only=True)
 class RocksDBOptions(KeyValueOptions):
-    """Options of the backend `rocksdb`; they may differ between starts and between nodes."""
+    """The options of the backend `rocksdb`. They may differ between starts and between nodes."""
 
     block_cache_bytes: int = attrs.field(default=64 << 20, validator=ge(0))
-    """Cache for blocks of table files."""
+    """The size of the cache for the blocks of table files."""
     write_buffer_bytes: int = attrs.field(default=16 << 20, validator=ge(64 << 10))
-    """New rows that are collected in memory before they become a table file."""
+    """How many bytes of new rows RocksDB collects in memory before it writes a table file."""
     compression: Compression = Compression.SNAPPY
-    """For new table files. Before Python 3.13, `zstd` falls back to `lz4` with a warning."""
+    """The compression of new table files.
+
+    Before Python 3.13, `zstd` falls back to `lz4` with a warning.
+    """
     bloom_bits_per_key: int = attrs.field(default=10, validator=ge(0))
-    """Size of the Bloom filters; 0 turns them off."""
+    """The size of the Bloom filters; 0 turns them off."""
