@@ -431,10 +431,10 @@ def _destination(source: Target, target: Target, bump_revision: int | None) -> P
     new = "it makes a new directory: dengine-sm restore SOURCE --target DIRECTORY"
     advice = dict.fromkeys(Kind, new)
     advice[Kind.LOG] = (
-        "its servers hold the data, not a directory. Name a new log, run this, and start the nodes "
-        "with empty data directories:\n  " + command.replace("{", "{{").replace("}", "}}")
+        "its servers hold the data, not a directory. Name a new log, seed it, and start the nodes "
+        f"with empty data directories;\n{RETIRE_OLD_LOG}\n"
+        "first seed the new log:\n  " + command.replace("{", "{{").replace("}", "}}")
     )
-    advice[Kind.LOG] += f"\n{RETIRE_OLD_LOG}"
     target.require(Kind.DIRECTORY, advice=advice)
     engine = os.environ.get("DENGINE_SM__LOG__ENGINE", "")
     if target.config_file is None and engine not in ("", "embedded"):
