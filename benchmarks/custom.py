@@ -20,7 +20,7 @@ from benchmarks.measure import command_line
 
 ROUND_S, ROUNDS = 1.0, 3
 _PARTS = ("one", "queries", "local", "stale", "three")
-_LOGS = ("etcd", "postgres", "nats")
+_LOGS = ("peers", "etcd", "postgres", "nats")
 
 
 def run(

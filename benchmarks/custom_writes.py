@@ -42,12 +42,24 @@ def _rates(pipes: Sequence[Pipe], loads: Sequence[int], round_s: float) -> Rates
     return rates
 
 
-def _our_turn(root: Path, log: str, keys: int, loads: Sequence[int], round_s: float) -> Rates:
-    from benchmarks.servers import start_for_url  # the measured processes need one plugin at most
+def _start_log(servers: ExitStack, folder: Path, log: str) -> list[str]:
+    """Start the servers of a shared log, and return the URL of each host."""
+    # The measured processes import this module, and need one plugin at most.
+    from benchmarks.peers_servers import HOSTS, Keepers, start_all
+    from benchmarks.servers import start_for_url
 
+    if log != "peers":
+        return [start_for_url(servers, folder, log)] * len(HOSTS)
+
+    keepers = Keepers(servers, folder)
+    start_all(keepers)
+    return [keepers.url(number) for number in HOSTS]
+
+
+def _our_turn(root: Path, log: str, keys: int, loads: Sequence[int], round_s: float) -> Rates:
     with tempfile.TemporaryDirectory(dir=root) as name, ExitStack() as servers:
         folder = Path(name)
-        places = [start_for_url(servers, folder, log)] * 3 if log else [f"{folder}/data"]
+        places = _start_log(servers, folder, log) if log else [f"{folder}/data"]
         hosts = ((folder / f"host-{at}", serve_ours, one, keys) for at, one in enumerate(places))
         with processes(hosts) as pipes:
             if not log:

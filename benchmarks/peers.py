@@ -59,6 +59,7 @@ from benchmarks.peers_servers import (
     Servers,
     disk_mib,
     private_mib,
+    start_all,
     until_all_vote,
 )
 from dengine_sm import ClientError, connect
@@ -83,9 +84,7 @@ def _running(side: type[_S], root: Path) -> Iterator[tuple[_S, Path]]:
     """Yield new servers that all vote, and their directory."""
     with tempfile.TemporaryDirectory(dir=root) as name, ExitStack() as stack:
         servers = side(stack, Path(name))
-        for number in HOSTS:
-            servers.start(number)
-        until_all_vote(servers)
+        start_all(servers)
         yield servers, Path(name)
 
 
@@ -302,7 +301,7 @@ def _report_idle(root: Path) -> None:
                 "Descriptors": str(max(one.num_fds() for one in group)),
                 "Memory": f"{max(one.memory_info().rss for one in group) / _MIB:.1f} MiB",
             }
-            report("partitions", f"peers: {name}, for all partitions", cells)
+            report("idle_peer", name, cells)
 
 
 def _serve_large_writes(pipe: Pipe, url: str) -> None:

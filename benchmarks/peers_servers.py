@@ -136,3 +136,10 @@ def until_all_vote(servers: Servers) -> int:
             raise TimeoutError(f"a member does not vote after {_START_S} s")
         time.sleep(0.2)
     return leader
+
+
+def start_all(servers: Servers) -> None:
+    """Start the server of each host, and wait until all of them vote."""
+    for number in HOSTS:
+        servers.start(number)
+    until_all_vote(servers)
