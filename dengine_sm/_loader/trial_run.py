@@ -47,7 +47,12 @@ from dengine_sm.contract import (
     Survives,
     destroy_method,
 )
-from dengine_sm.errors import NotRunningError, SnapshotCorruptionError, StorageError
+from dengine_sm.errors import (
+    ContractViolationError,
+    NotRunningError,
+    SnapshotCorruptionError,
+    StorageError,
+)
 from dengine_sm.snapshots import checksum_of
 from dengine_sm.storage._model import MOST_KEYS, MismatchError, ModelledEngine, ModelledView, brief
 from dengine_sm.storage._scenarios import Scenario, scenarios, short_history
@@ -166,6 +171,8 @@ def _checked_sample(name: str, create: CreateMachine, directory: Path) -> StateM
         with catchable():
             sample = create(directory)
         findings = check_and_warn(name, sample)
+    except ContractViolationError as exc:  # the adapter has compared a class with four methods
+        refuse("state machine", name, [str(exc)])
     except Exception as exc:
         raise_if_shortage(exc, _CANNOT_CHECK.format(name))
         finding = f"constructing it: {type(exc).__name__}: {exc}{raised_at(exc)}"
