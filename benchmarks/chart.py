@@ -25,7 +25,7 @@ _PAGES = ("README.md", "docs/benchmarks.md", "docs/operate/peers.md")
 _HEADLINE = {
     "custom, 10000 keys: 1 x 32 writers": "A custom state machine on a directory, with 32 threads",
     "custom, 10000 keys: 1 x a batch": "The same class on a directory, with `execute_many`",
-    "custom, 10000 keys: 3 x 10 writers, etcd": "Three hosts on an etcd log, with 10 threads each",
+    "custom, 10000 keys: 3 x 10 writers, peers": "Three hosts as peers, with 10 threads each",
     "bookings, --workers 1": "A `Machine` on a directory, in one FastAPI worker",
     "one write, first": "A `Machine` on a PostgreSQL log, with one caller",
 }
@@ -237,36 +237,39 @@ def _cells(row: Row) -> Row:
     return cells | {"Release": row["release"]}
 
 
-def _grid(heading: str, rows: list[tuple[str, Row]], newest: str) -> str:
-    """Return a table, which names the releases only if a row is older than the `newest` one."""
+def _grid(heading: str, rows: list[tuple[str, Row]]) -> str:
+    """Return a table that names its release once, or in each row if the rows have several."""
     if not rows:
         return _UNMEASURED
+
     columns = [*dict.fromkeys(key for _, row in rows for key in row if key != "Release")]
-    if any(row["Release"] != newest for _, row in rows):
+    releases = {row["Release"] for _, row in rows}
+    caption = ""
+    if len(releases) == 1:
+        caption = f"\n*Release {releases.pop()}*\n"
+    else:
         columns.append("Release")
+
     lines = [[heading, *columns]]
     lines += [[name, *(row.get(column, "") for column in columns)] for name, row in rows]
     head, *body = (f"| {' | '.join(line)} |\n" for line in lines)
     alignments = "".join("---|" if one == "Compared with" else "---:|" for one in columns)
-    return "".join([head, f"|---|{alignments}\n", *body])
+    return "".join([head, f"|---|{alignments}\n", *body, caption])
 
 
 def generated(rows: list[Row], figures: Figures) -> dict[Path, str]:
     """Return the text that the chart and each page should have."""
     measured = [row for row in rows if row["ratio"] or row["rate"]]
     charted = [row for row in measured if row["charted"]]
-    releases = {row["release"] for row in measured}
-    releases |= {row["Release"] for table in figures.values() for row in table.values()}
-    newest = max(releases, key=lambda release: [*map(int, re.findall(r"\d+", release))])
 
     def fill(marked: re.Match[str]) -> str:
         own = [row for row in measured if row["table"] == marked[1]]
         heading = "Workload" if any(row["peer"] for row in own) else "Figure"
-        table = _grid(heading, [(row["name"], _cells(row)) for row in own], newest)
+        table = _grid(heading, [(row["name"], _cells(row)) for row in own])
         return f"<!-- ratios: {marked[1]} -->\n\n{table}\n<!-- end -->"
 
     def fill_grid(marked: re.Match[str]) -> str:
-        table = _grid(marked[3], [*figures.get(marked[2], {}).items()], newest)
+        table = _grid(marked[3], [*figures.get(marked[2], {}).items()])
         return f"{marked[1]}\n\n{table}\n<!-- end -->"
 
     headline = f"\n\n{_headline(measured)}\n"
@@ -275,7 +278,6 @@ def generated(rows: list[Row], figures: Figures) -> dict[Path, str]:
     for page in (ROOT / name for name in _PAGES):
         text = re.sub(r"(?s)<!-- ratios: (\w+) -->.*?<!-- end -->", fill, page.read_text("utf-8"))
         text = re.sub(r"(?s)(?<=<!-- headline -->).*?(?=<!-- end -->)", headline, text)
-        text = re.sub(r"(?<=<!-- release -->).*?(?=<!-- end -->)", newest, text)
         texts[page] = re.sub(
             r"(?s)(<!-- figures: (\w+), by (\w+) -->).*?<!-- end -->", fill_grid, text
         )

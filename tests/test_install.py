@@ -37,18 +37,6 @@ WAYS = dict(
 )
 SHORT_KIT = "PYTEST_ADDOPTS='-k start_1'"
 """The tests of each plugin run the whole kit."""
-HOLD_A_SEAT = """
-from dengine_sm import connect
-
-with connect(Seats, "seats/") as seats, seats.serve():
-    seats.execute(Seats.hold, 7)
-    try:
-        seats.execute(Seats.hold, 7)
-    except Rejected:
-        pass
-    else:
-        raise AssertionError("the seat is not held")
-"""
 
 
 class Environment(Shell):
@@ -183,12 +171,14 @@ def test_released_extras_need_no_index_and_the_wheel_has_every_file(user, tmp_pa
 
 @pytest.mark.slow
 def test_every_block_of_the_readme_runs_in_its_order(user, tmp_path):
-    blocks = re.findall(r"```\w+\n(.*?)```", (ROOT / "README.md").read_text(), re.S)
-    shop, commands, _tested_with_the_peers_guide, seats, wallet, console = blocks
+    readme = (ROOT / "README.md").read_text()
+    blocks = re.findall(r"```\w+\n(.*?)```", readme, re.S)
+    shop, commands, _tested_with_the_peers_guide, wallet, project, refusal, finding = blocks
     install, configure, kit, run, put = commands.splitlines()
     (tmp_path / "shop.py").write_text(shop)
-    (tmp_path / "seats.py").write_text(seats + HOLD_A_SEAT)
-    (tmp_path / "wallet.py").write_text(wallet)
+    (tmp_path / "my-wallet").mkdir()
+    (tmp_path / "my-wallet/wallet.py").write_text(wallet)
+    (tmp_path / "my-wallet/pyproject.toml").write_text(project)
     [plugin] = (one for one in PLUGINS if one["name"] == "dengine-sm-rocksdb")
     bindings = [one for one in plugin["dependencies"] if not one.startswith("dengine-sm")]
     user.link(EXTRAS["conformance"] + bindings)
@@ -200,10 +190,25 @@ def test_every_block_of_the_readme_runs_in_its_order(user, tmp_path):
     assert "1 passed" in user.run(f"{SHORT_KIT} {kit}")
     with user.node(run.removeprefix("dengine-sm run")):
         user.run(put)
-        assert user.run("python -W error seats.py") == "holding seat 7"
-        check_the_finding(user, console)
+        user.run(re.search("`(pip install -e .*?)`", readme)[1])
+        check_the_refusal(user, refusal, mistake=re.search("`(def query.*?)`", readme)[1])
+        check_the_finding(user, finding)
         assert user.run("dengine-sm get greeting") == "hello"
     assert list(tmp_path.glob("dengine-data/*/MANIFEST-*"))
+
+
+def check_the_refusal(user, console, mistake):
+    """The loader refuses the plugin as the README shows, and only while it has the mistake."""
+    command, shown = console.removeprefix("$ ").split("\n", 1)
+    module = user.directory / "my-wallet/wallet.py"
+    correct = module.read_text()
+
+    module.write_text(re.sub("def query.*", mistake, correct))
+    assert user.run(command, code=3) == shown.strip()
+
+    module.write_text(correct)
+    with user.start(f"exec {command} --json --listen 127.0.0.1:0") as node:
+        assert "listen" in json.loads(node.stdout.readline())
 
 
 def check_the_finding(user, console):

@@ -85,4 +85,4 @@ def test_the_figures_of_other_releases_are_dropped():
     page = chart["generated"](rows, figures)[BENCHMARKS.parent / "docs/benchmarks.md"]
     shown = re.findall(r"(?m)^\|.*\d.*", page)
     assert shown == ["| 300 | 2 |", "| connections | 7 |"]
-    assert "release <!-- release -->9.9<" in page
+    assert re.findall(r"\*Release (.*)\*", page) == ["9.9", "9.9"]

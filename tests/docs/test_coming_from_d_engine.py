@@ -39,6 +39,22 @@ def test_the_code_of_the_page_runs(tmp_path):
     assert shell.run("python -W error total.py") == "b'5'"
 
 
+@pytest.mark.slow
+def test_the_loader_refuses_two_mistakes_as_its_guide_shows(tmp_path):
+    total = re.findall(r"```python\n(.*?)```", (GUIDES / "twenty-methods.md").read_text(), re.S)[0]
+    guide = (GUIDES / "use-a-plugin.md").read_text()
+    [(command, shown)] = re.findall(r"```console\n\$ (.*?)\n(.*?)\n```", guide, re.S)
+    broken = total.replace("async def apply_chunk", "def apply_chunk")
+    broken = broken.replace("def get(self, key)", "def get(self)")
+    shell = Shell(tmp_path, PROGRAMS)
+
+    (tmp_path / "total.py").write_text(total)
+    shell.run(command)
+
+    (tmp_path / "total.py").write_text(broken)
+    assert shell.run(command, code=3).replace(str(tmp_path), "...") == shown
+
+
 def test_the_page_shows_who_writes_each_method():
     table = PAGE.partition("## The methods")[2].partition("\n## ")[0]
     columns = zip(*re.findall(r"(?m)^\|.*\|(.*)\|(.*)\|$", table), strict=True)
