@@ -5,11 +5,12 @@ import re
 import shlex
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import chdir, contextmanager, suppress
 
 import yaml
 from containers.base_images import ROOT
-from containers.engine import NO_EMPTY_LOG, commands
+from containers.engine import NO_EMPTY_LOG, blocks, commands
+from support.cli import cli
 from support.polling import until
 
 from dengine_sm.client import BlockingClient
@@ -106,6 +107,22 @@ class Compose:
         self.reader.expect(later, NO_EMPTY_LOG, code=1)
         self.reader.expect(first, "^2$")
         self.reader.expect(later, "^4$")
+
+    def switch_to_a_new_backend(self):
+        heading = "Run your own backend"
+        project = self.reader.directory / "dengine-sm-mine"
+        with chdir(self.reader.directory):
+            cli("new", "mine", "--engine")
+        (project / "Dockerfile").write_text(self.reader.renamed(blocks(heading, "dockerfile")[0]))
+
+        file = self.reader.directory / "compose.yaml"
+        image = self.reader.renamed("image: localhost/my-node")
+        text = file.read_text().replace("hostname: node", f"hostname: node\n    {image}")
+        file.write_text(text.replace("rocksdb", "mine"))
+
+        for line in commands(heading):
+            self.reader.run(self.reader.renamed(line).replace("PROJECT", project.name))
+        self.reader.until_shown("docker compose exec node dengine-sm status", r"\bmine\b")
 
     def go_down_and_up(self):
         self.reader.run("docker compose down")

@@ -68,6 +68,9 @@ def run_in_compose(reader):
                 cluster.lose_all_and_restore(lost, save())
                 cluster.check_writes()
 
+        cluster.switch_to_a_new_backend()
+        cluster.check_writes()
+
 
 def run_as_pods(reader):
     pods = Pods(reader)
