@@ -14,7 +14,7 @@ ROCKSDB := plugins/dengine-sm-rocksdb
 SQLITE := plugins/dengine-sm-sqlite
 FREE_THREADED = $(shell $(BIN)/python -c 'import sys; print("yes" * ("t" in sys.abiflags))')
 # The locked packages that have no wheels for free-threaded Python, or need one that has none.
-NEED_THE_GIL := btrees gevent grpcio lmdb persistent psycopg-binary zodb zope-deferredimport zope-proxy
+NEED_THE_GIL := btrees gevent grpcio lmdb persistent psycopg-binary zensical zodb zope-deferredimport zope-proxy
 ROCKSDB_BINDINGS := [a-z-]*rocks
 LEFT_OUT = $(ROCKSDB_BINDINGS) $(if $(FREE_THREADED),$(NEED_THE_GIL))
 OTHER_PLUGINS = $(filter-out $(ROCKSDB) $(SQLITE) $(if $(FREE_THREADED),$(LMDB)),$(PLUGINS))
@@ -129,7 +129,8 @@ test-lowest: $(UV)
 	.venv-lowest/bin/python -m pytest $(PYTEST_ARGS)
 
 docs: $(INSTALLED)
-	$(BIN)/mkdocs build --strict
+	$(BIN)/python docs/prepare_site.py
+	$(BIN)/zensical build --strict --clean
 
 # Rewrites the generated parts of docs/reference/ from the code; a test fails until that is done.
 reference: $(INSTALLED)
@@ -226,5 +227,5 @@ $(INSTALLED): $(DEMO_INSTALLED) tests/quick_exit.pth
 	@$(END_STEP)
 
 clean:
-	rm -rf .venv .venv-* build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf .venv .venv-* build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

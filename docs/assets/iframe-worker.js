@@ -1,13 +1,17 @@
 // Browsers refuse web workers on file:// pages, so run the search worker in a hidden iframe there.
 if (location.protocol === "file:") {
-  window.Worker = class extends EventTarget {
+  // A real worker gets a copy too, and the search worker changes the query that it is given.
+  const messageWith = data => new MessageEvent("message", { data: structuredClone(data) });
+
+  window.Worker = class {
     constructor(url) {
-      super();
-      const frame = document.createElement("iframe");
-      frame.hidden = true;
-      document.body.append(frame);
-      const scope = frame.contentWindow;
-      scope.postMessage = data => this.dispatchEvent(new MessageEvent("message", { data }));
+      this.frame = document.createElement("iframe");
+      this.frame.hidden = true;
+      document.body.append(this.frame);
+
+      const scope = this.frame.contentWindow;
+      scope.postMessage = data => this.onmessage?.(messageWith(data));
+
       const script = scope.document.createElement("script");
       script.src = url;
       this.loaded = new Promise(resolve => (script.onload = () => resolve(scope)));
@@ -15,7 +19,12 @@ if (location.protocol === "file:") {
     }
 
     postMessage(data) {
-      this.loaded.then(scope => scope.dispatchEvent(new MessageEvent("message", { data })));
+      const message = messageWith(data);
+      this.loaded.then(scope => scope.dispatchEvent(message));
+    }
+
+    terminate() {
+      this.frame.remove();
     }
   };
 }

@@ -5,16 +5,18 @@ from __future__ import annotations
 import ast
 import importlib
 import inspect
-import json
 import re
 import runpy
 import shlex
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from support.browser import open_tab
+from support.polling import until
 from support.printed_files import named_files
 from support.shell import Shell
 from support.variants import short_checks, usually
@@ -244,21 +246,50 @@ def resources_of_other_hosts(site: Path) -> list[str]:
     ]
 
 
-@pytest.mark.slow
-def test_the_site_builds_complete_and_self_contained(tmp_path: Path) -> None:
-    """One test, because parallel workers would each repeat a fixture's build."""
-    built = subprocess.run(
-        [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", tmp_path],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+def build_site(directory: Path) -> Path:
+    """Run the commands of `make docs` in another directory, and return the site."""
+    [recipe] = re.findall(r"^docs: .*\n((?:\t.*\n)+)", (ROOT / "Makefile").read_text(), re.M)
+    shutil.copy(ROOT / "mkdocs.yml", directory)
+    for name in ("docs", "dengine_sm"):
+        (directory / name).symlink_to(ROOT / name)
 
-    assert built.returncode == 0, built.stderr
-    assert undocumented_in(tmp_path) == []
-    assert resources_of_other_hosts(tmp_path) == []
-    index = json.loads((tmp_path / "search/search_index.json").read_text())
-    text = " ".join(section["text"] for section in index["docs"])
+    for command in recipe.replace("$(BIN)/", "").splitlines():
+        Shell(directory, Path(sys.executable).parent).run(command)
+    return directory / "build/site"
+
+
+def search_offline(page: Path, words: str, directory: Path) -> list[str]:
+    """Type into the search of a page that is opened as a file, and return the links it shows."""
+    dialog = "[...document.body.children].find(element => element.shadowRoot).shadowRoot"
+    links = f"[...{dialog}.querySelectorAll('a')].map(link => link.href)"
+
+    with open_tab(directory) as tab:
+        unlimited = {"latency": 0, "downloadThroughput": -1, "uploadThroughput": -1}
+        tab.send("Network.enable")
+        tab.send("Network.emulateNetworkConditions", offline=True, **unlimited)
+        tab.open(page.as_uri())
+
+        until(lambda: tab.evaluate(f"{dialog}.querySelector('input') != null"))
+        tab.evaluate("document.querySelector('.md-search__button').click()")
+        until(lambda: tab.evaluate(f"{dialog}.activeElement.tagName") == "INPUT")
+
+        tab.send("Input.insertText", text=words)
+        return until(lambda: tab.evaluate(links))
+
+
+@pytest.mark.slow
+def test_the_site_is_complete_and_works_offline(tmp_path: Path) -> None:
+    """One test, because parallel workers would each repeat a fixture's build."""
+    pytest.importorskip("zensical")
+
+    site = build_site(tmp_path)
+
+    assert undocumented_in(site) == []
+    assert resources_of_other_hosts(site) == []
+
+    index = (site / "search.json").read_text()
     terms = ["replay", "rollback", "atomic", "retry", "quorum", "failover", "apply_chunk"]
-    assert [term for term in terms if term not in text] == []
+    assert [term for term in terms if term not in index] == []
+
+    found = search_offline(site / "operate/peers.html", "fencing", tmp_path)
+    assert f"{site.as_uri()}/server/key-value.html?h=fencing#fencing" in found

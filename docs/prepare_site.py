@@ -2,18 +2,21 @@
 
 Pages link to files outside `docs/` by relative paths, which work in a clone. The site gets a copy
 of each such file under `repository/`, so that the links work there too.
+
+As a program, this file writes the pages into `build/docs` in the working directory. Zensical builds
+the site from there. It also loads the extension `ManualDocstrings`, as `mkdocs.yml` tells it to.
 """
 
 from __future__ import annotations
 
 import os
 import re
+import shutil
+import sys
 from pathlib import Path
 from typing import Any
 
 import griffe
-from mkdocs.config.defaults import MkDocsConfig
-from mkdocs.structure.files import File, Files
 
 DOCS = Path(__file__).resolve().parent
 ROOT = DOCS.parent
@@ -37,20 +40,37 @@ INTERNAL_MEMBERS = {
 """Members of public classes that have no underscore only because other modules use them."""
 
 
-def on_files(files: Files, config: MkDocsConfig) -> Files:
-    """Add the files that pages link to, and point the links at the copies."""
-    pending = [DOCS / page.src_uri for page in files.documentation_pages()]
+def main(folder: Path) -> None:
+    """Replace the folder with the pages of the site, unless one of them is missing from `nav`."""
+    if unlisted := _pages_outside_nav():
+        sys.exit(f"add these pages to nav in mkdocs.yml: {', '.join(unlisted)}")
+
+    shutil.rmtree(folder, ignore_errors=True)
+    shutil.copytree(DOCS, folder, ignore=shutil.ignore_patterns("*.py", "__pycache__"))
+    _write_pages(folder)
+
+
+def _pages_outside_nav() -> list[str]:
+    """Zensical would build such a page without a warning, but no menu would lead to it."""
+    nav = (ROOT / "mkdocs.yml").read_text(encoding="utf-8").partition("\nnav:\n")[2]
+    pages = {_uri(page) for page in DOCS.rglob("*.md")}
+    return sorted(pages - {*nav.split()})
+
+
+def _write_pages(folder: Path) -> None:
+    """Write the pages and the files that they link to, and point the links at the copies."""
+    pending = [*DOCS.rglob("*.md")]
     seen = set(pending)
     while pending:
         source = pending.pop()
         text, targets = _relink(source)
-        if page := files.get_file_from_path(_uri(source)):
-            page.content_string = text
-        else:
-            files.append(File.generated(config, _uri(source), content=text))
+
+        page = folder / _uri(source)
+        page.parent.mkdir(parents=True, exist_ok=True)
+        page.write_text(text, encoding="utf-8")
+
         pending += targets - seen
         seen |= targets
-    return files
 
 
 def _uri(path: Path) -> str:
@@ -78,7 +98,7 @@ def _relink(source: Path) -> tuple[str, set[Path]]:
             return match[0]
         target = ((source if source.is_dir() else source.parent) / match["path"]).resolve()
         if not target.exists():
-            return match[0]  # MkDocs reports it
+            return match[0]  # Zensical reports it
         if not target.is_relative_to(DOCS):
             outside.add(target)
         return f"]({os.path.relpath(_uri(target), Path(_uri(source)).parent)}"
@@ -109,3 +129,7 @@ class ManualDocstrings(griffe.Extension):
             mod.docstring.value = f"{summary}\n\n```text\n{tree}\n```"
         elif mod.path not in MODULES_FOR_USERS:
             mod.docstring = None
+
+
+if __name__ == "__main__":
+    main(Path.cwd() / "build" / "docs")
