@@ -191,20 +191,22 @@ def test_damaged_files_are_refused_and_kept(peers):
 
 
 def test_a_directory_that_a_leader_has_found_outdated_stays_refused(peers):
+    """Only etcd's files go back, so the keeper has to recognize the words of etcd's output."""
     peers.found()
 
     def restore_a_follower():  # only a leader that has seen the later writes can notice
         rows = peers.until_voting()
         number = next(one for one in rows if rows[one]["state"] == "follower")
+        files = peers.data(number) / "etcd"
         peers.kill(number)
-        shutil.copytree(peers.data(number), peers.root / "copy")
+        shutil.copytree(files, peers.root / "copy")
         peers.start(number)
         sell(peers.url())
         peers.until_voting()
 
         peers.kill(number)
-        shutil.rmtree(peers.data(number))
-        (peers.root / "copy").rename(peers.data(number))
+        shutil.rmtree(files)
+        (peers.root / "copy").rename(files)
         peers.start(number)
         until(lambda: any(one in peers.output(number) for one in ("an old copy", "member votes")))
         return "an old copy" in peers.output(number) and [number]
