@@ -222,9 +222,9 @@ class ForkServer:
 
     def close(self) -> None:
         """End the server; the processes that it started run on until their connections close."""
-        self._control.close()
-        self._server.kill()  # it may still be loading
+        self._server.kill()  # it may still be loading, and would then write to a closed socket
         self._server.wait()
+        self._control.close()
 
 
 def fork() -> int:
@@ -242,23 +242,30 @@ def serve(fd: int, modules: Sequence[str]) -> NoReturn:
         importlib.import_module(module)
 
     # The kit counts the time up to the first sign as its own, and the rest as the plugin's.
-    control.send(b"k")
+    _send_sign(control)
     subject = load()
-    control.send(b"p")
+    _send_sign(control)
 
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for the forked children
     gc.freeze()  # a collection would copy all memory into each process
     while True:
-        message, fds, _, _ = socket.recv_fds(control, 1, 1)
-        if not message:
+        fds: list[int] = []
+        with suppress(ConnectionError):  # the kit has ended without reading the signs
+            _, fds, _, _ = socket.recv_fds(control, 1, 1)
+        if not fds:
             os._exit(0)  # The kit has closed the socket, and the server has nothing to clean up.
-        control.send(b"a")
+        _send_sign(control)
         if not fork():
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
             control.close()
             _work(subject, Connection(fds[0]))
             os._exit(0)
         os.close(fds[0])
+
+
+def _send_sign(control: socket.socket) -> None:
+    with suppress(ConnectionError):  # the kit has ended, which the next read shows
+        control.send(b"s")
 
 
 def _work(subject: object, connection: Connection) -> None:
