@@ -27,6 +27,7 @@ from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.contract import Entry
 
 _MOST_EXAMPLES, _MOST_VALUES, _MOST_MALFORMED = 24, 8, 1000
+_MOST_RELATED = 2
 
 
 @attrs.frozen
@@ -118,15 +119,15 @@ class Histories:
         """Yield histories in which one command spells a value differently from the examples.
 
         If the commands take two spellings for one name and `load` does not, or the reverse, a
-        reload changes the state. One follows that command, each later example with the same value,
-        and a repetition of the examples, after which the machine has seen both spellings.
+        reload changes the state. A reload follows that command, the next few examples with the same
+        value, and a repetition of the examples, after which the machine has seen both spellings.
         """
         trial = self._trial
         # A generated example may be accepted only after later ones.
         log = [*self._examples[:_MOST_EXAMPLES]] * 2
         examples = [*dict.fromkeys(filter(None, compress(log, are_accepted(trial, log))))]
 
-        most = trial.if_fast(trial.effort(30, 200, 2000))
+        most = trial.if_fast(trial.effort(40, 200, 2000))
         accepted = (
             one
             for one in _spellings_in(examples)[: 4 * most]
@@ -136,9 +137,13 @@ class Histories:
         for place, command, value in islice(accepted, most):
             steps = self._steps([])
             steps += [*self._entries([*examples[:place], command], FIRST_TIME_MS), None]
-            for later in examples[place + 1 :]:
-                steps += self._entries([later], FIRST_TIME_MS)
-                steps += [None] * (value in values_in([later]))
+
+            # Another example may delete the item, so a reload at the end would not be enough.
+            rest = examples[place + 1 :]
+            related = [one for one in rest if value in values_in([one])][:_MOST_RELATED]
+            for later in rest:
+                steps += self._entries([later], FIRST_TIME_MS) + [None] * (later in related)
+
             steps += [*self._entries([*examples, command], FIRST_TIME_MS), None]
             yield History(steps)
 
