@@ -814,6 +814,10 @@ class FlushesOnlyAfterAChange(DurableBank):
             super().flush()
         self.is_dirty = False
 
+    def stop(self):
+        self.is_dirty = True
+        super().stop()
+
 
 class TakesAnEmptyChunkForClean(FlushesOnlyAfterAChange):
     clause = "CRASH-2"

@@ -48,7 +48,7 @@ def endings(trial: Trial) -> Iterator[Ending]:
     parts = at_once(accepted[:1], accepted[1:2], accepted[2:])
     yield Ending(parts[:1], [*parts[1:], [(b"", max(WAITS_MS))]])
 
-    yield from map(_ending, of_kinds[: trial.if_fast(trial.effort(20, 60, 400))])
+    yield from map(_ending, of_kinds[: trial.if_fast(trial.effort(30, 100, 400))])
 
 
 def _ending(last: _Last) -> Ending:
@@ -56,7 +56,7 @@ def _ending(last: _Last) -> Ending:
 
 
 def _commands(trial: Trial) -> tuple[list[bytes], list[_Last]]:
-    """Return commands that are accepted in their order, and a last command of each kind."""
+    """Return commands that are accepted in their order, and last commands of each kind."""
     rng = Random(trial.seed)  # noqa: S311 - no secret
 
     # In these two cases the library applies the entries, and it stores all commands alike.
@@ -76,16 +76,16 @@ def _commands(trial: Trial) -> tuple[list[bytes], list[_Last]]:
     log = [command for command in [*examples, *drawn, *variants, *examples] if command]
 
     accepted: list[bytes] = []
-    of_accepted: dict[bytes, _Last] = {}
-    of_rejected: dict[bytes, _Last] = {}
+    earliest: dict[bytes, _Last] = {}
+    latest: dict[tuple[bytes, bool], _Last] = {}
     for command, is_accepted in zip(log, are_accepted(trial, log), strict=True):
-        # Keep the first command of each kind that follows an unflushed one.
-        of_kinds = of_accepted if is_accepted else of_rejected
-        known = of_kinds.get(kind_of[command])
-        if known is None or len(known.earlier) < 2:
-            of_kinds[kind_of[command]] = _Last([*accepted], command)
+        last = _Last([*accepted], command)
+        latest[kind_of[command], is_accepted] = last
 
+        # A machine may flush by itself after many entries, so a short history is kept too.
+        if is_accepted and len(accepted) >= 2:
+            earliest.setdefault(kind_of[command], last)
         if is_accepted:
             accepted.append(command)
 
-    return accepted, [*of_accepted.values(), *of_rejected.values()]
+    return accepted, [*latest.values(), *earliest.values()]
