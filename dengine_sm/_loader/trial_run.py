@@ -176,6 +176,8 @@ def _checked_sample(name: str, create: CreateMachine, directory: Path) -> StateM
     except Exception as exc:
         raise_if_shortage(exc, _CANNOT_CHECK.format(name))
         finding = f"constructing it: {type(exc).__name__}: {exc}{raised_at(exc)}"
+        if isinstance(exc, AttributeError) and exc.name in Engine.__annotations__:
+            finding += "; subclass dengine_sm.kv.Engine, which supplies it"
         refuse("state machine", name, [finding])
 
     refuse("state machine", name, findings, sample)
@@ -417,7 +419,11 @@ class _EngineRun(_Run):
     def _check_first_write(self, engine: ModelledEngine) -> None:
         rows = _first_rows(engine.engine.max_key_bytes or _KEY_BYTES)
         self._when = " (declare a limit for keys as max_key_bytes)"
-        engine.write(rows)
+        try:
+            engine.write(rows)
+        except TypeError:  # the method is defined wrongly, so shorter keys would not help
+            self._when = ""
+            raise
         self._compare(engine, "")
 
         # The inherited `get_many` only calls `get`, which would be slow for so many keys.

@@ -9,6 +9,7 @@ import click
 
 from dengine_sm._backup.targets import check_url
 from dengine_sm._base import inputs
+from dengine_sm._base.source_lines import raised_at
 from dengine_sm._loader.load import backend_source, survival_text
 from dengine_sm._loader.source import MachineSource
 from dengine_sm._loader.trial_run import check_machine
@@ -151,7 +152,7 @@ def _check_class(place: str, options: tuple[str, ...]) -> None:
 
 
 def _source_of(found: object, place: str) -> MachineSource:
-    from dengine_sm.conformance._machine_class import class_subject
+    from dengine_sm.conformance._machine_class import class_subject, is_engine
 
     name = getattr(found, "__qualname__", place)
 
@@ -159,6 +160,13 @@ def _source_of(found: object, place: str) -> MachineSource:
     if isinstance(found, type) and hasattr(found, "__backend__"):
         _, backend = found.__backend__()
         return MachineSource(name, backend.factory, backend.survives)
+
+    if is_engine(found):
+        click.echo(
+            f"note: {name} is checked without the options and the `survives` that its hook "
+            "declares; check its installed name to try those and a restart",
+            err=True,
+        )
 
     subject = class_subject(place)
     return MachineSource(name, subject.create, subject.survives)
@@ -168,9 +176,9 @@ def _imported(place: str) -> object:
     try:
         return inputs.import_object(place)
     except ValueError as exc:
-        problem = str(exc)
+        problem = f"{exc}{raised_at(exc.__cause__ or exc)}"
     except SystemExit as exc:
         problem = f"the module exits when it is imported: {exc!r}"
 
-    text = f"{place}: is no installed backend, and cannot be imported as MODULE:CLASS: {problem}"
+    text = f"cannot import {place}: {problem}"
     raise PluginError(text, name=place)

@@ -86,7 +86,7 @@ def class_subject(place: str) -> Subject:
         create = functools.partial(Application, tests.machine)
         return Subject(create, Survives.NOTHING, tests.workload, load)
     factory = found = _imported(place)
-    if all(hasattr(found, one) for one in ("open", "write", "view")):
+    if is_engine(found):
         factory = functools.partial(_on_engine, found)
     elif not callable(found) or (isinstance(found, type) and _SIGNS.isdisjoint(dir(found))):
         raise ConfigError(
@@ -98,6 +98,11 @@ def class_subject(place: str) -> Subject:
     if workload and hasattr(found, "apply_chunk") and not takes_queries:
         workload = attrs.evolve(workload, reads=key_reads(workload.queries), queries=())
     return Subject(factory, declared_survives(found), workload, load)
+
+
+def is_engine(found: object) -> bool:
+    """Tell whether a class is meant as a storage engine."""
+    return all(hasattr(found, one) for one in ("open", "write", "view"))
 
 
 def _on_engine(engine: Any, directory: Path) -> KeyValueStateMachine:

@@ -51,6 +51,15 @@ class DeletesOnlyWhatExists(Rows):
             raise KeyError("no such row")
         super().write(rows)
 
+class WritesLater(Rows):
+    async def write(self, rows): ...
+
+class NoSubclass:
+    open = write = view = None
+    max_key_bytes = None
+
+    def __init__(self, directory): ...
+
 LIMIT = 5
 """
 
@@ -70,9 +79,10 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 @pytest.mark.parametrize("name", ["Typed", "Plain", "Simple", "Whole", "Rows"])
 def test_each_kind_of_class_passes(name: str) -> None:
-    assert (
-        cli("check", f"to_check:{name}").output == f"class 'to_check:{name}': no problems found\n"
-    )
+    result = cli("check", f"to_check:{name}")
+
+    assert result.stdout == f"class 'to_check:{name}': no problems found\n"
+    assert ("check its installed name" in result.stderr) == (name == "Rows")
 
 
 @pytest.mark.parametrize(
@@ -81,11 +91,13 @@ def test_each_kind_of_class_passes(name: str) -> None:
         ("to_check:NeverSaves", "no paper"),
         ("to_check.py:TakesNoKey", "get: expected (key), observed ()"),
         ("to_check:DeletesOnlyWhatExists", "history, which breaks"),
+        ("to_check:WritesLater", "): TypeError: expected def, observed async def"),
+        ("to_check:NoSubclass", "subclass dengine_sm.kv.Engine"),
         ("to_check:Pieces", "expected Machine among its bases"),
         ("to_check:LIMIT", "a custom state machine or an engine, observed 5"),
         ("to_check:Absent", "has no attribute 'Absent'"),
         ("absent:Plain", "No module named 'absent'"),
-        ("raises:Plain", "ZeroDivisionError"),
+        ("raises:Plain", "raises.py:1"),
         ("exits:Plain", "the module exits when it is imported"),
     ],
 )
@@ -94,6 +106,7 @@ def test_a_refusal_has_its_findings(place: str, finding: str) -> None:
 
     assert result["class"] == place
     assert finding in result["findings"][0]
+    assert "max_key_bytes" not in result["findings"][0]
 
 
 def test_an_option_for_a_class_is_refused() -> None:
