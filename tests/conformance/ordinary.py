@@ -201,6 +201,13 @@ class LoadsOnlyOneCase(Lockers):
         return name.upper()
 
 
+class RaisesForAnotherCase(Lockers):
+    def key(self, name):
+        if re.fullmatch("b-12", name):
+            raise KeyError(name)
+        return name
+
+
 class LoadsNoLeadingZero(Lockers):
     commands = (b'{"op": "rent", "locker": "B-712"}', b'{"op": "visit", "locker": "B-712"}')
     expected = "SNAP-2", '"visit","locker":"B-0712"'

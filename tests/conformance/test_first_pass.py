@@ -282,6 +282,18 @@ def test_an_example_is_varied_in_its_own_format(example, variant):
     assert variant in varied([example])
 
 
+@pytest.mark.slow
+def test_an_exception_for_another_spelling_is_a_warning(tmp_path, fork_server):
+    subject = ordinary.subject_of("RaisesForAnotherCase")
+
+    with closing(Trial(subject, "quick", tmp_path, 0, fork_server)) as trial, trial.judging(""):
+        first = FirstPass(trial)
+        assert first.short_histories() is None
+
+    what, _ = first.warnings["APPLY-5"]
+    assert what.startswith("another spelling of a name raises KeyError: 'b-12'")
+
+
 @pytest.mark.parametrize(
     ("example", "spellings"),
     [
