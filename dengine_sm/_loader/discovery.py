@@ -423,16 +423,18 @@ _PEERS = "peers"
 _BUNDLED_PEERS = "dengine_sm_etcd.peers"
 
 
+def _namesakes(kind: type[Plug]) -> list[Installed]:
+    """List the rivals that have the name `peers`, and import no other plugin."""
+    points = [one for one in _other_points() if one.name == _PEERS] or _implied_points(_PEERS)
+    return [one for one in _listed(kind, points) if one.name == _PEERS]
+
+
 def _rivals(kind: type[Plug]) -> list[Installed]:
     """List what the plugins of other projects register, and import none of this project's."""
     own = {GROUP, *(f"{GROUP}_{name}" for name in bundled_plugins())}
     points = [one for one in _other_points() if one.module.partition(".")[0] not in own]
-    rivals = _listed(kind, points)
 
-    if all(one.name != _PEERS for one in points):
-        implied = _listed(kind, _implied_points(_PEERS))
-        rivals += [one for one in implied if one.name == _PEERS]
-    return rivals
+    return _namesakes(kind) + _listed(kind, [one for one in points if one.name != _PEERS])
 
 
 def _other_points() -> list[EntryPoint]:
@@ -442,7 +444,8 @@ def _other_points() -> list[EntryPoint]:
 
 def _points_in_force(kind: type[Plug]) -> list[EntryPoint]:
     """Return the installed entry points, without the bundled `peers` if a rival has its name."""
-    if any(one.name == _PEERS for one in _rivals(kind)):
+    # The bundled plugin has no backend, and a rival's backend may have no entry point.
+    if kind is Backend or _namesakes(kind):
         return _other_points()
     return [*installed_entry_points(GROUP)]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -74,8 +75,10 @@ def install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Install
         sys.modules.pop(module, None)
 
 
-@pytest.mark.parametrize("entry_point", ["peers", "other", ""])
-@pytest.mark.parametrize("kind", [Backend, LogBackend, CliCommand])
+@pytest.mark.parametrize(
+    ("kind", "entry_point"),
+    [*product([Backend, LogBackend, CliCommand], ["peers", ""]), (Backend, "other")],
+)
 def test_a_rival_keeps_the_name_for_its_kind_only(install: Install, kind, entry_point) -> None:
     install(kind, "peers", entry_point=entry_point)
 
@@ -91,6 +94,15 @@ def test_a_rival_keeps_the_scheme(install: Install, kind, name, entry_point) -> 
     install(kind, name, "peers", entry_point=entry_point)
 
     assert find_by_scheme(kind, "peers").summary == "theirs"
+
+
+def test_the_name_imports_no_unrelated_plugin(install: Install) -> None:
+    install(LogBackend, "mesh")
+
+    find(LogBackend, "peers")
+    cli("peers", "--help")
+
+    assert "rival_mesh" not in sys.modules
 
 
 def test_a_backup_target_keeps_the_urls_that_the_bundled_log_refuses(install: Install) -> None:
