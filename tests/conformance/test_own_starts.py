@@ -43,7 +43,7 @@ def be_impatient(monkeypatch):
 
 def kit(directory, *options):
     command = "dengine-sm conformance mine:Mine --command 'put tea 5' --query all --json out.json"
-    selection = "-k 'det_1 or det_2' --dengine-sm-timeout 5"
+    selection = "-k 'snap_2 or det_2' --dengine-sm-timeout 5"
 
     finished = run(f"TMPDIR={directory} {command} -- {selection} {' '.join(options)}", directory)
 
@@ -59,12 +59,13 @@ def test_a_fork_server_that_does_not_start_leaves_the_run_incomplete(tmp_path):
 
     finished, result = kit(tmp_path, "-p impatient")
 
-    assert (finished.returncode, result["verdict"]) == (0, "incomplete"), finished.stdout
+    assert (finished.returncode, result["verdict"]) == (1, "incomplete"), finished.stdout
     assert [one["outcome"] for one in result["clauses"]] == ["skipped", "skipped"]
     assert (
-        "not tested  DET-1 DET-2: an error of the kit: its fork server did not start within 5 s; "
-        "to test it, run the kit again when the host is less busy\n"
+        "not tested  SNAP-2 DET-2: an error of the kit: its fork server did not start within 5 s; "
+        "to test it, run the kit when the host is less busy"
     ) in finished.stdout
+    assert "= errors of the kit, which break no clause =" in finished.stdout
 
 
 @pytest.mark.slow

@@ -19,7 +19,7 @@ LEAST_LIMIT_S = 60.0
 
 
 class StartError(pytest.skip.Exception):  # type: ignore[name-defined, misc]  # pytest's `Skipped`
-    """A process of the kit has not started. The check is skipped, and the run is `incomplete`."""
+    """A process of the kit has not started. The check is skipped, and the run exits with 1."""
 
     def __init__(self, problem: str, remedy: str) -> None:
         super().__init__(f"{NOT_TESTED}an error of the kit: {problem}{TO_TEST}{remedy}")
@@ -45,7 +45,8 @@ def own_start(name: str, call_limit_s: float = 0) -> Iterator[float]:
         yield limit_s
     except (TimeoutError, HangError):
         problem = f"{name} did not start within {limit_s:g} s"
-        raise StartError(problem, "run the kit again when the host is less busy") from None
+        remedy = "run the kit when the host is less busy, or look for a fork handler that hangs"
+        raise StartError(problem, remedy) from None
     finally:
         Watchdog.pauses -= 1
 

@@ -9,6 +9,7 @@ from functools import partial
 from dengine_sm.conformance._harness.findings import expect
 from dengine_sm.conformance._harness.fork_server import ProcessFailedError
 from dengine_sm.conformance._harness.history import Note, Step, draw_history
+from dengine_sm.conformance._harness.own_starts import StartError
 from dengine_sm.conformance._hosts.host import Host, HostDiedError
 from dengine_sm.conformance._hosts.life import Life, run_life
 from dengine_sm.conformance._log_store.agent import StoreAgent
@@ -65,7 +66,8 @@ async def _is_shared_by_forks(trial: StoreTrial) -> bool:
     The contract does not require that, but the tests with kills need it.
     """
     name, sign = trial.new_name(), ""
-    with suppress(MismatchError, ProcessFailedError):
+    # A fork does not start if the store's library hangs in a handler of `os.register_at_fork`.
+    with suppress(MismatchError, ProcessFailedError, StartError):
         for _ in range(2):
             host = Host(StoreAgent(trial, name), trial.recovery_s)
             try:

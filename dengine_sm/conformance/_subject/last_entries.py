@@ -39,9 +39,13 @@ def endings(trial: Trial) -> Iterator[Ending]:
     """Yield histories that end in an empty entry, and in each kind of command."""
     accepted, of_kinds = _commands(trial)
 
+    # A machine that raises for a malformed command loses no write; APPLY-5 reports that.
+    [is_not_rejected] = are_accepted(trial, [_MALFORMED])
+    without_effect = [b""] if is_not_rejected else [b"", _MALFORMED]
+
     # Later commands may undo the earlier ones, so a short history is tried too.
     for earlier in dict.fromkeys([tuple(accepted[:2]), tuple(accepted)]):
-        for command in b"", _MALFORMED:
+        for command in without_effect:
             yield _ending(_Last(earlier, command))
 
     # The empty entry of a new leader has a higher term, and its time may let something expire.
