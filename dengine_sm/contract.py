@@ -41,7 +41,7 @@ Starting and stopping:
         `NotRunningError`.
 
 Applying:
-    APPLY-1: `apply_chunk` returns one result per entry, in order, and each has its entry's index.
+    APPLY-1: one result per entry is returned, in order, and each result has its entry's index.
     APPLY-2: the state and `last_applied()` change together, for observers in every thread.
     APPLY-3: if `apply_chunk` raises, either nothing has changed, or the machine refuses every call
         until it is started again.
