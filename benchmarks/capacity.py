@@ -34,7 +34,14 @@ from pathlib import Path
 import psutil
 
 from benchmarks.measure import command_line, report
-from benchmarks.peers_servers import HOSTS, Keepers, disk_mib, private_mib, until_all_vote
+from benchmarks.peers_servers import (
+    HOSTS,
+    Keepers,
+    disk_mib,
+    private_mib,
+    start_all,
+    until_all_vote,
+)
 from benchmarks.servers import PORT, own
 from dengine_sm import ClientError, NodeConfig
 from dengine_sm._history.shared_log import on_servers
@@ -97,9 +104,7 @@ class _Hosts:
         self._nodes: dict[int, subprocess.Popen[bytes]] = {}
         self.peaks = Counter[str]()
 
-        for number in HOSTS:
-            self._keepers.start(number)
-        until_all_vote(self._keepers)
+        start_all(self._keepers)
         for number in HOSTS:
             self._start_node(number)
 
