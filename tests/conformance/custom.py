@@ -796,7 +796,7 @@ class StoresAClosedAccountAtOnce(StoresTheIdOfAnEmptyChunk):
 
 
 class FlushesOnlyAfterAChange(DurableBank):
-    """Its flush may forget the id of a chunk without effect, which loses no write."""
+    """A bank whose flush may forget the id of a chunk without effect, which loses no write."""
 
     is_dirty = False
 
