@@ -21,6 +21,7 @@ from dengine_sm._base.format_names import KEY_VALUE_FORMAT
 from dengine_sm._history.bolt import Database, Message
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import ConfigError, SnapshotError
+from dengine_sm.kv._history import HistoryRow, Record
 from dengine_sm.kv._state import (
     ATTACHED,
     DEADLINES,
@@ -28,8 +29,6 @@ from dengine_sm.kv._state import (
     HISTORY,
     LEASE,
     USERS,
-    HistoryRow,
-    Record,
     State,
     lease_bytes,
     stored_key,

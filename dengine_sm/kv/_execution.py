@@ -39,6 +39,8 @@ from dengine_sm.kv._commands import (
     follows,
     plain_puts,
 )
+from dengine_sm.kv._history import HISTORY_ROW_BYTES, HistoryRow, history_key
+from dengine_sm.kv._ranges import check_revision, compare_rows, read_range, rows_in
 from dengine_sm.kv._results import (
     COMPACTED,
     DUPLICATE_KEY,
@@ -61,22 +63,15 @@ from dengine_sm.kv._state import (
     DEADLINES,
     HEADER,
     HEADER_BYTES,
-    HISTORY_ROW_BYTES,
     LEASE,
     PLAIN,
     USERS,
-    HistoryRow,
     Refused,
     State,
     after,
-    check_revision,
-    compare_rows,
-    history_key,
     key_value,
     lease_bytes,
     next_headers,
-    read_range,
-    rows_in,
     stored_key,
 )
 from dengine_sm.storage._deadlines import NEVER

@@ -27,7 +27,8 @@ from dengine_sm.contract import (
 )
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, RevisionError, StorageFormatError
-from dengine_sm.kv import _reads
+from dengine_sm.kv import _events, _reads
+from dengine_sm.kv._all_rows import complete_rows
 from dengine_sm.kv._commands import NO_USERS, Configure, Limits, Range, Transaction, encode_command
 from dengine_sm.kv._execution import Execution, LongChunkError
 from dengine_sm.kv._puts import upgrade_all
@@ -47,11 +48,9 @@ from dengine_sm.kv._state import (
     State,
     Unexpired,
     after,
-    complete_rows,
     first_due,
     key_value,
     lease_bytes,
-    read_events,
     stored_key,
     user_key,
 )
@@ -461,7 +460,7 @@ class KeyValueStateMachine(MachineOnEngine):
             RevisionError: the history does not reach back so far.
         """
         with self._view() as (view, state):
-            return state.revision, read_events(view, state, revision, key, end)
+            return state.revision, _events.read_events(view, state, revision, key, end)
 
     def events_at_once(
         self, revision: int, key: bytes, end: bytes
@@ -472,7 +471,7 @@ class KeyValueStateMachine(MachineOnEngine):
         would block the event loop. The arguments are those of `events`.
         """
         with self._view() as (view, state):
-            events = _reads.few_events(view, state, revision, key, end)
+            events = _events.few_events(view, state, revision, key, end)
             return None if events is None else (state.revision, events)
 
     def events_page(
@@ -483,7 +482,7 @@ class KeyValueStateMachine(MachineOnEngine):
         The changes of one revision are never split. The other arguments are those of `events`.
         """
         with self._view() as (view, state):
-            return _reads.events_page(view, state, revision, key, end, max_bytes)
+            return _events.events_page(view, state, revision, key, end, max_bytes)
 
     def leases(self) -> list[int]:
         """Return the leases that were granted and have not ended; the next to end is first."""

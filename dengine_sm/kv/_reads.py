@@ -1,6 +1,6 @@
 """Reads of the key-value state that bypass the log.
 
-`_state.read_range` answers the ranges of logged transactions. Its limits decide which entries are
+`_ranges.read_range` answers the ranges of logged transactions. Its limits decide which entries are
 rejected, so they can never change; the limits here count only what is returned.
 """
 
@@ -13,37 +13,21 @@ from operator import itemgetter
 from typing import Any
 
 from dengine_sm.kv._commands import Compare, Delete, Put, Range, Transaction
+from dengine_sm.kv._history import at_revision
+from dengine_sm.kv._ranges import SORT_KEYS, check_revision, compare_rows, rows_in
 from dengine_sm.kv._results import (
     TOO_LARGE,
     Answer,
-    Event,
     KeyValue,
     RangeAnswer,
     TransactionAnswer,
 )
-from dengine_sm.kv._state import (
-    HEADER,
-    HEADER_BYTES,
-    SORT_KEYS,
-    Record,
-    Refused,
-    State,
-    at_revision,
-    check_revision,
-    compare_rows,
-    events_of,
-    in_range,
-    kept_records,
-    key_value,
-    latest_events,
-    rows_in,
-)
+from dengine_sm.kv._state import HEADER, HEADER_BYTES, Refused, State, key_value
 from dengine_sm.storage._deadlines import NEVER
 from dengine_sm.storage._rows import Rows
 
 _OVERHEAD_BYTES = 128
-"""The rough number of bytes that an entry or an event takes beside its key and value."""
-_FEW_RECORDS = 1000
+"""The rough number of bytes that an entry takes beside its key and value."""
 _MOST_ROWS = 1 << 20
 """A transaction that has examined more rows than this is refused at its next read."""
 
@@ -180,48 +164,3 @@ def read_transaction(
         return TransactionAnswer(state.revision, succeeded, answers)
 
     return transact(transaction)
-
-
-def few_events(
-    rows: Rows, state: State, revision: int, key: bytes, end: bytes
-) -> list[Event] | None:
-    """Return a range's changes from a revision on; None if the store has over 1,000 since then."""
-    records = [*islice(kept_records(rows, state, revision), _FEW_RECORDS + 1)]
-    if len(records) > _FEW_RECORDS:
-        return None
-    return latest_events(rows, [*in_range(records, key, end)])
-
-
-def events_page(
-    rows: Rows, state: State, revision: int, key: bytes, end: bytes, max_bytes: int
-) -> tuple[int, list[Event]]:
-    """Return the last revision read, and about `max_bytes` of changes, in whole revisions.
-
-    Raises:
-        Refused: the history does not reach back so far.
-    """
-    records = in_range(kept_records(rows, state, revision), key, end)
-    page: list[Record] = []
-    after: dict[bytes, bytes | None] = {}
-    for record in records:
-        changed_at, stored, before = record
-        if page and max_bytes <= 0 and changed_at > page[-1][0]:
-            break
-        page.append(record)
-        if stored not in after:
-            after[stored] = rows.get(stored)
-        max_bytes -= _OVERHEAD_BYTES + len(stored) + len(before or b"") + len(after[stored] or b"")
-    else:
-        return state.revision, events_of(page, after)
-    # If a key changed again after the page, its next record has the row that the page left.
-    open_keys = {
-        one for one, row in after.items() if not row or HEADER.unpack_from(row)[0] >= changed_at
-    }
-    following: Record | None = record
-    while open_keys and following:
-        _, stored, before = following
-        if stored in open_keys:
-            open_keys.remove(stored)
-            after[stored] = before
-        following = next(records, None)
-    return changed_at - 1, events_of(page, after)

@@ -1,11 +1,11 @@
-"""The rows of an engine under the key-value machine, and how to read them.
+"""The rows of an engine under the key-value machine.
 
 In key order; "stored" is a user's key as the engine has it:
 
     00 "S"                          the bookkeeping, see `State`
     00 "U"                          the latest `SetUsers`
     00 "a" lease stored             a key that is attached to a lease
-    00 "h" revision number          earlier rows of changed keys, see `HistoryRow`
+    00 "h" revision number          earlier rows of changed keys, see `_history.py`
     00 "l" lease                    [ttl_ms, deadline_ms], and the newest command of a session
     00 "t" deadline lease           orders the deadlines
     01 key                          a user's key that is empty or begins with 00 or 01
@@ -23,23 +23,17 @@ from __future__ import annotations
 
 import struct
 from array import array
-from bisect import bisect_left
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import islice
-from operator import attrgetter, eq, gt, lt, ne
-from typing import Any, TypeAlias
+from collections.abc import Iterator
+from operator import attrgetter
 
 import attrs
 
 from dengine_sm._base.codec import decode, decode_prefix, encode
 from dengine_sm.contract import LogId
-from dengine_sm.errors import CorruptionError
-from dengine_sm.kv._commands import Compare, Limits, Range
-from dengine_sm.kv._results import COMPACTED, FUTURE_REVISION, Event, KeyValue, RangeAnswer
+from dengine_sm.kv._commands import Limits
+from dengine_sm.kv._results import KeyValue
 from dengine_sm.storage._deadlines import NEVER, Deadlines
-from dengine_sm.storage._overlay import Patched
-from dengine_sm.storage._rows import DATA, STATE, Rows
+from dengine_sm.storage._rows import DATA, Rows
 
 USERS = b"\x00U"
 ATTACHED = b"\x00a"
@@ -63,13 +57,6 @@ The age is the number of revisions between the key's creation and its latest cha
 of new keys differ only in the revision.
 """
 HEADER_BYTES = HEADER.size
-_LEASE_FIELD, _NO_LEASE = slice(24, 32), bytes(8)
-
-HISTORY_ROW_BYTES = 1 << 20
-_HISTORY_ROW_RECORDS = 1024
-
-Record: TypeAlias = tuple[int, bytes, bytes | None]
-"""A record of the history: the revision, the stored key, and the key's previous row or None."""
 
 
 class Refused(Exception):  # noqa: N818  # no error of the machine
@@ -234,284 +221,3 @@ class Unexpired:
 def first_due(rows: Rows, state: State) -> tuple[int, bytes]:
     """Return the earliest deadline in a state, and its lease; `NEVER` if there is none."""
     return next(DEADLINES.scan(rows), (NEVER, b"")) if state.leases else (NEVER, b"")
-
-
-def rows_in(rows: Rows, key: bytes, end: bytes) -> Iterable[tuple[bytes, bytes]]:
-    """Return the users' rows of a range; `end` is as in `Range`."""
-    start = stored_key(key)
-    if not end:
-        row = rows.get(start)
-        return () if row is None else ((start, row),)
-    stop = None if end == b"\0" else stored_key(end)
-    return () if stop is not None and stop <= start else rows.scan(start, stop)
-
-
-def check_revision(revision: int, state: State) -> None:
-    """Refuse a revision that cannot be read; 0 is the newest."""
-    if revision > state.revision:
-        raise Refused(FUTURE_REVISION)
-    if revision and revision < state.compacted:
-        raise Refused(COMPACTED)
-
-
-def read_range(
-    rows: Rows, state: State, request: Range, max_bytes: int = NEVER
-) -> tuple[RangeAnswer, int, int]:
-    """Answer a `Range` inside a committed transaction, with etcd's rules for limits and sorting.
-
-    Returns:
-        Three values. The first is the answer. The second is `max_bytes` minus the size of the keys
-        and values that were read; if it is negative, the answer has no entries, and has `more` set.
-        The third measures the work: the number of keys examined, plus the number of changes that
-        had to be undone to read an earlier revision.
-    """
-    check_revision(request.revision, state)
-    later = 0
-    if 0 < request.revision < state.revision:
-        rows, later = at_revision(rows, request.revision)
-    found = iter(rows_in(rows, request.key, request.end))
-    if request.count_only:
-        count = sum(1 for _ in found)
-        return RangeAnswer(state.revision, count, False, ()), max_bytes, later + count
-    filters = (
-        (request.min_mod_revision, request.max_mod_revision, _mod_revision),
-        (request.min_create_revision, request.max_create_revision, _create_revision),
-    )
-    has_filter = any(least or most for least, most, _ in filters)
-    limit = request.limit
-    is_cut_first = limit and request.sort_order == "none" and not has_filter
-    is_short = request.keys_only and request.sort_target != "value"
-    row_end = HEADER_BYTES if is_short else None
-    left = max_bytes
-    entries = []
-    for stored, row in islice(found, min(limit, 1 << 62) + 1 if is_cut_first else None):
-        entries.append(key_value(stored, row[:row_end]))
-        left -= len(stored) + len(row[:row_end])
-        if left < 0:
-            return RangeAnswer(state.revision, 0, True, ()), left, later + len(entries)
-    count = len(entries) + sum(1 for _ in found)
-    for least, most, number_of in filters if has_filter else ():
-        entries = [one for one in entries if least <= number_of(one) <= (most or NEVER)]
-    if request.sort_order != "none" or request.sort_target != "key":
-        entries.sort(key=SORT_KEYS[request.sort_target], reverse=request.sort_order == "descend")
-    more = 0 < limit < len(entries)
-    if more:
-        del entries[limit:]
-    if request.keys_only:
-        entries = [attrs.evolve(one, value=b"") for one in entries]
-    return RangeAnswer(state.revision, count, more, tuple(entries)), left, later + count
-
-
-_mod_revision = attrgetter("mod_revision")
-_create_revision = attrgetter("create_revision")
-SORT_KEYS: Mapping[str, Any] = {
-    "key": attrgetter("key"),
-    "version": attrgetter("version"),
-    "create": _create_revision,
-    "mod": _mod_revision,
-    "value": attrgetter("value"),
-}
-_TARGETS: Mapping[str, Callable[[KeyValue], Any]] = {**SORT_KEYS, "lease": attrgetter("lease")}
-_RELATIONS: Mapping[str, Callable[[Any, Any], bool]] = {"=": eq, "!=": ne, "<": lt, ">": gt}
-
-
-def compare_rows(rows: Rows, compare: Compare) -> tuple[bool, int]:
-    """Return whether a comparison holds, and how many keys it has looked at."""
-    relation, value_of = _RELATIONS[compare.relation], _TARGETS[compare.target]
-    compared = rows_in(rows, compare.key, compare.end)
-    found = [relation(value_of(key_value(*row)), compare.operand) for row in compared]
-    if not found:  # an absent key has no value, and 0 for all else
-        return compare.target != "value" and relation(0, compare.operand), 0
-    return all(found), len(found)
-
-
-# The history
-
-
-def history_key(revision: int, number: int = 0) -> bytes:
-    """Return the key of a history row: its last record's revision, and number in that revision."""
-    return HISTORY + revision.to_bytes(8, "big") + number.to_bytes(4, "big")
-
-
-class HistoryRow:
-    """Collects records of the history, and stores them in one row as three columns.
-
-    The columns are the revisions, the keys and the previous rows. Consecutive revisions are stored
-    as only the first one. If all keys are new, the previous rows are stored as a single None.
-
-    Args:
-        pack: makes the row from the columns; the memory engine keeps them as they are.
-    """
-
-    def __init__(self, pack: Callable[[Any], Any] = encode) -> None:
-        self._pack = pack
-        self.revisions: list[int] = []
-        self._keys: list[bytes] = []
-        self._before: list[bytes | None] = []
-        self._number = 0
-        self._bytes = 0
-
-    def copy(self) -> HistoryRow:
-        """Return a copy to which records can be added without affecting this object."""
-        copy = HistoryRow(self._pack)
-        copy.revisions, copy._keys, copy._before = [*self.revisions], [*self._keys], [*self._before]
-        copy._number, copy._bytes = self._number, self._bytes
-        return copy
-
-    def add(self, revision: int, number: int, stored: bytes, row: bytes | None) -> bool:
-        """Add a record, and tell whether the row is full."""
-        self.revisions.append(revision)
-        self._keys.append(stored)
-        self._before.append(row)
-        self._number = number
-        self._bytes += len(stored) + len(row or b"")
-        return self._bytes >= HISTORY_ROW_BYTES or len(self._keys) >= _HISTORY_ROW_RECORDS
-
-    def add_many(self, revisions: list[int], keys: list[bytes], rows: list[bytes | None]) -> bool:
-        """Add one history record for each key; return True if it is time to call `take_row`.
-
-        Each record must be the only change of its revision. Only the number of records counts
-        towards a full row here, so the caller has to make sure that they are small.
-        """
-        self.revisions += revisions
-        self._keys += keys
-        self._before += rows
-        self._number = 0
-        return len(self._keys) >= _HISTORY_ROW_RECORDS
-
-    def take_row(self) -> tuple[bytes, Any]:
-        """Return the key and the value of the collected row, and begin an empty one."""
-        key = history_key(self.revisions[-1], self._number)
-        first, last = self.revisions[0], self.revisions[-1]  # no revision is without a record
-        revisions = first if last + 1 - first == len(self._keys) else tuple(self.revisions)
-        before = tuple(self._before) if any(self._before) else None
-        row = self._pack((revisions, tuple(self._keys), before))
-        self.__init__(self._pack)  # type: ignore[misc]  # begins anew
-        return key, row
-
-
-def records_since(rows: Rows, revision: int) -> Iterator[Record]:
-    """Yield what changed at a revision and later, in order."""
-    row: Any
-    for _, row in rows.scan(history_key(max(revision, 0)), AFTER_HISTORY):
-        revisions, keys, before = row if type(row) is tuple else decode_prefix(row)
-        if type(revisions) is int:
-            revisions = range(revisions, revisions + len(keys))
-        before = before or [None] * len(keys)
-        first = bisect_left(revisions, revision)
-        yield from zip(revisions[first:], keys[first:], before[first:], strict=True)
-
-
-def _history_rows(rows: Rows, state: State) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the retained history, regrouped into rows that are the same on every replica."""
-    history = HistoryRow()
-    latest, number, revisions = 0, 0, 0
-    for changed_at, stored, before in records_since(rows, state.compacted):
-        number = number + 1 if changed_at == latest else 0
-        revisions += not number
-        latest = changed_at
-        if history.add(changed_at, number, stored, before):
-            yield history.take_row()
-    if history.revisions:
-        yield history.take_row()
-    # The first change makes revision 2.
-    _expect_count("revisions", state.revision + 1 - max(state.compacted, 2), revisions)
-
-
-def _all_rows(rows: Rows, state: State) -> Iterator[tuple[bytes, bytes]]:
-    yield from rows.scan(b"", HISTORY)
-    yield from _history_rows(rows, state)
-    yield from rows.scan(AFTER_HISTORY, None)
-
-
-def complete_rows(rows: Rows) -> Iterator[tuple[bytes, bytes]]:
-    """Yield all rows in key order; the history is regrouped, so equal states give equal rows.
-
-    Raises:
-        CorruptionError: rows are missing or repeated; known only at the end.
-    """
-    state = State.unpack(rows.get(STATE))
-    kinds: Counter[bytes] = Counter()
-    latest, keys, leased = b"", 0, 0
-    for key, row in _all_rows(rows, state):
-        if key <= latest:
-            raise CorruptionError(f"the row {key!r:.80} is out of order")
-        latest = key
-        if key < USER:
-            kinds[key[:2]] += 1
-        else:
-            keys += 1
-            leased += row[_LEASE_FIELD] != _NO_LEASE
-        yield key, row
-    _expect_count("keys", state.keys, keys)
-    _expect_count("leases", state.leases, kinds[LEASE])
-    _expect_count("deadlines", state.leases, kinds[DUE])
-    _expect_count("keys attached to leases", leased, kinds[ATTACHED])
-
-
-def _expect_count(what: str, expected: int, observed: int) -> None:
-    if expected != observed:
-        raise CorruptionError(f"the state should have {expected} {what}, a scan finds {observed}")
-
-
-def at_revision(rows: Rows, revision: int) -> tuple[Rows, int]:
-    """Return the rows as they were at a revision, and the number of changes since then."""
-    before: dict[bytes, bytes | None] = {}
-    later = 0
-    for _, stored, row in records_since(rows, revision + 1):
-        before.setdefault(stored, row)
-        later += 1
-    return Patched(rows, before), later
-
-
-def read_events(rows: Rows, state: State, revision: int, key: bytes, end: bytes) -> list[Event]:
-    """Return what changed in a range at a revision and later, in order.
-
-    Raises:
-        Refused: the history does not reach back so far.
-    """
-    return latest_events(rows, [*in_range(kept_records(rows, state, revision), key, end)])
-
-
-def kept_records(rows: Rows, state: State, revision: int) -> Iterator[Record]:
-    """Return the history's records from a revision on; the revision 0 means all that are kept.
-
-    Raise `Refused` if that revision has been compacted.
-    """
-    if revision and revision < state.compacted:
-        raise Refused(COMPACTED)
-    return records_since(rows, max(revision, state.compacted))
-
-
-def in_range(records: Iterable[Record], key: bytes, end: bytes) -> Iterator[Record]:
-    """Return the records of a range; `end` is as in `Range`."""
-    start = stored_key(key)
-    stop = None if end == b"\0" else stored_key(end) if end else start + b"\0"
-    return (one for one in records if start <= one[1] and (stop is None or one[1] < stop))
-
-
-def latest_events(rows: Rows, records: list[Record]) -> list[Event]:
-    """Return history records as events; the records must include each key's latest change."""
-    keys = dict.fromkeys(stored for _, stored, _ in records)
-    return events_of(records, {stored: rows.get(stored) for stored in keys})
-
-
-def events_of(records: list[Record], later: dict[bytes, bytes | None]) -> list[Event]:
-    """Convert history records to events, which have each key's row before and after the change.
-
-    A record has only the row from before its change. So the caller passes `later`, which maps each
-    key to its row after the last of the records. This function modifies `later`.
-    """
-    events = []
-    for changed_at, stored, before in reversed(records):
-        after, later[stored] = later[stored], before
-        events.append(
-            Event(
-                changed_at,
-                user_key(stored),
-                None if after is None else key_value(stored, after),
-                None if before is None else key_value(stored, before),
-            )
-        )
-    events.reverse()
-    return events

@@ -36,7 +36,8 @@ from dengine_sm.errors import (
     StorageError,
 )
 from dengine_sm.kv import Put, encode_command
-from dengine_sm.kv._state import ATTACHED, DUE, HISTORY, LEASE, complete_rows
+from dengine_sm.kv._all_rows import complete_rows
+from dengine_sm.kv._state import ATTACHED, DUE, HISTORY, LEASE
 from dengine_sm.node import Node
 from dengine_sm.snapshots import verify_archive
 from dengine_sm.storage._overlay import Patched

@@ -35,8 +35,9 @@ from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.entries import EntryBlock
 from dengine_sm.files import storage_errors
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine
-from dengine_sm.kv._state import DUE, STATE
+from dengine_sm.kv._state import DUE
 from dengine_sm.snapshots import checksum_of
+from dengine_sm.storage._rows import STATE
 
 
 class Machine(KeyValueStateMachine):

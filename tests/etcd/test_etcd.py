@@ -21,7 +21,7 @@ from dengine_sm.client import Client as OwnClient
 from dengine_sm.config import NodeSection, ServerSection
 from dengine_sm.etcd import _services
 from dengine_sm.etcd.messages import pb
-from dengine_sm.kv import _execution, _reads
+from dengine_sm.kv import _events, _execution
 from dengine_sm.kv._commands import is_in_range
 from dengine_sm.rpc import Channel, ClientCall, RpcError, Status
 from dengine_sm.server import NodeServer
@@ -471,12 +471,12 @@ async def test_a_replay_builds_each_event_once(
 ) -> None:
     await fill(node, 500, 100)
     monkeypatch.setattr(feed, "_UNREAD_BYTES", 2000)
-    built, events_of = [], _reads.events_of
-    for module in ("state", "reads"):
-        monkeypatch.setattr(
-            f"dengine_sm.kv.{module}.events_of",
-            lambda records, later: built.extend(records) or events_of(records, later),
-        )
+    built, events_of = [], _events.events_of
+    monkeypatch.setattr(
+        _events,
+        "events_of",
+        lambda records, later: built.extend(records) or events_of(records, later),
+    )
 
     async with client.channel.stream(METHODS["Watch"][0], timeout=30) as call:
         watching, seen = Watching(call), 0
@@ -491,7 +491,7 @@ async def test_a_large_revision_reaches_each_watcher_whole(
     node: Node, client: Client, watching: Watching, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feed, "_MANY_EVENTS", 10)
-    monkeypatch.setattr(_reads, "_FEW_RECORDS", 10)
+    monkeypatch.setattr(_events, "_FEW_RECORDS", 10)
     await fill(node, 50, 1)
     for key, end in ((b"0007", b""), (b"001", b"0013"), (b"002", b"\0"), (b"other", b"")):
         await watching.create(key=key, range_end=end)

@@ -1,0 +1,112 @@
+"""Reads ranges of keys and compares them, as a logged transaction does."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from itertools import islice
+from operator import attrgetter, eq, gt, lt, ne
+from typing import Any
+
+import attrs
+
+from dengine_sm.kv._commands import Compare, Range
+from dengine_sm.kv._history import at_revision
+from dengine_sm.kv._results import COMPACTED, FUTURE_REVISION, KeyValue, RangeAnswer
+from dengine_sm.kv._state import (
+    HEADER_BYTES,
+    Refused,
+    State,
+    key_value,
+    stored_key,
+)
+from dengine_sm.storage._deadlines import NEVER
+from dengine_sm.storage._rows import Rows
+
+
+def rows_in(rows: Rows, key: bytes, end: bytes) -> Iterable[tuple[bytes, bytes]]:
+    """Return the users' rows of a range; `end` is as in `Range`."""
+    start = stored_key(key)
+    if not end:
+        row = rows.get(start)
+        return () if row is None else ((start, row),)
+    stop = None if end == b"\0" else stored_key(end)
+    return () if stop is not None and stop <= start else rows.scan(start, stop)
+
+
+def check_revision(revision: int, state: State) -> None:
+    """Refuse a revision that cannot be read; 0 is the newest."""
+    if revision > state.revision:
+        raise Refused(FUTURE_REVISION)
+    if revision and revision < state.compacted:
+        raise Refused(COMPACTED)
+
+
+def read_range(
+    rows: Rows, state: State, request: Range, max_bytes: int = NEVER
+) -> tuple[RangeAnswer, int, int]:
+    """Answer a `Range` inside a committed transaction, with etcd's rules for limits and sorting.
+
+    Returns:
+        Three values. The first is the answer. The second is `max_bytes` minus the size of the keys
+        and values that were read; if it is negative, the answer has no entries, and has `more` set.
+        The third measures the work: the number of keys examined, plus the number of changes that
+        had to be undone to read an earlier revision.
+    """
+    check_revision(request.revision, state)
+    later = 0
+    if 0 < request.revision < state.revision:
+        rows, later = at_revision(rows, request.revision)
+    found = iter(rows_in(rows, request.key, request.end))
+    if request.count_only:
+        count = sum(1 for _ in found)
+        return RangeAnswer(state.revision, count, False, ()), max_bytes, later + count
+    filters = (
+        (request.min_mod_revision, request.max_mod_revision, _mod_revision),
+        (request.min_create_revision, request.max_create_revision, _create_revision),
+    )
+    has_filter = any(least or most for least, most, _ in filters)
+    limit = request.limit
+    is_cut_first = limit and request.sort_order == "none" and not has_filter
+    is_short = request.keys_only and request.sort_target != "value"
+    row_end = HEADER_BYTES if is_short else None
+    left = max_bytes
+    entries = []
+    for stored, row in islice(found, min(limit, 1 << 62) + 1 if is_cut_first else None):
+        entries.append(key_value(stored, row[:row_end]))
+        left -= len(stored) + len(row[:row_end])
+        if left < 0:
+            return RangeAnswer(state.revision, 0, True, ()), left, later + len(entries)
+    count = len(entries) + sum(1 for _ in found)
+    for least, most, number_of in filters if has_filter else ():
+        entries = [one for one in entries if least <= number_of(one) <= (most or NEVER)]
+    if request.sort_order != "none" or request.sort_target != "key":
+        entries.sort(key=SORT_KEYS[request.sort_target], reverse=request.sort_order == "descend")
+    more = 0 < limit < len(entries)
+    if more:
+        del entries[limit:]
+    if request.keys_only:
+        entries = [attrs.evolve(one, value=b"") for one in entries]
+    return RangeAnswer(state.revision, count, more, tuple(entries)), left, later + count
+
+
+_mod_revision = attrgetter("mod_revision")
+_create_revision = attrgetter("create_revision")
+SORT_KEYS: Mapping[str, Any] = {
+    "key": attrgetter("key"),
+    "version": attrgetter("version"),
+    "create": _create_revision,
+    "mod": _mod_revision,
+    "value": attrgetter("value"),
+}
+_TARGETS: Mapping[str, Callable[[KeyValue], Any]] = {**SORT_KEYS, "lease": attrgetter("lease")}
+_RELATIONS: Mapping[str, Callable[[Any, Any], bool]] = {"=": eq, "!=": ne, "<": lt, ">": gt}
+
+
+def compare_rows(rows: Rows, compare: Compare) -> tuple[bool, int]:
+    """Return whether a comparison holds, and how many keys it has looked at."""
+    relation, value_of = _RELATIONS[compare.relation], _TARGETS[compare.target]
+    compared = rows_in(rows, compare.key, compare.end)
+    found = [relation(value_of(key_value(*row)), compare.operand) for row in compared]
+    if not found:  # an absent key has no value, and 0 for all else
+        return compare.target != "value" and relation(0, compare.operand), 0
+    return all(found), len(found)
