@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-import heapq
 import operator
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import islice, repeat
+from itertools import repeat
 from struct import Struct
-from typing import Any
+from typing import Any, NamedTuple
 
 import attrs
 
 from dengine_sm._base.codec import decode_prefix, encode
-from dengine_sm.contract import ApplyResult
+from dengine_sm.contract import ApplyResult, LogId
 from dengine_sm.entries import EntryBlock, Results
+from dengine_sm.kv._chunk_history import RECORD_BYTES, ChunkHistory
 from dengine_sm.kv._commands import (
     NO_USERS,
     Command,
@@ -39,7 +39,7 @@ from dengine_sm.kv._commands import (
     follows,
     plain_puts,
 )
-from dengine_sm.kv._history import HISTORY_ROW_BYTES, HistoryRow, history_key
+from dengine_sm.kv._deadline_queue import NO_DEADLINE, Deadline, DeadlineQueue
 from dengine_sm.kv._ranges import check_revision, compare_rows, read_range, rows_in
 from dengine_sm.kv._results import (
     COMPACTED,
@@ -63,12 +63,14 @@ from dengine_sm.kv._state import (
     DEADLINES,
     HEADER,
     HEADER_BYTES,
+    HISTORY,
     LEASE,
     PLAIN,
     USERS,
     Refused,
     State,
     after,
+    first_due,
     key_value,
     lease_bytes,
     next_headers,
@@ -77,7 +79,7 @@ from dengine_sm.kv._state import (
 from dengine_sm.storage._deadlines import NEVER
 from dengine_sm.storage._memory import MemoryEngine
 from dengine_sm.storage._overlay import Patched
-from dengine_sm.storage._rows import STATE
+from dengine_sm.storage._rows import STATE, Rows
 from dengine_sm.storage._store import StoredEngine
 from dengine_sm.storage.engine import View
 
@@ -94,8 +96,6 @@ _SEARCHED_RANGES = 16
 Before a command uses a range, the expired keys in that range are deleted. Each such search may read
 every key. So a command with more ranges than this deletes all expired keys of the store instead.
 """
-_RECORD_BYTES = 128
-"""The rough bytes that a history record or an answer's entry takes beside its key and row."""
 _ANSWER_BYTES = 32 << 20
 """The most bytes that a transaction may return."""
 _KEPT_ANSWER_BYTES = 256 << 10
@@ -111,8 +111,37 @@ _REVISION = Struct(">Q")
 _NEW_HEADER = Struct(">Q24s")
 _NEW = HEADER.pack(0, 0, 1, 0)[8:]
 """The bytes of a new key's header that follow its revision: age 0, version 1, and no lease."""
-_TRIMMED_ROWS = 16
-"""The most rows of compacted history that one chunk deletes."""
+
+
+class Applied(NamedTuple):
+    """What a machine knows of its stored state between two chunks. Nothing in it ever changes."""
+
+    state: State
+    state_row: bytes | None
+    """The row `STATE`, which holds `state`."""
+    last_id: LogId
+    next_due: Deadline
+    """A lower bound for the earliest deadline of a lease."""
+    trimmed: bytes
+    """The key before which all rows of the history are already deleted."""
+    users: bytes
+    """The latest `SetUsers`, encoded."""
+
+    @classmethod
+    def read(cls, rows: Rows) -> Applied:
+        """Read these facts from the rows of a state."""
+        row = rows.get(STATE)
+        state = State.unpack(row)
+        users = rows.get(USERS) or NO_USERS
+        return cls(state, row, state.last_applied, first_due(rows, state), HISTORY, users)
+
+    @property
+    def has_expired_keys(self) -> bool:
+        """Whether keys may have expired that no entry has deleted yet."""
+        return self.next_due[0] <= self.state.elapsed_ms
+
+
+NOTHING_APPLIED = Applied(State(), None, LogId.ZERO, NO_DEADLINE, HISTORY, NO_USERS)
 
 
 class Values:
@@ -201,31 +230,20 @@ class Execution:
     def __init__(
         self,
         engine: StoredEngine | MemoryEngine,
-        state: State,
-        next_due: tuple[int, bytes],
-        trimmed: bytes,
+        base: Applied,
         large_answers_bytes: int,
         most_rows: int | None = None,
     ) -> None:
-        self.state = state.copy()
+        self.state = base.state.copy()
         self.rows: dict[bytes, bytes | None] = {}
         self.rejected: set[int] = set()
-        self.next_due = next_due
-        """A lower bound for the earliest deadline of a lease, as a time and that lease's id.
-
-        The lease may have been renewed or ended since, so nothing has to be due at that time.
-        """
-        self.trimmed = trimmed
-        """The key before which all rows of the history are already deleted."""
+        self.applied = base
+        """Describes the state that the machine has once `rows` are written."""
         self._start = _Start(engine, most_rows)
         self._patched = Patched(self._start, self.rows)
         self._get = self._patched.get
-        self._history = HistoryRow(engine.pack)
-        """The new records of the history that are not in `rows` yet."""
-        self._number = -1
-        """Numbers the changes of keys that the current command makes, for the history: 0 after its
-        first change, 1 after its second, and -1 before any.
-        """
+        self._history = ChunkHistory(self._start, engine.pack, base.trimmed)
+        self._deadlines = DeadlineQueue(self._start, base.next_due)
         self._left = 0
         """The number of bytes that the current transaction may still return."""
         self._rows_read = 0
@@ -239,25 +257,29 @@ class Execution:
         """How many more bytes this chunk may return in results that are larger than `_LARGE_BYTES`.
         Once these bytes are used up, such results lose their values, which limits the memory.
         """
-        self._new_due: list[tuple[int, bytes]] = []
-        self._stored_due: Iterator[tuple[int, bytes]] | None = None
-        self._next_stored: tuple[int, bytes] | None = None
 
     def run(self, block: EntryBlock) -> None:
         """Execute entries in order."""
         length = len(block.payloads)
-        self.last_id = block.last_id
         self.values = Values(length)
         self.results: Sequence[ApplyResult] = Results(
             block.first_index, length, self.rejected, self.values
         )
         try:
             self._run(block)
-            self._store_history()
-            self._trim()
-            self.rows[STATE] = self.state.pack()
+            self.rows.update(self._history.finish(self.state))
         finally:
             self._start.close()
+
+        self.rows[STATE] = state_row = self.state.pack()
+        self.applied = Applied(
+            self.state,
+            state_row,
+            block.last_id,
+            self._deadlines.next_due,
+            self._history.trimmed,
+            self.rows.get(USERS) or self.applied.users,
+        )
 
     def _run(self, block: EntryBlock) -> None:
         payloads, times = block.payloads, block.times
@@ -270,10 +292,10 @@ class Execution:
                 self._put_many(position, puts.keys[position:stop], puts.values[position:stop])
                 position = stop
                 continue
-            self._number = -1
+            self._history.end_revision()
             if payloads[position]:
                 self._execute(payloads[position], position)
-            self._limit_history(self.state.revision)
+            self._history.limit(self.state, self.state.revision)
             position += 1
         self.state.term, self.state.index = block.term, block.last_id.index
 
@@ -281,7 +303,7 @@ class Execution:
         state = self.state
         state.time_ms = max(state.time_ms, time_ms)
         state.elapsed_ms = max(state.elapsed_ms, elapsed_ms)
-        if self.next_due[0] <= state.elapsed_ms:
+        if self._deadlines.next_due[0] <= state.elapsed_ms:
             self._expire(_EXPIRE_PER_ENTRY)
 
     # Puts without options. They are most of all commands, so several are executed at a time.
@@ -293,7 +315,7 @@ class Execution:
         result is the position after the last of them, or `start` if there is none.
         """
         keys, values, limits = puts.keys, puts.values, self.state.limits
-        if keys[start] is None or self.next_due[0] <= self.state.elapsed_ms:
+        if keys[start] is None or self._deadlines.next_due[0] <= self.state.elapsed_ms:
             return start
         stop = min(len(keys), start + _MOST_PUTS)
         if not all(run := keys[start:stop]) and None in run:  # `all` is the faster test
@@ -323,19 +345,11 @@ class Execution:
             self.rows.update(rows)
         else:
             self._put_each(revisions, keys, values, before)
-        existing = [*filter(None, before)]
+
         state.revision = revisions[-1]
-        state.keys += len(keys) - len(existing)
+        state.keys += before.count(None)
         self.values.revisions.append((position, revisions))
-        size = _RECORD_BYTES * len(keys) + len(b"".join(keys)) + sum(map(len, existing))
-        if size < HISTORY_ROW_BYTES and state.recent_bytes + size <= _half(state.limits):
-            state.recent_bytes += size
-            if self._history.add_many(revisions, keys, before):
-                self._store_history()
-            return
-        for revision, stored, row in zip(revisions, keys, before, strict=True):
-            self._record(revision, 0, stored, row)
-            self._limit_history(revision)
+        self._history.add_puts(state, revisions, keys, before)
 
     def _put_distinct(
         self, revisions: list[int], keys: list[bytes], values: list[bytes], before: list[Any]
@@ -476,20 +490,13 @@ class Execution:
 
     # Keys
 
-    def _begin_change(self, stored: bytes, row: bytes | None) -> None:
-        """Add a key's previous row to the history; a command's first change begins a revision."""
-        if self._number < 0:
-            self.state.revision += 1
-        self._number += 1
-        self._record(self.state.revision, self._number, stored, row)
-
     def _set(self, stored: bytes, value: bytes | None, lease: int | None) -> bytes | None:
         """Put a key, and return its previous row.
 
         If `value` or `lease` is None, the key keeps its present value or lease.
         """
         row = self._get(stored)
-        self._begin_change(stored, row)
+        self._history.add_change(self.state, stored, row)
         revision = self.state.revision
         changed, age, version, before = revision, 0, 0, 0
         if row is not None:
@@ -508,7 +515,7 @@ class Execution:
         return row
 
     def _delete(self, stored: bytes, row: bytes) -> None:
-        self._begin_change(stored, row)
+        self._history.add_change(self.state, stored, row)
         self._detach(HEADER.unpack_from(row)[3], stored)
         self.rows[stored] = None
         self.state.keys -= 1
@@ -558,7 +565,8 @@ class Execution:
 
     def _transact_or_undo(self, chosen: tuple[bool, list[Any]]) -> TransactionAnswer:
         """Execute a transaction; if its answer is too large, leave everything as it was."""
-        state, history = self.state.copy(), self._history.copy()
+        state = self.state.copy()
+        savepoint = self._history.savepoint()
         rows, patched = self.rows, self._patched
         self.rows = {}
         self._patched = Patched(patched, self.rows)
@@ -567,7 +575,8 @@ class Execution:
             answer = self._transact(chosen)
             rows.update(self.rows)
         except Refused:
-            self.state, self._history = state, history
+            self.state = state
+            self._history.roll_back(savepoint)
             raise
         finally:
             self.rows, self._patched, self._get = rows, patched, patched.get
@@ -599,14 +608,15 @@ class Execution:
                 return DeleteAnswer(self.state.revision, len(found), before)
             case Range():
                 self._check_rows_read()
-                self._store_history()
-                answer, left, count = read_range(self._patched, self.state, operation, self._left)
+                answer, left, count = read_range(
+                    self._patched, self._history, self.state, operation, self._left
+                )
                 self._rows_read += count
-                self._spend(self._left - left + _RECORD_BYTES * len(answer.entries))
+                self._spend(self._left - left + RECORD_BYTES * len(answer.entries))
                 return answer
 
     def _previous(self, rows: list[tuple[bytes, bytes]]) -> tuple[KeyValue, ...]:
-        self._spend(sum(_RECORD_BYTES + len(stored) + len(row) for stored, row in rows))
+        self._spend(sum(RECORD_BYTES + len(stored) + len(row) for stored, row in rows))
         return tuple(key_value(*row) for row in rows)
 
     def _spend(self, size: int) -> None:
@@ -656,8 +666,7 @@ class Execution:
         self.rows[LEASE + lease] = encode([ttl_ms, deadline, *newest])
         self.rows[DEADLINES.key(deadline, lease)] = b""
         self.state.leases += 1
-        heapq.heappush(self._new_due, (deadline, lease))
-        self.next_due = min(self.next_due, (deadline, lease))
+        self._deadlines.add((deadline, lease))
 
     def _end_lease(self, lease: bytes) -> None:
         """Delete the rows of a lease, but not its keys.
@@ -694,29 +703,30 @@ class Execution:
     def _expire(self, most: int) -> None:
         """End leases that are due, the earliest first, until `most` leases and keys are gone."""
         least = self.state.keys + self.state.leases - most
-        while (due := self._peek_due())[0] <= self.state.elapsed_ms:
+        while (due := self._deadlines.first())[0] <= self.state.elapsed_ms:
             if self.state.keys + self.state.leases <= least:
                 break
-            deadline, lease = self._pop_due(due)
+
+            self._deadlines.remove_first()
+            deadline, lease = due
             if self._get(DEADLINES.key(deadline, lease)) is not None:
                 self._expire_lease(lease)  # the chunk has not renewed it
-        self.next_due = due
 
     def _expire_lease(self, lease: bytes) -> None:
         """End a lease if it is due."""
-        if self.next_due[0] > self.state.elapsed_ms:
+        if self._deadlines.next_due[0] > self.state.elapsed_ms:
             return
         row = self._get(LEASE + lease)
         if row is not None and decode_prefix(row)[1] <= self.state.elapsed_ms:
             self.state.sessions -= len(decode_prefix(row)) > 2
-            self._number = -1
+            self._history.end_revision()
             self._revoke(lease)
-            self._number = -1
+            self._history.end_revision()
 
     def _expire_range(self, key: bytes, end: bytes) -> None:
         """End each lease that is due and has a key in a range, in the order of those keys."""
         self._ranges += bool(end)
-        if self.next_due[0] > self.state.elapsed_ms:
+        if self._deadlines.next_due[0] > self.state.elapsed_ms:
             return
         if self._ranges > _SEARCHED_RANGES:
             self._expire(NEVER)
@@ -724,65 +734,3 @@ class Execution:
         leases = (HEADER.unpack_from(row)[3] for _, row in rows_in(self._patched, key, end))
         for lease in dict.fromkeys(filter(None, leases)):
             self._expire_lease(lease_bytes(lease))
-
-    def _peek_due(self) -> tuple[int, bytes]:
-        """Return the next lease deadline and its lease's id, without removing it from the queue.
-
-        The deadline is either a stored one, or one that this chunk has set. `_pop_due` removes it.
-        """
-        if self._stored_due is None:
-            self._stored_due = DEADLINES.scan(self._start, *self.next_due)
-        if self._next_stored is None:
-            self._next_stored = next(self._stored_due, (NEVER, b""))
-        new = self._new_due[0] if self._new_due else (NEVER, b"")
-        return min(new, self._next_stored)
-
-    def _pop_due(self, due: tuple[int, bytes]) -> tuple[int, bytes]:
-        if self._next_stored == due:
-            self._next_stored = None
-        if self._new_due and self._new_due[0] == due:
-            heapq.heappop(self._new_due)
-        return due
-
-    # The history
-
-    def _record(self, revision: int, number: int, stored: bytes, row: bytes | None) -> None:
-        self.state.recent_bytes += _RECORD_BYTES + len(stored) + len(row or b"")
-        if self._history.add(revision, number, stored, row):
-            self._store_history()
-
-    def _limit_history(self, revision: int) -> None:
-        """Keep the history within `history_bytes`, by giving up its older half when that is due.
-
-        The revision `state.middle` divides the history into an older and a newer part. When the
-        newer part exceeds half of the limit, the older part is compacted, and `revision` becomes
-        the new dividing point.
-        """
-        state = self.state
-        if state.recent_bytes > _half(state.limits):
-            state.compacted = max(state.compacted, state.middle)
-            state.middle, state.recent_bytes = revision, 0
-
-    def _store_history(self) -> None:
-        """Pack the history records that were collected so far into one row, and add it to `rows`.
-
-        Another node may divide the same records into rows differently, because its chunks differ.
-        The states of both nodes still count as equal.
-        """
-        if self._history.revisions:
-            self.rows.update([self._history.take_row()])
-
-    def _trim(self) -> None:
-        """Delete up to `_TRIMMED_ROWS` rows of the history from before the compacted revision."""
-        stop = history_key(max(self.state.compacted, 0))
-        if self.trimmed < stop:
-            # A scan of `_patched` would sort all changes, holding the interpreter lock.
-            new = {key: row for key, row in self.rows.items() if self.trimmed <= key < stop}
-            rows = Patched(self._start, new).scan(self.trimmed, stop)
-            old = [key for key, _ in islice(rows, _TRIMMED_ROWS)]
-            self.rows.update(dict.fromkeys(old))
-            self.trimmed = old[-1] if len(old) == _TRIMMED_ROWS else stop
-
-
-def _half(limits: Limits) -> int:
-    return limits.history_bytes // 2

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
-from typing import Any, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.kv._state import (
@@ -19,6 +19,17 @@ _HISTORY_ROW_RECORDS = 1024
 
 Record: TypeAlias = tuple[int, bytes, bytes | None]
 """A record of the history: the revision, the stored key, and the key's previous row or None."""
+
+Pack: TypeAlias = Callable[[Any], Any]
+"""A function that makes a row of the history from its columns."""
+
+
+class HistoryRows(Protocol):
+    """Reads rows of the history, from a view or from a chunk that is being executed."""
+
+    def scan(self, start: bytes, stop: bytes, /) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows with `start <= key < stop`, in key order."""
+        ...
 
 
 def history_key(revision: int, number: int = 0) -> bytes:
@@ -36,7 +47,7 @@ class HistoryRow:
         pack: makes the row from the columns; the memory engine keeps them as they are.
     """
 
-    def __init__(self, pack: Callable[[Any], Any] = encode) -> None:
+    def __init__(self, pack: Pack = encode) -> None:
         self._pack = pack
         self.revisions: list[int] = []
         self._keys: list[bytes] = []
@@ -83,7 +94,7 @@ class HistoryRow:
         return key, row
 
 
-def records_since(rows: Rows, revision: int) -> Iterator[Record]:
+def records_since(rows: HistoryRows, revision: int) -> Iterator[Record]:
     """Yield what changed at a revision and later, in order."""
     row: Any
     for _, row in rows.scan(history_key(max(revision, 0)), AFTER_HISTORY):
@@ -95,11 +106,11 @@ def records_since(rows: Rows, revision: int) -> Iterator[Record]:
         yield from zip(revisions[first:], keys[first:], before[first:], strict=True)
 
 
-def at_revision(rows: Rows, revision: int) -> tuple[Rows, int]:
+def at_revision(rows: Rows, history: HistoryRows, revision: int) -> tuple[Rows, int]:
     """Return the rows as they were at a revision, and the number of changes since then."""
     before: dict[bytes, bytes | None] = {}
     later = 0
-    for _, stored, row in records_since(rows, revision + 1):
+    for _, stored, row in records_since(history, revision + 1):
         before.setdefault(stored, row)
         later += 1
     return Patched(rows, before), later

@@ -29,8 +29,8 @@ from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, RevisionError, StorageFormatError
 from dengine_sm.kv import _events, _reads
 from dengine_sm.kv._all_rows import complete_rows
-from dengine_sm.kv._commands import NO_USERS, Configure, Limits, Range, Transaction, encode_command
-from dengine_sm.kv._execution import Execution, LongChunkError
+from dengine_sm.kv._commands import Configure, Limits, Range, Transaction, encode_command
+from dengine_sm.kv._execution import NOTHING_APPLIED, Applied, Execution, LongChunkError
 from dengine_sm.kv._puts import upgrade_all
 from dengine_sm.kv._renewals import Renewals
 from dengine_sm.kv._results import TOO_LARGE, Event, KeyValue, Lease, RangeAnswer, TransactionAnswer
@@ -38,12 +38,10 @@ from dengine_sm.kv._state import (
     ATTACHED,
     FIRST_PRIVATE_LEASE,
     HEADER_BYTES,
-    HISTORY,
     LEASE,
     PLAIN,
     ROW_OVERHEAD_BYTES,
     USER,
-    USERS,
     Refused,
     State,
     Unexpired,
@@ -133,13 +131,9 @@ class KeyValueStateMachine(MachineOnEngine):
         self._options = options or KeyValueOptions()
         self._get: Callable[[bytes], bytes | None] = refuse
         self._value: Callable[[bytes, int], bytes | None] = refuse
-        self._state = State()
-        self._state_row: tuple[bytes | None, State] = (None, State())
-        self._last_applied = (self._state, LogId.ZERO)
-        self._next_due = (0, b"")
+        self._applied = NOTHING_APPLIED
         self._has_expired_keys = False
-        self._trimmed = HISTORY
-        self._users = NO_USERS
+        """Whether the stored state, or the one that is being written, may have expired keys."""
         self._prepared: tuple[Sequence[Entry], Execution | None] | None = None
         """The latest chunk that `prepare` has executed ahead of time, and the changes that it has
         computed. `apply_chunk` reuses these changes if it gets the same chunk.
@@ -199,11 +193,8 @@ class KeyValueStateMachine(MachineOnEngine):
 
     def _read_state(self) -> None:
         with closing(self._engine.view()) as view:
-            self._state = State.unpack(view.get(STATE))
-            self._next_due = first_due(view, self._state)
-            self._users = view.get(USERS) or NO_USERS
-        self._has_expired_keys = self._next_due[0] <= self._state.elapsed_ms
-        self._trimmed = HISTORY
+            self._applied = Applied.read(view)
+        self._has_expired_keys = self._applied.has_expired_keys
         self._prepared = None
 
     def _end(self) -> None:
@@ -250,7 +241,7 @@ class KeyValueStateMachine(MachineOnEngine):
             self.prepare(chunk)
         if self._prepared is None or self._prepared[1] is not None:
             return None
-        return Renewals(self._state, self._engine.get)
+        return Renewals(self._applied.state, self._engine.get)
 
     def _execute_short(self, chunk: Sequence[Entry]) -> Execution | None:
         try:
@@ -265,9 +256,7 @@ class KeyValueStateMachine(MachineOnEngine):
         return execution
 
     def _execute(self, chunk: Sequence[Entry], most_rows: int | None = None) -> Execution:
-        execution = Execution(
-            self._engine, self._state, self._next_due, self._trimmed, self._answers_bytes, most_rows
-        )
+        execution = Execution(self._engine, self._applied, self._answers_bytes, most_rows)
         execution.run(EntryBlock.of(chunk))
         return execution
 
@@ -283,10 +272,10 @@ class KeyValueStateMachine(MachineOnEngine):
         if execution is None:
             with self._storage.errors("apply"):
                 execution = await asyncio.to_thread(self._execute_long, chunk)
-        state = execution.state
+
         # The flag is set before the write, because readers in other threads have to filter out
         # expired keys while either the old or the new state has some.
-        has_expired_keys = execution.next_due[0] <= state.elapsed_ms
+        has_expired_keys = execution.applied.has_expired_keys
         self._has_expired_keys |= has_expired_keys
         try:
             if is_long:
@@ -297,30 +286,28 @@ class KeyValueStateMachine(MachineOnEngine):
                 self._engine.write(execution.rows)
         except BaseException as exc:
             self._storage.fail(exc, execution.rows)
-        self._state = state
-        self._state_row = (execution.rows[STATE], state)
-        self._last_applied = (state, execution.last_id)
-        self._next_due = execution.next_due
+
+        self._applied = execution.applied
         self._has_expired_keys = has_expired_keys
-        self._trimmed = execution.trimmed
-        self._users = execution.rows.get(USERS) or self._users
         return execution.results
 
     def next_deadline(self) -> int | None:
         """Return the elapsed time at which something expires next."""
-        return self._next_due[0] if self._state.leases else None
+        applied = self._applied
+        return applied.next_due[0] if applied.state.leases else None
 
     def times(self) -> tuple[int, int]:
         """Return the log's clock time and elapsed time, in ms, as of the last entry applied."""
-        return self._state.time_ms, self._state.elapsed_ms
+        state = self._applied.state
+        return state.time_ms, state.elapsed_ms
 
     def settings_command(self, node: str) -> bytes | None:
         """Return the command that puts this node's limits into the log, if they are not there."""
-        limits, wanted = self._state.limits, self._options
+        limits = self._applied.state.limits
         changes = {
             field.name: value
             for field in attrs.fields(Limits)
-            if (value := getattr(wanted, field.name)) is not None
+            if (value := getattr(self._options, field.name)) is not None
         }
         if problems := [
             f"state_machine.options.{name}: expected 1 to 2**63 - 1, observed {value!r}"
@@ -331,7 +318,7 @@ class KeyValueStateMachine(MachineOnEngine):
         longest = self._engine.max_key_bytes
         if longest is not None:
             longest -= _KEY_OVERHEAD_BYTES
-            if not self._state.index:
+            if not self._applied.state.index:
                 changes.setdefault("max_key_bytes", min(longest, limits.max_key_bytes))
             if changes.get("max_key_bytes", limits.max_key_bytes) > longest:
                 raise ConfigError(
@@ -390,11 +377,11 @@ class KeyValueStateMachine(MachineOnEngine):
 
     def len(self) -> int:
         """Count the user's keys."""
-        self.last_applied()
+        state = self._present()
         if self._has_expired_keys:
             with self._live_rows() as (live, _):
                 return sum(1 for _ in live.scan(USER, None))
-        return self._state_row[1].keys
+        return state.keys
 
     def range(self, request: Range, max_bytes: int | None = None) -> RangeAnswer:
         """Read keys with their revisions, also as they were; see `Node.range`.
@@ -442,7 +429,7 @@ class KeyValueStateMachine(MachineOnEngine):
         except BaseException:
             with self._storage.errors("read"):
                 raise
-        if self._has_expired_keys or self._present() is not state:
+        if self._has_expired_keys or self._present().index != state.index:
             return None
         return state.revision, None if row is None else key_value(stored, row)
 
@@ -508,7 +495,7 @@ class KeyValueStateMachine(MachineOnEngine):
 
     def users(self) -> bytes:
         """Return the latest `SetUsers`, encoded. It is the same object until the users change."""
-        return self._users
+        return self._applied.users
 
     def revisions(self) -> tuple[int, int]:
         """Return the store's revision, and the oldest one that can be read."""
@@ -518,8 +505,8 @@ class KeyValueStateMachine(MachineOnEngine):
     def last_applied(self) -> LogId:
         """Return the applied id: a row of the engine, so that it changes with the data."""
         state = self._present()
-        known, last = self._last_applied
-        return last if state is known else state.last_applied
+        applied = self._applied
+        return applied.last_id if state is applied.state else state.last_applied
 
     def _present(self) -> State:
         try:
@@ -527,11 +514,10 @@ class KeyValueStateMachine(MachineOnEngine):
         except BaseException:
             with self._storage.errors("read"):
                 raise
-        known, state = self._state_row
-        if row != known:
-            state = State.unpack(row)
-            self._state_row = (row, state)
-        return state
+
+        # The rows differ from the end of a write until `apply_chunk` has noted it.
+        applied = self._applied
+        return applied.state if row == applied.state_row else State.unpack(row)
 
     @contextmanager
     def _view(self) -> Iterator[tuple[View, State]]:

@@ -10,7 +10,7 @@ from typing import Any
 import attrs
 
 from dengine_sm.kv._commands import Compare, Range
-from dengine_sm.kv._history import at_revision
+from dengine_sm.kv._history import HistoryRows, at_revision
 from dengine_sm.kv._results import COMPACTED, FUTURE_REVISION, KeyValue, RangeAnswer
 from dengine_sm.kv._state import (
     HEADER_BYTES,
@@ -42,7 +42,7 @@ def check_revision(revision: int, state: State) -> None:
 
 
 def read_range(
-    rows: Rows, state: State, request: Range, max_bytes: int = NEVER
+    rows: Rows, history: HistoryRows, state: State, request: Range, max_bytes: int
 ) -> tuple[RangeAnswer, int, int]:
     """Answer a `Range` inside a committed transaction, with etcd's rules for limits and sorting.
 
@@ -55,7 +55,7 @@ def read_range(
     check_revision(request.revision, state)
     later = 0
     if 0 < request.revision < state.revision:
-        rows, later = at_revision(rows, request.revision)
+        rows, later = at_revision(rows, history, request.revision)
     found = iter(rows_in(rows, request.key, request.end))
     if request.count_only:
         count = sum(1 for _ in found)

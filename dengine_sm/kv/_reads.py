@@ -34,7 +34,7 @@ _MOST_ROWS = 1 << 20
 
 def _rows_at(rows: Rows, state: State, revision: int) -> Rows:
     check_revision(revision, state)
-    return at_revision(rows, revision)[0] if 0 < revision < state.revision else rows
+    return at_revision(rows, rows, revision)[0] if 0 < revision < state.revision else rows
 
 
 def _size(entry: KeyValue) -> int:

@@ -30,7 +30,8 @@ async def test_a_read_sees_the_write_of_another_node(cluster, monkeypatch, needs
             return json.load(answer)["kvs"][0]["value"]
 
     if needs_view:  # as while a key has expired
-        monkeypatch.setattr(KeyValueStateMachine, "_present", lambda self: self._state.copy())
+        always = property(lambda self: True, lambda self, value: None)
+        monkeypatch.setattr(KeyValueStateMachine, "_has_expired_keys", always, raising=False)
     async with Channel(cluster.addresses[0]) as channel:
         for value in (b"0", b"1", b"2", b"3", b"4"):
             await cluster.nodes[1].propose(encode_command(Put(b"k", value)))
