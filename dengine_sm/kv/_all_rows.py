@@ -25,11 +25,9 @@ _NO_LEASE = bytes(8)
 def _history_rows(rows: Rows, state: State) -> Iterator[tuple[bytes, bytes]]:
     """Yield the retained history, regrouped into rows that are the same on every replica."""
     history = HistoryRow()
-    latest, number, revisions = 0, 0, 0
-    for changed_at, stored, before in records_since(rows, state.compacted):
-        number = number + 1 if changed_at == latest else 0
+    revisions = 0
+    for changed_at, number, stored, before in records_since(rows, state, state.compacted):
         revisions += not number
-        latest = changed_at
         if history.add(changed_at, number, stored, before):
             yield history.take_row()
     if history.revisions:

@@ -1,25 +1,54 @@
-"""Adds the changes of one chunk to the history, and keeps the history within its limit."""
+"""Adds the changes of one chunk to the history, and keeps the history within its limit.
+
+A delete copies the values of its keys into the history, which may be more than fits in memory. So
+once a chunk's history exceeds 16 MiB, its further rows are written ahead, one at a time. The keys
+and `STATE` still change in one last write, and readers ignore the history above the revision of
+`STATE`, so the chunk stays atomic.
+
+Rows that were written ahead in vain are deleted before their revision is used again: after an
+undone transaction, after a failed chunk, and at a start. Overwriting them would not do, because a
+replay may divide the same records into other rows.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import islice
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from dengine_sm.kv._history import HISTORY_ROW_BYTES, HistoryRow, Pack, history_key
 from dengine_sm.kv._state import State
-from dengine_sm.storage._rows import Rows
 
 RECORD_BYTES = 128
 """The rough bytes that a history record or an answer's entry takes beside its key and row."""
 _TRIMMED_ROWS = 16
-"""The most rows of compacted history that one chunk deletes."""
+"""The most rows of compacted history that a chunk deletes, beyond one for each row that it adds."""
+_HELD_BYTES = 16 << 20
+"""The size of a chunk's history beyond which its rows are written ahead."""
+
+
+class Store(Protocol):
+    """The stored rows, as a chunk's history uses them."""
+
+    @property
+    def pack(self) -> Pack:
+        """Makes a row of the history from its columns."""
+
+    def scan(self, start: bytes, stop: bytes, /) -> Iterator[tuple[bytes, bytes]]:
+        """Yield rows from before the chunk; those that were written ahead may be among them."""
+
+    def write_ahead(self, rows: Mapping[bytes, bytes | None], /) -> None:
+        """Set or delete rows before the chunk's own write."""
+
+    def written_ahead(self, key: bytes, /) -> bytes:
+        """Return a row that `write_ahead` has set."""
 
 
 class Savepoint(NamedTuple):
     """What `ChunkHistory.roll_back` restores."""
 
     row_count: int
+    held_bytes: int
     pending: HistoryRow
 
 
@@ -30,17 +59,19 @@ class ChunkHistory:
     of both nodes still count as equal.
 
     Args:
-        stored: the rows from before the chunk.
-        pack: makes a row from its columns.
+        store: has the rows from before the chunk.
+        revision: the store's revision before the chunk.
         trimmed: the key before which all rows of the history are already deleted.
     """
 
-    def __init__(self, stored: Rows, pack: Pack, trimmed: bytes) -> None:
+    def __init__(self, store: Store, revision: int, trimmed: bytes) -> None:
         self.trimmed = trimmed
-        self._stored = stored
-        self._rows: dict[bytes, bytes] = {}
-        """The chunk's rows, in key order."""
-        self._pending = HistoryRow(pack)
+        self._store = store
+        self._base_revision = revision
+        self._rows: dict[bytes, bytes | None] = {}
+        """The chunk's rows, in key order; None for a row that was written ahead."""
+        self._held_bytes = 0
+        self._pending = HistoryRow(store.pack)
         """The records that are in no row yet."""
         self._number = -1
         """The number of the latest change in the present revision; -1 before its first change."""
@@ -60,10 +91,11 @@ class ChunkHistory:
         self, state: State, revisions: list[int], keys: list[bytes], before: list[bytes | None]
     ) -> None:
         """Record puts that each have a revision of their own, and apply the limit after each."""
-        size = RECORD_BYTES * len(keys) + len(b"".join(keys)) + sum(map(len, filter(None, before)))
+        data_bytes = len(b"".join(keys)) + sum(map(len, filter(None, before)))
+        size = RECORD_BYTES * len(keys) + data_bytes
         if size < HISTORY_ROW_BYTES and state.recent_bytes + size <= _half(state):
             state.recent_bytes += size
-            if self._pending.add_many(revisions, keys, before):
+            if self._pending.add_many(revisions, keys, before, data_bytes):
                 self._end_row()
             return
 
@@ -91,42 +123,72 @@ class ChunkHistory:
             self._end_row()
 
     def _end_row(self) -> None:
-        """Pack the pending records into a row."""
-        if self._pending.revisions:
-            key, row = self._pending.take_row()
-            self._rows[key] = row
+        """Pack the pending records into a row, and hold it or write it ahead."""
+        if not self._pending.revisions:
+            return
+
+        key, row = self._pending.take_row()
+        if self._held_bytes > _HELD_BYTES:
+            self._store.write_ahead({key: row})
+            self._rows[key] = None
+            return
+
+        self._rows[key] = row
+        if type(row) is bytes:  # the engine in memory keeps the columns, which copy no value
+            self._held_bytes += len(row)
 
     def savepoint(self) -> Savepoint:
         """Note the present records, so that `roll_back` can drop all later ones."""
-        return Savepoint(len(self._rows), self._pending.copy())
+        return Savepoint(len(self._rows), self._held_bytes, self._pending.copy())
 
     def roll_back(self, savepoint: Savepoint) -> None:
-        """Drop the records that were added after a savepoint."""
+        """Drop the records that were added after a savepoint, also from the store."""
+        in_vain: dict[bytes, bytes | None] = {}
         while len(self._rows) > savepoint.row_count:
-            self._rows.popitem()
+            key, row = self._rows.popitem()
+            if row is None:
+                in_vain[key] = None
+
+        self._held_bytes = savepoint.held_bytes
         self._pending = savepoint.pending
+        if in_vain:
+            self._store.write_ahead(in_vain)
+
+    def discard(self) -> None:
+        """Drop all records of a chunk that has failed."""
+        self.roll_back(Savepoint(0, 0, HistoryRow()))
 
     def scan(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the history's rows in a range of keys, including those of this chunk."""
         self._end_row()
-        yield from self._stored.scan(start, stop)
+        yield from self._scan_stored(start, stop)
 
         for key, row in self._rows.items():
             if start <= key < stop:
-                yield key, row
+                yield key, self._store.written_ahead(key) if row is None else row
+
+    def _scan_stored(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Return the rows of earlier chunks in a range of keys."""
+        stop = min(stop, history_key(self._base_revision + 1))
+        return self._store.scan(start, stop) if start < stop else iter(())
 
     def finish(self, state: State) -> dict[bytes, bytes | None]:
-        """Return the rows that the chunk adds to the history, and the compacted ones to delete."""
+        """Return the rows that the chunk still has to add, and compacted ones that it deletes."""
         self._end_row()
-        rows: dict[bytes, bytes | None] = {**self._rows}
+        rows: dict[bytes, bytes | None] = {key: row for key, row in self._rows.items() if row}
 
-        stop = history_key(max(state.compacted, 0))
-        if self.trimmed < stop:
-            old = [key for key, _ in islice(self.scan(self.trimmed, stop), _TRIMMED_ROWS)]
-            rows.update(dict.fromkeys(old))
-            self.trimmed = old[-1] if len(old) == _TRIMMED_ROWS else stop
-
+        if state.compacted > 0 and self.trimmed < (stop := history_key(state.compacted)):
+            rows.update(dict.fromkeys(self._trim(stop)))
         return rows
+
+    def _trim(self, stop: bytes) -> list[bytes]:
+        """Return the keys of some rows before `stop`, which is the oldest that readers need."""
+        # The limit grows with the chunk, or large chunks would add more rows than they delete.
+        most = _TRIMMED_ROWS + len(self._rows)
+        stored = [key for key, _ in islice(self._scan_stored(self.trimmed, stop), most)]
+        self.trimmed = stored[-1] if len(stored) == most else stop
+
+        return stored + [key for key in self._rows if key < stop]
 
 
 def _half(state: State) -> int:

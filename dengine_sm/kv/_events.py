@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from itertools import islice
+from collections.abc import Iterable, Iterator, Sequence
 
-from dengine_sm.kv._history import Record, records_since
+import attrs
+
+from dengine_sm.kv._history import (
+    LARGE_REVISION_BYTES,
+    NumberedRecord,
+    Place,
+    PreviousRows,
+    records_since,
+)
 from dengine_sm.kv._results import COMPACTED, Event
 from dengine_sm.kv._state import (
-    HEADER,
+    HEADER_BYTES,
     Refused,
     State,
     key_value,
-    stored_key,
+    revision_in,
+    stored_range,
     user_key,
 )
 from dengine_sm.storage._rows import Rows
@@ -22,99 +30,207 @@ _OVERHEAD_BYTES = 128
 _FEW_RECORDS = 1000
 
 
-def read_events(rows: Rows, state: State, revision: int, key: bytes, end: bytes) -> list[Event]:
-    """Return what changed in a range at a revision and later, in order.
+@attrs.frozen
+class AbridgedEvent(Event):
+    """An event of a large revision, whose `previous` lacks its value; see `completed`."""
+
+    place: Place
+
+
+@attrs.define
+class _Change:
+    """A record of the history, together with the row that its change has left."""
+
+    revision: int
+    stored: bytes
+    before: bytes | None
+    after: bytes | None = None
+    place: Place | None = None
+    """Where the history has the whole previous row, if `before` is only its header."""
+
+    def size_bytes(self) -> int:
+        return _OVERHEAD_BYTES + len(self.stored) + len(self.before or b"") + len(self.after or b"")
+
+    def event(self) -> Event:
+        key = user_key(self.stored)
+        entry = None if self.after is None else key_value(self.stored, self.after)
+        previous = None if self.before is None else key_value(self.stored, self.before)
+        if self.place is None:
+            return Event(self.revision, key, entry, previous)
+        return AbridgedEvent(self.revision, key, entry, previous, self.place)
+
+
+class _Page:
+    """Collects the changes of whole revisions, until they have about `max_bytes`.
+
+    A record has only the row from before its change. The row after the change is in the key's next
+    record, or else is the present row. So the page may have to read records beyond its own end.
+    """
+
+    def __init__(self, rows: Rows, max_bytes: int, *, abridges: bool) -> None:
+        self.last_revision: int | None = None
+        """The revision with which the page ends; None while it takes more changes."""
+        self._rows = rows
+        self._max_bytes = max_bytes
+        self._most_bytes = max_bytes + LARGE_REVISION_BYTES
+        """Only a page of one revision may exceed this size."""
+        self._abridges = abridges
+
+        self._changes: list[_Change] = []
+        self._size_bytes = 0
+        self._latest: dict[bytes, _Change] = {}
+        """Each key's last change in the page, until the key's next record is read."""
+        self._open: set[bytes] = set()
+        """The keys of `_latest` that are absent or have changed again, so a record may follow."""
+
+    def read(self, records: Iterable[NumberedRecord]) -> list[Event]:
+        """Read as many records as the page needs, and return its events."""
+        for record in records:
+            revision, _, stored, before = record
+            is_repeated = self._settle(stored, before)
+
+            if self.last_revision is None:
+                if self._is_full_before(revision):
+                    self.last_revision = revision - 1
+                else:
+                    self._add(record, may_abridge=self._abridges and not is_repeated)
+
+            if self._size_bytes > self._most_bytes:
+                self._shorten()
+            if self.last_revision is not None and not self._open:
+                break
+
+        return [change.event() for change in self._changes]
+
+    def _is_full_before(self, revision: int) -> bool:
+        changes = self._changes
+        return (
+            self._size_bytes >= self._max_bytes and any(changes) and revision > changes[-1].revision
+        )
+
+    def _settle(self, stored: bytes, row: bytes | None) -> bool:
+        """Note the row that a key's last change has left; tell whether the page has that change."""
+        change = self._latest.pop(stored, None)
+        if change is None:
+            return False
+
+        self._size_bytes += len(row or b"") - len(change.after or b"")
+        change.after = row
+        self._open.discard(stored)
+        return True
+
+    def _add(self, record: NumberedRecord, *, may_abridge: bool) -> None:
+        revision, number, stored, before = record
+        change = _Change(revision, stored, before)
+        if may_abridge and before is not None and self._size_bytes > self._most_bytes:
+            change.before = before[:HEADER_BYTES]
+            change.place = Place(revision, number, stored)
+
+        present = self._rows.get(stored)
+        if present is not None and revision_in(present) <= revision:
+            change.after = present
+        else:
+            self._open.add(stored)
+
+        self._latest[stored] = change
+        self._changes.append(change)
+        self._size_bytes += change.size_bytes()
+
+    def _shorten(self) -> None:
+        """End the page earlier, by dropping revisions until it is small enough or has only one."""
+        changes = self._changes
+        while self._size_bytes > self._most_bytes and changes[-1].revision > changes[0].revision:
+            self.last_revision = changes[-1].revision - 1
+            while changes[-1].revision > self.last_revision:
+                change = changes.pop()
+                self._size_bytes -= change.size_bytes()
+                self._latest.pop(change.stored, None)
+                self._open.discard(change.stored)
+
+
+def _kept_records(rows: Rows, state: State, revision: int) -> Iterator[NumberedRecord]:
+    """Return the history's records from a revision on; the revision 0 means all that are kept."""
+    if revision:
+        _require_kept(state, revision)
+    return records_since(rows, state, max(revision, state.compacted))
+
+
+def _require_kept(state: State, revision: int) -> None:
+    if revision < state.compacted:
+        raise Refused(COMPACTED)
+
+
+def _in_range(
+    records: Iterable[NumberedRecord], key: bytes, end: bytes
+) -> Iterator[NumberedRecord]:
+    start, stop = stored_range(key, end)
+    return (one for one in records if start <= one[2] and (stop is None or one[2] < stop))
+
+
+def events_page(
+    rows: Rows,
+    state: State,
+    revision: int,
+    key: bytes,
+    end: bytes,
+    max_bytes: int,
+    *,
+    abridges: bool = False,
+) -> tuple[int, list[Event]]:
+    """Return the last revision read, and about `max_bytes` of a range's changes from `revision` on.
+
+    Revisions are never split. With `abridges`, the later changes of a revision that is far too
+    large are `AbridgedEvent`s, so the page needs memory for their keys, but not for their values.
 
     Raises:
         Refused: the history does not reach back so far.
     """
-    return latest_events(rows, [*in_range(kept_records(rows, state, revision), key, end)])
-
-
-def kept_records(rows: Rows, state: State, revision: int) -> Iterator[Record]:
-    """Return the history's records from a revision on; the revision 0 means all that are kept.
-
-    Raise `Refused` if that revision has been compacted.
-    """
-    if revision and revision < state.compacted:
-        raise Refused(COMPACTED)
-    return records_since(rows, max(revision, state.compacted))
-
-
-def in_range(records: Iterable[Record], key: bytes, end: bytes) -> Iterator[Record]:
-    """Return the records of a range; `end` is as in `Range`."""
-    start = stored_key(key)
-    stop = None if end == b"\0" else stored_key(end) if end else start + b"\0"
-    return (one for one in records if start <= one[1] and (stop is None or one[1] < stop))
-
-
-def latest_events(rows: Rows, records: list[Record]) -> list[Event]:
-    """Return history records as events; the records must include each key's latest change."""
-    keys = dict.fromkeys(stored for _, stored, _ in records)
-    return events_of(records, {stored: rows.get(stored) for stored in keys})
-
-
-def events_of(records: list[Record], later: dict[bytes, bytes | None]) -> list[Event]:
-    """Convert history records to events, which have each key's row before and after the change.
-
-    A record has only the row from before its change. So the caller passes `later`, which maps each
-    key to its row after the last of the records. This function modifies `later`.
-    """
-    events = []
-    for changed_at, stored, before in reversed(records):
-        after, later[stored] = later[stored], before
-        events.append(
-            Event(
-                changed_at,
-                user_key(stored),
-                None if after is None else key_value(stored, after),
-                None if before is None else key_value(stored, before),
-            )
-        )
-    events.reverse()
-    return events
+    page = _Page(rows, max_bytes, abridges=abridges)
+    events = page.read(_in_range(_kept_records(rows, state, revision), key, end))
+    return state.revision if page.last_revision is None else page.last_revision, events
 
 
 def few_events(
     rows: Rows, state: State, revision: int, key: bytes, end: bytes
 ) -> list[Event] | None:
-    """Return a range's changes from a revision on; None if the store has over 1,000 since then."""
-    records = [*islice(kept_records(rows, state, revision), _FEW_RECORDS + 1)]
-    if len(records) > _FEW_RECORDS:
-        return None
-    return latest_events(rows, [*in_range(records, key, end)])
-
-
-def events_page(
-    rows: Rows, state: State, revision: int, key: bytes, end: bytes, max_bytes: int
-) -> tuple[int, list[Event]]:
-    """Return the last revision read, and about `max_bytes` of changes, in whole revisions.
+    """Return a range's changes from a revision on; None if the store's are many or large.
 
     Raises:
         Refused: the history does not reach back so far.
     """
-    records = in_range(kept_records(rows, state, revision), key, end)
-    page: list[Record] = []
-    after: dict[bytes, bytes | None] = {}
-    for record in records:
-        changed_at, stored, before = record
-        if page and max_bytes <= 0 and changed_at > page[-1][0]:
+    records: list[NumberedRecord] = []
+    size_bytes = 0
+    for record in _kept_records(rows, state, revision):
+        records.append(record)
+        size_bytes += len(record[3] or b"")
+        if len(records) > _FEW_RECORDS or size_bytes > LARGE_REVISION_BYTES:
+            return None
+
+    page = _Page(rows, LARGE_REVISION_BYTES, abridges=False)
+    events = page.read(_in_range(records, key, end))
+    return events if page.last_revision is None else None
+
+
+def completed(rows: Rows, state: State, events: Sequence[Event], max_bytes: int) -> list[Event]:
+    """Return about `max_bytes` of the first of one revision's events, none of them abridged.
+
+    Raises:
+        Refused: the history no longer has that revision.
+    """
+    _require_kept(state, events[0].revision)
+    history = PreviousRows(rows)
+    whole: list[Event] = []
+
+    for event in events:
+        if not isinstance(event, AbridgedEvent):
+            whole.append(event)
+            continue
+
+        row = history.get(event.place)
+        previous = key_value(event.place.stored, row)
+        whole.append(Event(event.revision, event.key, event.entry, previous))
+        max_bytes -= len(row)
+        if max_bytes <= 0:
             break
-        page.append(record)
-        if stored not in after:
-            after[stored] = rows.get(stored)
-        max_bytes -= _OVERHEAD_BYTES + len(stored) + len(before or b"") + len(after[stored] or b"")
-    else:
-        return state.revision, events_of(page, after)
-    # If a key changed again after the page, its next record has the row that the page left.
-    open_keys = {
-        one for one, row in after.items() if not row or HEADER.unpack_from(row)[0] >= changed_at
-    }
-    following: Record | None = record
-    while open_keys and following:
-        _, stored, before = following
-        if stored in open_keys:
-            open_keys.remove(stored)
-            after[stored] = before
-        following = next(records, None)
-    return changed_at - 1, events_of(page, after)
+
+    return whole

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from itertools import repeat
 from struct import Struct
 from typing import Any, NamedTuple
@@ -14,6 +15,7 @@ from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.contract import ApplyResult, LogId
 from dengine_sm.entries import EntryBlock, Results
 from dengine_sm.kv._chunk_history import RECORD_BYTES, ChunkHistory
+from dengine_sm.kv._chunk_store import ChunkStore
 from dengine_sm.kv._commands import (
     NO_USERS,
     Command,
@@ -77,11 +79,8 @@ from dengine_sm.kv._state import (
     stored_key,
 )
 from dengine_sm.storage._deadlines import NEVER
-from dengine_sm.storage._memory import MemoryEngine
 from dengine_sm.storage._overlay import Patched
 from dengine_sm.storage._rows import STATE, Rows
-from dengine_sm.storage._store import StoredEngine
-from dengine_sm.storage.engine import View
 
 _SESSION_MS = 3_600_000
 """The time without a command after which a session expires."""
@@ -173,77 +172,30 @@ class Values:
         return self._column.__getitem__
 
 
-class LongChunkError(Exception):
-    """A chunk scans more rows than `most_rows` allows, so it has to be executed in a thread."""
-
-
-class _Start:
-    """Reads the stored rows, without the changes of the chunk that is being executed.
-
-    Once scans have read more than `most_rows` rows, they raise `LongChunkError`, so that the caller
-    can execute the chunk in a thread instead. Reads of single keys do not count. A view of the
-    engine is opened at the first scan.
-    """
-
-    def __init__(self, engine: StoredEngine | MemoryEngine, most_rows: int | None) -> None:
-        self._rows_left = most_rows
-        self.get = engine.get
-        self.get_many = engine.get_many
-        self._engine = engine
-        self._view: View | None = None
-
-    def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        if self._rows_left == 0:
-            raise LongChunkError
-        if self._view is None:
-            self._view = self._engine.view()
-        if self._rows_left is None:
-            return self._view.scan(start, stop)
-        if isinstance(self._engine, MemoryEngine):
-            self._spend(self._engine.unsorted_keys(stop))
-        return self._counted(self._view.scan(start, stop))
-
-    def _counted(self, rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
-        for row in rows:
-            self._spend(1)
-            yield row
-
-    def _spend(self, rows: int) -> None:
-        assert self._rows_left is not None
-        self._rows_left -= rows
-        if self._rows_left < 0:
-            raise LongChunkError
-
-    def close(self) -> None:
-        if self._view is not None:
-            self._view.close()
-
-
 class Execution:
-    """Executes one chunk on top of a state. It writes nothing, and leaves the changes in `rows`.
+    """Executes one chunk on top of a state, and leaves the changes in `rows`.
 
     Reads look at the changes first and at the engine second, so that an entry sees what the earlier
-    entries of its chunk did (APPLY-4). `run` raises `LongChunkError` after scanning `most_rows`
-    rows.
+    entries of its chunk did (APPLY-4). Only a large history is written meanwhile, which no reader
+    sees; see `_chunk_history.py`.
+
+    Args:
+        store: has the rows from before the chunk; `run` closes it.
+        base: describes those rows.
+        large_answers_bytes: the limit of `SupportsAnswerLimit`.
     """
 
-    def __init__(
-        self,
-        engine: StoredEngine | MemoryEngine,
-        base: Applied,
-        large_answers_bytes: int,
-        most_rows: int | None = None,
-    ) -> None:
+    def __init__(self, store: ChunkStore, base: Applied, large_answers_bytes: int) -> None:
         self.state = base.state.copy()
         self.rows: dict[bytes, bytes | None] = {}
         self.rejected: set[int] = set()
         self.applied = base
         """Describes the state that the machine has once `rows` are written."""
-        self._start = _Start(engine, most_rows)
-        self._patched = Patched(self._start, self.rows)
+        self._store = store
+        self._patched = Patched(store, self.rows)
         self._get = self._patched.get
-        self._history = ChunkHistory(self._start, engine.pack, base.trimmed)
-        self._deadlines = DeadlineQueue(self._start, base.next_due)
+        self._history = ChunkHistory(store, base.state.revision, base.trimmed)
+        self._deadlines = DeadlineQueue(store, base.next_due)
         self._left = 0
         """The number of bytes that the current transaction may still return."""
         self._rows_read = 0
@@ -268,8 +220,13 @@ class Execution:
         try:
             self._run(block)
             self.rows.update(self._history.finish(self.state))
+        except Exception:
+            # If this write fails too, the machine refuses chunks until a start deletes the rows.
+            with suppress(Exception):
+                self._history.discard()
+            raise
         finally:
-            self._start.close()
+            self._store.close()
 
         self.rows[STATE] = state_row = self.state.pack()
         self.applied = Applied(
@@ -289,8 +246,9 @@ class Execution:
             self._advance(*times[position])
             stop = self._end_of_puts(puts, times, position)
             if stop > position:
-                self._put_many(position, puts.keys[position:stop], puts.values[position:stop])
-                position = stop
+                position += self._put_many(
+                    position, puts.keys[position:stop], puts.values[position:stop]
+                )
                 continue
             self._history.end_revision()
             if payloads[position]:
@@ -330,16 +288,21 @@ class Execution:
                     return at
         return stop
 
-    def _put_many(self, position: int, keys: list[Any], values: list[bytes]) -> None:
-        """Execute consecutive puts without options, and read all their old rows in one call.
+    def _put_many(self, position: int, keys: list[Any], values: list[bytes]) -> int:
+        """Execute consecutive puts without options, and read their old rows together.
 
         The effect is that of calling `_set` for each put. `position` is the place of the first put
-        in the chunk.
+        in the chunk. The result is the number of executed puts, which are only the first ones if
+        the old rows are large.
         """
         state = self.state
         if min(keys) < PLAIN:
             keys = [*map(stored_key, keys)]
-        before = self._start.get_many(keys)
+        before = self._store.get_leading(keys)
+        if len(before) < len(keys):
+            keys = keys[: len(before)]
+            values = values[: len(before)]
+
         revisions = [*range(state.revision + 1, state.revision + 1 + len(keys))]
         if rows := self._put_distinct(revisions, keys, values, before):
             self.rows.update(rows)
@@ -350,6 +313,7 @@ class Execution:
         state.keys += before.count(None)
         self.values.revisions.append((position, revisions))
         self._history.add_puts(state, revisions, keys, before)
+        return len(keys)
 
     def _put_distinct(
         self, revisions: list[int], keys: list[bytes], values: list[bytes], before: list[Any]
@@ -437,7 +401,8 @@ class Execution:
         match command:
             case Put() | Delete():
                 self._check(command)
-                self._left = NEVER  # the answer is only a revision
+                if command.returns_previous:  # the answer is only a revision
+                    command = attrs.evolve(command, returns_previous=False)
                 self._operate(command)
             case CompareAndSwap(key, expected, new):
                 self._check(Put(key, new or b""))
@@ -599,13 +564,9 @@ class Execution:
                 row = self._set(stored, value, lease)
                 if row is None or not returns_previous:
                     return PutAnswer(self.state.revision, None)
-                return PutAnswer(self.state.revision, *self._previous([(stored, row)]))
-            case Delete(key, end, returns_previous):
-                found = list(rows_in(self._patched, key, end))
-                for stored, row in found:
-                    self._delete(stored, row)
-                before = self._previous(found) if returns_previous else ()
-                return DeleteAnswer(self.state.revision, len(found), before)
+                return PutAnswer(self.state.revision, self._previous(stored, row))
+            case Delete():
+                return self._delete_range(operation)
             case Range():
                 self._check_rows_read()
                 answer, left, count = read_range(
@@ -615,9 +576,21 @@ class Execution:
                 self._spend(self._left - left + RECORD_BYTES * len(answer.entries))
                 return answer
 
-    def _previous(self, rows: list[tuple[bytes, bytes]]) -> tuple[KeyValue, ...]:
-        self._spend(sum(RECORD_BYTES + len(stored) + len(row) for stored, row in rows))
-        return tuple(key_value(*row) for row in rows)
+    def _delete_range(self, delete: Delete) -> DeleteAnswer:
+        """Delete each row as the scan passes it, so that the values need not fit in memory."""
+        count = 0
+        previous: list[KeyValue] = []
+        for stored, row in rows_in(self._patched, delete.key, delete.end):
+            if delete.returns_previous:
+                previous.append(self._previous(stored, row))
+            self._delete(stored, row)
+            count += 1
+
+        return DeleteAnswer(self.state.revision, count, tuple(previous))
+
+    def _previous(self, stored: bytes, row: bytes) -> KeyValue:
+        self._spend(RECORD_BYTES + len(stored) + len(row))
+        return key_value(stored, row)
 
     def _spend(self, size: int) -> None:
         """Count bytes that a transaction returns, and raise `Refused` beyond the limit."""

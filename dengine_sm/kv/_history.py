@@ -1,24 +1,35 @@
-"""The history of the key-value state: the row that each changed key had before its change."""
+"""The history of the key-value state: the row that each changed key had before its change.
+
+A large chunk writes rows of the history ahead of its keys and `STATE`; see `_chunk_history.py`. So
+the rows above the revision of `STATE` do not exist for any reader.
+"""
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
-from typing import Any, Protocol, TypeAlias
+from itertools import islice
+from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from dengine_sm._base.codec import decode_prefix, encode
+from dengine_sm.errors import CorruptionError
 from dengine_sm.kv._state import (
     AFTER_HISTORY,
     HISTORY,
+    State,
+    revision_in,
 )
-from dengine_sm.storage._overlay import Patched
-from dengine_sm.storage._rows import Rows
 
 HISTORY_ROW_BYTES = 1 << 20
 _HISTORY_ROW_RECORDS = 1024
+LARGE_REVISION_BYTES = 16 << 20
+"""The most bytes of one revision's previous values that a reader holds without returning them."""
 
 Record: TypeAlias = tuple[int, bytes, bytes | None]
 """A record of the history: the revision, the stored key, and the key's previous row or None."""
+
+NumberedRecord: TypeAlias = tuple[int, int, bytes, bytes | None]
+"""A `Record` that has its number within the revision, from 0 on, as its second item."""
 
 Pack: TypeAlias = Callable[[Any], Any]
 """A function that makes a row of the history from its columns."""
@@ -71,17 +82,20 @@ class HistoryRow:
         self._bytes += len(stored) + len(row or b"")
         return self._bytes >= HISTORY_ROW_BYTES or len(self._keys) >= _HISTORY_ROW_RECORDS
 
-    def add_many(self, revisions: list[int], keys: list[bytes], rows: list[bytes | None]) -> bool:
-        """Add one history record for each key; return True if it is time to call `take_row`.
+    def add_many(
+        self, revisions: list[int], keys: list[bytes], rows: list[bytes | None], size_bytes: int
+    ) -> bool:
+        """Add a record for each key, and tell whether the row is full.
 
-        Each record must be the only change of its revision. Only the number of records counts
-        towards a full row here, so the caller has to make sure that they are small.
+        Each record must be the only change of its revision. `size_bytes` is the size of all keys
+        and rows.
         """
         self.revisions += revisions
         self._keys += keys
         self._before += rows
         self._number = 0
-        return len(self._keys) >= _HISTORY_ROW_RECORDS
+        self._bytes += size_bytes
+        return self._bytes >= HISTORY_ROW_BYTES or len(self._keys) >= _HISTORY_ROW_RECORDS
 
     def take_row(self) -> tuple[bytes, Any]:
         """Return the key and the value of the collected row, and begin an empty one."""
@@ -94,23 +108,68 @@ class HistoryRow:
         return key, row
 
 
-def records_since(rows: HistoryRows, revision: int) -> Iterator[Record]:
-    """Yield what changed at a revision and later, in order."""
-    row: Any
-    for _, row in rows.scan(history_key(max(revision, 0)), AFTER_HISTORY):
-        revisions, keys, before = row if type(row) is tuple else decode_prefix(row)
-        if type(revisions) is int:
-            revisions = range(revisions, revisions + len(keys))
-        before = before or [None] * len(keys)
-        first = bisect_left(revisions, revision)
-        yield from zip(revisions[first:], keys[first:], before[first:], strict=True)
+def _records_in(row: Any, revision: int) -> Iterator[Record]:
+    """Return the records of one row, from a revision on."""
+    revisions, keys, before = row if type(row) is tuple else decode_prefix(row)
+    if type(revisions) is int:
+        revisions = range(revisions, revisions + len(keys))
+    before = before or [None] * len(keys)
+
+    first = bisect_left(revisions, revision)
+    return zip(revisions[first:], keys[first:], before[first:], strict=True)
 
 
-def at_revision(rows: Rows, history: HistoryRows, revision: int) -> tuple[Rows, int]:
-    """Return the rows as they were at a revision, and the number of changes since then."""
-    before: dict[bytes, bytes | None] = {}
-    later = 0
-    for _, stored, row in records_since(history, revision + 1):
-        before.setdefault(stored, row)
-        later += 1
-    return Patched(rows, before), later
+def records_since(rows: HistoryRows, state: State, revision: int) -> Iterator[NumberedRecord]:
+    """Yield what changed from a revision on, up to that of `state`, in order."""
+    if revision > state.revision:
+        return
+
+    latest = number = 0
+    for _, row in rows.scan(history_key(max(revision, 0)), history_key(state.revision + 1)):
+        for changed_at, stored, before in _records_in(row, revision):
+            number = number + 1 if changed_at == latest else 0
+            latest = changed_at
+            yield changed_at, number, stored, before
+
+
+def keys_written_ahead(rows: HistoryRows, state: State) -> list[bytes]:
+    """Return the keys of the history's rows whose chunk has never been applied."""
+    return [key for key, _ in rows.scan(history_key(state.revision + 1), AFTER_HISTORY)]
+
+
+class Place(NamedTuple):
+    """Identifies a key's first record in a revision, however the history is divided into rows."""
+
+    revision: int
+    number: int
+    stored: bytes
+
+
+class PreviousRows:
+    """Reads previous rows that a reader has left in the history, because they are too many.
+
+    It keeps only the history's row that it has read last, so places are best read in order.
+    """
+
+    def __init__(self, rows: HistoryRows) -> None:
+        self._rows = rows
+        self._read: dict[tuple[int, bytes], bytes] = {}
+
+    def get(self, place: Place) -> bytes:
+        """Return the previous row of a record, which must have one."""
+        wanted = (place.revision, place.stored)
+        if wanted not in self._read:
+            self._read_row(place)
+
+        if wanted not in self._read:
+            raise CorruptionError(f"the history lacks a change of revision {place.revision}")
+        return self._read[wanted]
+
+    def _read_row(self, place: Place) -> None:
+        self._read = {}
+        found = self._rows.scan(history_key(place.revision, place.number), AFTER_HISTORY)
+        for _, row in islice(found, 1):
+            for revision, stored, before in _records_in(row, place.revision):
+                # A transaction can change a key twice, and the second record is no `Place`.
+                if before is not None and revision_in(before) < revision:
+                    self._read[revision, stored] = before

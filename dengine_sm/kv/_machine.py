@@ -16,6 +16,7 @@ from dengine_sm._base.deprecation import loaded
 from dengine_sm._base.format_names import KEY_VALUE_FORMAT, MachineKind
 from dengine_sm._base.library_errors import catchable
 from dengine_sm._base.signatures import offered
+from dengine_sm._base.threads import in_thread
 from dengine_sm._traits import Traits
 from dengine_sm.contract import (
     OLDEST_CONTRACT_VERSION,
@@ -29,8 +30,10 @@ from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, RevisionError, StorageFormatError
 from dengine_sm.kv import _events, _reads
 from dengine_sm.kv._all_rows import complete_rows
+from dengine_sm.kv._chunk_store import ChunkStore, LongChunkError
 from dengine_sm.kv._commands import Configure, Limits, Range, Transaction, encode_command
-from dengine_sm.kv._execution import NOTHING_APPLIED, Applied, Execution, LongChunkError
+from dengine_sm.kv._execution import NOTHING_APPLIED, Applied, Execution
+from dengine_sm.kv._history import keys_written_ahead
 from dengine_sm.kv._puts import upgrade_all
 from dengine_sm.kv._renewals import Renewals
 from dengine_sm.kv._results import TOO_LARGE, Event, KeyValue, Lease, RangeAnswer, TransactionAnswer
@@ -138,7 +141,7 @@ class KeyValueStateMachine(MachineOnEngine):
         """The latest chunk that `prepare` has executed ahead of time, and the changes that it has
         computed. `apply_chunk` reuses these changes if it gets the same chunk.
 
-        The second item is None if the chunk scans so many rows that it has to run in a thread.
+        The second item is None if the chunk is so long that it has to run in a thread.
         """
         self._answers_bytes = NEVER
         self._wary_chunks = 0
@@ -159,7 +162,15 @@ class KeyValueStateMachine(MachineOnEngine):
         if self._external and not self._external.has_checksums:
             self._engine.check(self.directory, complete_rows)
         self._read_state()
+        self._delete_written_ahead()
         self._get, self._value = self._engine.get, self._engine.value
+
+    def _delete_written_ahead(self) -> None:
+        """Delete the history of a chunk that was interrupted; see `_chunk_history.py`."""
+        with closing(self._engine.view()) as view:
+            keys = keys_written_ahead(view, self._applied.state)
+        if keys:
+            self._engine.write(dict.fromkeys(keys))
 
     def _refuse_until_reset(self, format: str) -> None:
         """Make reads and writes fail until `reset`, because the storage holds another format.
@@ -233,9 +244,9 @@ class KeyValueStateMachine(MachineOnEngine):
     def renewals_during(self, chunk: Sequence[Entry]) -> Renewals | None:
         """Prepare the next chunk; if it is slow, return an object that answers lease renewals.
 
-        A chunk that scans many rows is applied in a thread. Meanwhile, the node uses the returned
-        object to answer renewals, so that their clients need not wait. For any other chunk, the
-        result is None.
+        A chunk that scans many rows, or deletes much data, is applied in a thread. Meanwhile, the
+        node uses the returned object to answer renewals, so that their clients need not wait. For
+        any other chunk, the result is None.
         """
         if self._prepared is None or self._prepared[0] is not chunk:
             self.prepare(chunk)
@@ -249,14 +260,20 @@ class KeyValueStateMachine(MachineOnEngine):
         except LongChunkError:
             return None
 
-    def _execute_long(self, chunk: Sequence[Entry]) -> Execution:
-        execution = self._execute(chunk)
+    async def _execute_long(self, chunk: Sequence[Entry]) -> Execution:
+        try:
+            with self._storage.errors("apply"):
+                execution = await in_thread(self._execute, chunk, None)
+        except asyncio.CancelledError as exc:
+            self._storage.fail(exc, {})  # the next start deletes the rows that were written ahead
+
         is_huge = len(execution.rows) >= _HUGE_ROWS
         self._wary_chunks = _WARY_CHUNKS if is_huge else max(0, self._wary_chunks - 1)
         return execution
 
-    def _execute(self, chunk: Sequence[Entry], most_rows: int | None = None) -> Execution:
-        execution = Execution(self._engine, self._applied, self._answers_bytes, most_rows)
+    def _execute(self, chunk: Sequence[Entry], most_rows: int | None) -> Execution:
+        store = ChunkStore(self._storage, most_rows)
+        execution = Execution(store, self._applied, self._answers_bytes)
         execution.run(EntryBlock.of(chunk))
         return execution
 
@@ -270,8 +287,7 @@ class KeyValueStateMachine(MachineOnEngine):
                 execution = self._execute_short(chunk)
         is_long = execution is None
         if execution is None:
-            with self._storage.errors("apply"):
-                execution = await asyncio.to_thread(self._execute_long, chunk)
+            execution = await self._execute_long(chunk)
 
         # The flag is set before the write, because readers in other threads have to filter out
         # expired keys while either the old or the new state has some.
@@ -447,15 +463,15 @@ class KeyValueStateMachine(MachineOnEngine):
             RevisionError: the history does not reach back so far.
         """
         with self._view() as (view, state):
-            return state.revision, _events.read_events(view, state, revision, key, end)
+            return state.revision, _events.events_page(view, state, revision, key, end, NEVER)[1]
 
     def events_at_once(
         self, revision: int, key: bytes, end: bytes
     ) -> tuple[int, list[Event]] | None:
         """Return the store's revision and the changes from `revision` on, if there are only a few.
 
-        The result is None if the store has had over 1,000 changes since then, because reading them
-        would block the event loop. The arguments are those of `events`.
+        The result is None if the store has had over 1,000 changes or 16 MiB of them since then,
+        because reading them would block the event loop. The arguments are those of `events`.
         """
         with self._view() as (view, state):
             events = _events.few_events(view, state, revision, key, end)
@@ -470,6 +486,18 @@ class KeyValueStateMachine(MachineOnEngine):
         """
         with self._view() as (view, state):
             return _events.events_page(view, state, revision, key, end, max_bytes)
+
+    def _abridged_page(
+        self, revision: int, key: bytes, end: bytes, max_bytes: int
+    ) -> tuple[int, list[Event]]:
+        """Do what `events_page` does, but leave out the previous values of a large revision."""
+        with self._view() as (view, state):
+            return _events.events_page(view, state, revision, key, end, max_bytes, abridges=True)
+
+    def _completed(self, events: Sequence[Event], max_bytes: int) -> list[Event]:
+        """Return about `max_bytes` of the first of one revision's events, with previous values."""
+        with self._view() as (view, state):
+            return _events.completed(view, state, events, max_bytes)
 
     def leases(self) -> list[int]:
         """Return the leases that were granted and have not ended; the next to end is first."""

@@ -10,14 +10,15 @@ from typing import Any
 import attrs
 
 from dengine_sm.kv._commands import Compare, Range
-from dengine_sm.kv._history import HistoryRows, at_revision
+from dengine_sm.kv._earlier import at_revision
+from dengine_sm.kv._history import HistoryRows
 from dengine_sm.kv._results import COMPACTED, FUTURE_REVISION, KeyValue, RangeAnswer
 from dengine_sm.kv._state import (
     HEADER_BYTES,
     Refused,
     State,
     key_value,
-    stored_key,
+    stored_range,
 )
 from dengine_sm.storage._deadlines import NEVER
 from dengine_sm.storage._rows import Rows
@@ -25,11 +26,10 @@ from dengine_sm.storage._rows import Rows
 
 def rows_in(rows: Rows, key: bytes, end: bytes) -> Iterable[tuple[bytes, bytes]]:
     """Return the users' rows of a range; `end` is as in `Range`."""
-    start = stored_key(key)
+    start, stop = stored_range(key, end)
     if not end:
         row = rows.get(start)
         return () if row is None else ((start, row),)
-    stop = None if end == b"\0" else stored_key(end)
     return () if stop is not None and stop <= start else rows.scan(start, stop)
 
 
@@ -55,7 +55,7 @@ def read_range(
     check_revision(request.revision, state)
     later = 0
     if 0 < request.revision < state.revision:
-        rows, later = at_revision(rows, history, request.revision)
+        rows, later = at_revision(rows, history, state, request)
     found = iter(rows_in(rows, request.key, request.end))
     if request.count_only:
         count = sum(1 for _ in found)

@@ -13,7 +13,7 @@ from operator import itemgetter
 from typing import Any
 
 from dengine_sm.kv._commands import Compare, Delete, Put, Range, Transaction
-from dengine_sm.kv._history import at_revision
+from dengine_sm.kv._earlier import at_revision
 from dengine_sm.kv._ranges import SORT_KEYS, check_revision, compare_rows, rows_in
 from dengine_sm.kv._results import (
     TOO_LARGE,
@@ -32,9 +32,12 @@ _MOST_ROWS = 1 << 20
 """A transaction that has examined more rows than this is refused at its next read."""
 
 
-def _rows_at(rows: Rows, state: State, revision: int) -> Rows:
-    check_revision(revision, state)
-    return at_revision(rows, rows, revision)[0] if 0 < revision < state.revision else rows
+def _rows_at(rows: Rows, state: State, request: Range) -> Rows:
+    """Return the rows of a request's range, as they were at its revision."""
+    check_revision(request.revision, state)
+    if 0 < request.revision < state.revision:
+        return at_revision(rows, rows, state, request)[0]
+    return rows
 
 
 def _size(entry: KeyValue) -> int:
@@ -43,7 +46,7 @@ def _size(entry: KeyValue) -> int:
 
 def select(rows: Rows, state: State, request: Range, max_bytes: int = NEVER) -> RangeAnswer:
     """Answer a `Range`. If the entries exceed `max_bytes`, return none, and set `more`."""
-    rows = _rows_at(rows, state, request.revision)
+    rows = _rows_at(rows, state, request)
     count = 0
 
     def scan() -> Iterator[tuple[bytes, bytes]]:
@@ -104,7 +107,7 @@ def range_page(rows: Rows, state: State, request: Range, max_bytes: int) -> Rang
     """Return about `max_bytes` of a range's first entries, in key order; `count` has only these."""
     row_end = HEADER_BYTES if request.keys_only else None
     entries: list[KeyValue] = []
-    for stored, row in rows_in(_rows_at(rows, state, request.revision), request.key, request.end):
+    for stored, row in rows_in(_rows_at(rows, state, request), request.key, request.end):
         if entries and (max_bytes <= 0 or len(entries) == request.limit):
             return RangeAnswer(state.revision, len(entries), True, tuple(entries))
         entries.append(key_value(stored, row[:row_end]))

@@ -72,6 +72,14 @@ def stored_key(key: bytes) -> bytes:
     return key if key >= PLAIN else USER + key
 
 
+def stored_range(key: bytes, end: bytes) -> tuple[bytes, bytes | None]:
+    """Return the start and the stop of a range's stored keys; `end` is as in `Range`."""
+    start = stored_key(key)
+    if not end:
+        return start, start + b"\0"
+    return start, None if end == b"\0" else stored_key(end)
+
+
 def user_key(stored: bytes) -> bytes:
     """Convert a key as the engine stores it back to the key that the client has given."""
     return stored if stored >= PLAIN else stored[1:]
@@ -98,6 +106,11 @@ def key_value(stored: bytes, row: bytes) -> KeyValue:
     revision, age, version, lease = HEADER.unpack_from(row)
     value = row[HEADER_BYTES:]
     return KeyValue(user_key(stored), value, revision - age, revision, version, lease)
+
+
+def revision_in(row: bytes) -> int:
+    """Return the revision that has written the row of a user's key."""
+    return int.from_bytes(row[:8], "big")
 
 
 def next_headers(rows: list[bytes], revisions: list[int]) -> tuple[bytes, ...] | None:

@@ -173,7 +173,7 @@ class Cataloged:
         """
         self._cache = PageCache()
         self._absent: dict[bytes, bytes] = {}
-        """The page name of each key that the latest `get_many` did not find.
+        """The page name of each key that `get_many` has not found since the latest write.
 
         The next write usually adds these keys, and then need not look up their pages again.
         """
@@ -196,7 +196,7 @@ class Cataloged:
         values = self._engine.get_many(keys)
         if None in values:
             with self._pages() as (find, added):
-                self._absent = absent = {}
+                absent = self._absent
                 for key in [key for key, row in zip(keys, values, strict=True) if row is None]:
                     page = find(key)
                     if page.lists(key, added_to(page.name, added)):

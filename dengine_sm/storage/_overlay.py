@@ -29,7 +29,7 @@ class Patched:
         return self._rows.get(key) if value is _ABSENT else value
 
     def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the rows of a range, in key order; nothing may change meanwhile."""
+        """Yield the rows of a range, in key order; only yielded rows may change meanwhile."""
         changes = self._changes
         if self._order is None:
             self._order = SortedList()

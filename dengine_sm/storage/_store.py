@@ -46,6 +46,11 @@ _CRC_BYTES, _pack_crc = 4, Struct("<I").pack
 _CRC_RESIDUE = 0x2144DF1C
 """The CRC-32 of any bytes that end with their own CRC-32 in little-endian order."""
 
+_LEADING_BYTES = 4 << 20
+"""`get_leading` reads no further keys once their values exceed this size."""
+_FIRST_STEP = 16
+_LONGEST_STEP = 128
+
 _COLLECT_AFTER_MS = 500
 """How long `close` waits for open views before it collects garbage.
 
@@ -308,20 +313,41 @@ class StoredEngine:
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the values of several data keys; called by the thread that writes."""
         rows = self._recent.get_many(keys)
+        if not (self._recent.is_complete or all(rows)):
+            self._read_into(rows, keys, [at for at, row in enumerate(rows) if row is None])
+        return rows
+
+    def get_leading(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        """Do what `get_many` does, but only for the first keys if their values are large."""
+        rows = self._recent.get_many(keys)
         if self._recent.is_complete or all(rows):
             return rows
+
         missing = [at for at, row in enumerate(rows) if row is None]
+        done = size = 0
+        while done < len(missing):
+            if size > _LEADING_BYTES:
+                return rows[: missing[done]]
+
+            # The sizes are known only after the read, so each step is at most as long as all before.
+            step = missing[done : done + min(max(done, _FIRST_STEP), _LONGEST_STEP)]
+            size += self._read_into(rows, keys, step)
+            done += len(step)
+        return rows
+
+    def _read_into(self, rows: list[bytes | None], keys: Sequence[bytes], places: list[int]) -> int:
+        """Set some places of `rows` to the engine's values of those keys; return their size."""
         self._enter()
         try:
-            found = self._rows.get_many([keys[at] for at in missing])
+            found = self._rows.get_many([keys[at] for at in places])
         except BaseException as exc:
             raise_catchable(exc)
         finally:
             self._users.pop()
-        for at, stored in zip(missing, found, strict=True):
+        for at, stored in zip(places, found, strict=True):
             if stored is not None:
                 rows[at] = _checked(keys[at], stored) if self._adds_checksums else stored
-        return rows
+        return sum(map(len, filter(None, found)))
 
     def has_all(self, keys: Sequence[bytes]) -> bool:
         """Tell whether the engine has all these keys, bypassing the cache and the catalog.

@@ -471,12 +471,8 @@ async def test_a_replay_builds_each_event_once(
 ) -> None:
     await fill(node, 500, 100)
     monkeypatch.setattr(feed, "_UNREAD_BYTES", 2000)
-    built, events_of = [], _events.events_of
-    monkeypatch.setattr(
-        _events,
-        "events_of",
-        lambda records, later: built.extend(records) or events_of(records, later),
-    )
+    built, event_of = [], _events._Change.event
+    monkeypatch.setattr(_events._Change, "event", lambda one: built.append(one) or event_of(one))
 
     async with client.channel.stream(METHODS["Watch"][0], timeout=30) as call:
         watching, seen = Watching(call), 0

@@ -1,0 +1,74 @@
+"""Reads a range of keys as it was at an earlier revision."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from heapq import merge
+
+from sortedcontainers import SortedDict
+
+from dengine_sm.kv._commands import Range
+from dengine_sm.kv._history import (
+    LARGE_REVISION_BYTES,
+    HistoryRows,
+    Place,
+    PreviousRows,
+    records_since,
+)
+from dengine_sm.kv._state import State, stored_range
+from dengine_sm.storage._rows import Rows
+
+
+class _EarlierRows:
+    """The present rows, overlaid with the earlier rows of the keys that have changed since.
+
+    An earlier row is None if its key was absent, and a `Place` if it is still in the history.
+    """
+
+    def __init__(
+        self, rows: Rows, history: HistoryRows, earlier: dict[bytes, bytes | Place | None]
+    ) -> None:
+        self._rows = rows
+        self._history = PreviousRows(history)
+        self._earlier = SortedDict(earlier)
+
+    def get(self, key: bytes) -> bytes | None:
+        if key not in self._earlier:
+            return self._rows.get(key)
+
+        row: bytes | Place | None = self._earlier[key]
+        return self._history.get(row) if isinstance(row, Place) else row
+
+    def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        rows = self._rows.scan(start, stop)
+        if not self._earlier:
+            return rows
+
+        keys = self._earlier.irange(start, stop, (True, False))
+        changed = ((key, row) for key in keys if (row := self.get(key)) is not None)
+        unchanged = (row for row in rows if row[0] not in self._earlier)
+        return merge(unchanged, changed)
+
+
+def at_revision(rows: Rows, history: HistoryRows, state: State, request: Range) -> tuple[Rows, int]:
+    """Return the rows of a request's range at its revision, and the store's changes since then.
+
+    One revision can hold more than fits in memory, so most of its values stay in the history until
+    they are read. All other revisions together are limited by `history_bytes`.
+    """
+    start, stop = stored_range(request.key, request.end)
+    earlier: dict[bytes, bytes | Place | None] = {}
+    later = revision_bytes = 0
+
+    for revision, number, stored, before in records_since(history, state, request.revision + 1):
+        later += 1
+        if number == 0:
+            revision_bytes = 0
+        if stored < start or (stop is not None and stored >= stop) or stored in earlier:
+            continue
+
+        revision_bytes += len(before or b"")
+        is_left = before is not None and revision_bytes > LARGE_REVISION_BYTES
+        earlier[stored] = Place(revision, number, stored) if is_left else before
+
+    return _EarlierRows(rows, history, earlier), later
