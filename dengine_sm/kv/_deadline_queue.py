@@ -1,10 +1,15 @@
-"""The deadlines of leases in the order of their times, while a chunk changes them."""
+"""The deadlines of leases in the order of their times, while a chunk changes them.
+
+Each renewal and each expiry deletes a row of the stored deadlines, and an engine may be slow to
+skip deleted rows. So the scan of the deadlines resumes where the last chunk has left it, and the
+deadlines that are set before that point are remembered in memory.
+"""
 
 from __future__ import annotations
 
-import heapq
-from collections.abc import Iterator
-from typing import TypeAlias
+from bisect import bisect_left, insort
+from collections.abc import Callable, Iterator
+from typing import NamedTuple, TypeAlias
 
 from dengine_sm.kv._state import DEADLINES
 from dengine_sm.storage._deadlines import NEVER
@@ -13,7 +18,26 @@ from dengine_sm.storage._rows import Rows
 Deadline: TypeAlias = tuple[int, bytes]
 """An elapsed time in ms, and the id of the lease that ends then."""
 
-NO_DEADLINE: Deadline = (NEVER, b"")
+_NO_DEADLINE: Deadline = (NEVER, b"")
+_MOST_REMEMBERED = 256
+
+
+class KnownDeadlines(NamedTuple):
+    """Where the search for the next deadline resumes; the default is for a state without leases."""
+
+    scan_from: Deadline = _NO_DEADLINE
+    earlier: tuple[Deadline, ...] = ()
+    """Each stored deadline before `scan_from`, in order, and perhaps some that were deleted."""
+
+    @classmethod
+    def read(cls, rows: Rows) -> KnownDeadlines:
+        """Find the first deadline of a state."""
+        return cls(next(DEADLINES.scan(rows), _NO_DEADLINE))
+
+    @property
+    def next_due_ms(self) -> int:
+        """A lower bound for the earliest deadline, whose lease may have been renewed or ended."""
+        return (self.earlier[0] if self.earlier else self.scan_from)[0]
 
 
 class DeadlineQueue:
@@ -21,38 +45,64 @@ class DeadlineQueue:
 
     Args:
         stored: the rows from before the chunk.
-        next_due: a lower bound for the earliest stored deadline.
+        known: what the previous chunk knew of their deadlines.
     """
 
-    def __init__(self, stored: Rows, next_due: Deadline) -> None:
-        self.next_due = next_due
-        """A lower bound for the earliest deadline.
-
-        Its lease may have been renewed or ended since, so nothing has to be due at that time.
-        """
+    def __init__(self, stored: Rows, known: KnownDeadlines) -> None:
+        self.next_due_ms = known.next_due_ms
+        """A lower bound for the earliest deadline."""
         self._stored = stored
-        self._new: list[Deadline] = []
+        self._known = known
+        self._unscanned: list[Deadline] | None = None
+        """The deadlines that the scan will not find, in order; None until the queue changes."""
         self._scan: Iterator[Deadline] | None = None
-        self._next_stored: Deadline | None = None
+        self._next_stored = known.scan_from
+        """The deadline at which the scan stands; until the scan has begun, a lower bound for it."""
 
     def add(self, deadline: Deadline) -> None:
         """Add a deadline that the chunk has set."""
-        heapq.heappush(self._new, deadline)
-        self.next_due = min(self.next_due, deadline)
+        insort(self._listed(), deadline)
+        self.next_due_ms = min(self.next_due_ms, deadline[0])
 
-    def first(self) -> Deadline:
-        """Return the earliest deadline, which also becomes `next_due`."""
-        if self._scan is None:
-            self._scan = DEADLINES.scan(self._stored, *self.next_due)
-        if self._next_stored is None:
-            self._next_stored = next(self._scan, NO_DEADLINE)
+    def first(self, get: Callable[[bytes], bytes | None]) -> Deadline:
+        """Return the earliest deadline whose row `get` still finds, and drop those before it."""
+        while (deadline := self._peek()) != _NO_DEADLINE and get(DEADLINES.key(*deadline)) is None:
+            self.drop(deadline)
 
-        self.next_due = min(self._new[0] if self._new else NO_DEADLINE, self._next_stored)
-        return self.next_due
+        self.next_due_ms = deadline[0]
+        return deadline
 
-    def remove_first(self) -> None:
-        """Remove the deadline that `first` has just returned."""
-        if self._next_stored == self.next_due:
-            self._next_stored = None
-        if self._new and self._new[0] == self.next_due:
-            heapq.heappop(self._new)
+    def drop(self, first: Deadline) -> None:
+        """Remove the earliest deadline."""
+        listed = self._listed()
+        if listed and listed[0] == first:
+            del listed[0]
+        else:
+            assert self._scan is not None
+            self._next_stored = next(self._scan, _NO_DEADLINE)
+
+    def known(self) -> KnownDeadlines:
+        """Return what the next chunk has to know, once this one is written."""
+        if self._unscanned is None:
+            return self._known
+
+        earlier = self._unscanned[: bisect_left(self._unscanned, self._next_stored)]
+        if len(earlier) <= _MOST_REMEMBERED:
+            return KnownDeadlines(self._next_stored, tuple(earlier))
+
+        scan_from = earlier[_MOST_REMEMBERED]
+        return KnownDeadlines(scan_from, tuple(earlier[: bisect_left(earlier, scan_from)]))
+
+    def _listed(self) -> list[Deadline]:
+        if self._unscanned is None:
+            self._unscanned = [*self._known.earlier]
+        return self._unscanned
+
+    def _peek(self) -> Deadline:
+        listed = self._listed()
+        first = listed[0] if listed else _NO_DEADLINE
+        if self._scan is None and self._next_stored < first:
+            self._scan = DEADLINES.scan(self._stored, *self._next_stored)
+            self._next_stored = next(self._scan, _NO_DEADLINE)
+
+        return min(first, self._next_stored)

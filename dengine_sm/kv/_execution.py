@@ -41,7 +41,7 @@ from dengine_sm.kv._commands import (
     follows,
     plain_puts,
 )
-from dengine_sm.kv._deadline_queue import NO_DEADLINE, Deadline, DeadlineQueue
+from dengine_sm.kv._deadline_queue import DeadlineQueue, KnownDeadlines
 from dengine_sm.kv._ranges import check_revision, compare_rows, read_range, rows_in
 from dengine_sm.kv._results import (
     COMPACTED,
@@ -72,7 +72,6 @@ from dengine_sm.kv._state import (
     Refused,
     State,
     after,
-    first_due,
     key_value,
     lease_bytes,
     next_headers,
@@ -119,8 +118,7 @@ class Applied(NamedTuple):
     state_row: bytes | None
     """The row `STATE`, which holds `state`."""
     last_id: LogId
-    next_due: Deadline
-    """A lower bound for the earliest deadline of a lease."""
+    deadlines: KnownDeadlines
     trimmed: bytes
     """The key before which all rows of the history are already deleted."""
     users: bytes
@@ -132,15 +130,16 @@ class Applied(NamedTuple):
         row = rows.get(STATE)
         state = State.unpack(row)
         users = rows.get(USERS) or NO_USERS
-        return cls(state, row, state.last_applied, first_due(rows, state), HISTORY, users)
+        deadlines = KnownDeadlines.read(rows) if state.leases else KnownDeadlines()
+        return cls(state, row, state.last_applied, deadlines, HISTORY, users)
 
     @property
     def has_expired_keys(self) -> bool:
         """Whether keys may have expired that no entry has deleted yet."""
-        return self.next_due[0] <= self.state.elapsed_ms
+        return self.deadlines.next_due_ms <= self.state.elapsed_ms
 
 
-NOTHING_APPLIED = Applied(State(), None, LogId.ZERO, NO_DEADLINE, HISTORY, NO_USERS)
+NOTHING_APPLIED = Applied(State(), None, LogId.ZERO, KnownDeadlines(), HISTORY, NO_USERS)
 
 
 class Values:
@@ -195,7 +194,7 @@ class Execution:
         self._patched = Patched(store, self.rows)
         self._get = self._patched.get
         self._history = ChunkHistory(store, base.state.revision, base.trimmed)
-        self._deadlines = DeadlineQueue(store, base.next_due)
+        self._deadlines = DeadlineQueue(store, base.deadlines)
         self._left = 0
         """The number of bytes that the current transaction may still return."""
         self._rows_read = 0
@@ -233,7 +232,7 @@ class Execution:
             self.state,
             state_row,
             block.last_id,
-            self._deadlines.next_due,
+            self._deadlines.known(),
             self._history.trimmed,
             self.rows.get(USERS) or self.applied.users,
         )
@@ -261,7 +260,7 @@ class Execution:
         state = self.state
         state.time_ms = max(state.time_ms, time_ms)
         state.elapsed_ms = max(state.elapsed_ms, elapsed_ms)
-        if self._deadlines.next_due[0] <= state.elapsed_ms:
+        if self._deadlines.next_due_ms <= state.elapsed_ms:
             self._expire(_EXPIRE_PER_ENTRY)
 
     # Puts without options. They are most of all commands, so several are executed at a time.
@@ -273,7 +272,7 @@ class Execution:
         result is the position after the last of them, or `start` if there is none.
         """
         keys, values, limits = puts.keys, puts.values, self.state.limits
-        if keys[start] is None or self._deadlines.next_due[0] <= self.state.elapsed_ms:
+        if keys[start] is None or self._deadlines.next_due_ms <= self.state.elapsed_ms:
             return start
         stop = min(len(keys), start + _MOST_PUTS)
         if not all(run := keys[start:stop]) and None in run:  # `all` is the faster test
@@ -676,18 +675,16 @@ class Execution:
     def _expire(self, most: int) -> None:
         """End leases that are due, the earliest first, until `most` leases and keys are gone."""
         least = self.state.keys + self.state.leases - most
-        while (due := self._deadlines.first())[0] <= self.state.elapsed_ms:
+        while (due := self._deadlines.first(self._get))[0] <= self.state.elapsed_ms:
             if self.state.keys + self.state.leases <= least:
                 break
 
-            self._deadlines.remove_first()
-            deadline, lease = due
-            if self._get(DEADLINES.key(deadline, lease)) is not None:
-                self._expire_lease(lease)  # the chunk has not renewed it
+            self._deadlines.drop(due)
+            self._expire_lease(due[1])
 
     def _expire_lease(self, lease: bytes) -> None:
         """End a lease if it is due."""
-        if self._deadlines.next_due[0] > self.state.elapsed_ms:
+        if self._deadlines.next_due_ms > self.state.elapsed_ms:
             return
         row = self._get(LEASE + lease)
         if row is not None and decode_prefix(row)[1] <= self.state.elapsed_ms:
@@ -699,7 +696,7 @@ class Execution:
     def _expire_range(self, key: bytes, end: bytes) -> None:
         """End each lease that is due and has a key in a range, in the order of those keys."""
         self._ranges += bool(end)
-        if self._deadlines.next_due[0] > self.state.elapsed_ms:
+        if self._deadlines.next_due_ms > self.state.elapsed_ms:
             return
         if self._ranges > _SEARCHED_RANGES:
             self._expire(NEVER)

@@ -49,7 +49,6 @@ from dengine_sm.kv._state import (
     State,
     Unexpired,
     after,
-    first_due,
     key_value,
     lease_bytes,
     stored_key,
@@ -310,7 +309,7 @@ class KeyValueStateMachine(MachineOnEngine):
     def next_deadline(self) -> int | None:
         """Return the elapsed time at which something expires next."""
         applied = self._applied
-        return applied.next_due[0] if applied.state.leases else None
+        return applied.deadlines.next_due_ms if applied.state.leases else None
 
     def times(self) -> tuple[int, int]:
         """Return the log's clock time and elapsed time, in ms, as of the last entry applied."""
@@ -418,7 +417,7 @@ class KeyValueStateMachine(MachineOnEngine):
     ) -> TransactionAnswer | None:
         """Answer a read-only transaction; see `Node.read_transaction`."""
         with self._view() as (view, state):
-            live = _unexpired(view, state)
+            live = self._unexpired(view, state)
             try:
                 return _reads.read_transaction(
                     lambda at: view if 0 < at < state.revision else live,
@@ -572,12 +571,13 @@ class KeyValueStateMachine(MachineOnEngine):
                 because the keys still existed then.
         """
         with self._view() as (view, state):
-            yield view if 0 < revision < state.revision else _unexpired(view, state), state
+            yield view if 0 < revision < state.revision else self._unexpired(view, state), state
 
-
-def _unexpired(view: View, state: State) -> Rows:
-    has_expired_keys = first_due(view, state)[0] <= state.elapsed_ms
-    return Unexpired(view, state.elapsed_ms) if has_expired_keys else view
+    def _unexpired(self, view: View, state: State) -> Rows:
+        # Looking for the view's first deadline would pass the deleted rows of all earlier ones.
+        applied = self._applied
+        may_have_expired = applied.state.index != state.index or applied.has_expired_keys
+        return Unexpired(view, state.elapsed_ms) if state.leases and may_have_expired else view
 
 
 def _applied_in(row: bytes | None) -> LogId:

@@ -229,8 +229,3 @@ class Unexpired:
             return False
         found = self._rows.get(LEASE + lease_bytes(lease))
         return found is None or bool(decode_prefix(found)[1] <= self._elapsed_ms)
-
-
-def first_due(rows: Rows, state: State) -> tuple[int, bytes]:
-    """Return the earliest deadline in a state, and its lease; `NEVER` if there is none."""
-    return next(DEADLINES.scan(rows), (NEVER, b"")) if state.leases else (NEVER, b"")
