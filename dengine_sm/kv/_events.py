@@ -103,10 +103,9 @@ class _Page:
         return [change.event() for change in self._changes]
 
     def _is_full_before(self, revision: int) -> bool:
-        changes = self._changes
-        return (
-            self._size_bytes >= self._max_bytes and any(changes) and revision > changes[-1].revision
-        )
+        if self._size_bytes < self._max_bytes or not self._changes:
+            return False
+        return revision > self._changes[-1].revision
 
     def _settle(self, stored: bytes, row: bytes | None) -> bool:
         """Note the row that a key's last change has left; tell whether the page has that change."""

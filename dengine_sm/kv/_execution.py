@@ -218,7 +218,7 @@ class Execution:
         )
         try:
             self._run(block)
-            self.rows.update(self._history.finish(self.state))
+            self._finish(block.last_id)
         except Exception:
             # If this write fails too, the machine refuses chunks until a start deletes the rows.
             with suppress(Exception):
@@ -227,11 +227,13 @@ class Execution:
         finally:
             self._store.close()
 
+    def _finish(self, last_id: LogId) -> None:
+        self.rows.update(self._history.finish(self.state))
         self.rows[STATE] = state_row = self.state.pack()
         self.applied = Applied(
             self.state,
             state_row,
-            block.last_id,
+            last_id,
             self._deadlines.known(),
             self._history.trimmed,
             self.rows.get(USERS) or self.applied.users,
@@ -245,9 +247,12 @@ class Execution:
             self._advance(*times[position])
             stop = self._end_of_puts(puts, times, position)
             if stop > position:
-                position += self._put_many(
+                count = self._put_many(
                     position, puts.keys[position:stop], puts.values[position:stop]
                 )
+                if count > 1:
+                    self._advance(*_latest(times[position : position + count]))
+                position += count
                 continue
             self._history.end_revision()
             if payloads[position]:
@@ -268,18 +273,18 @@ class Execution:
     def _end_of_puts(self, puts: PlainPuts, times: list[tuple[int, int]], start: int) -> int:
         """Find the consecutive puts from `start` on that `_put_many` can execute in one step.
 
-        These puts have no options, have the same log time, and are within the size limits. The
-        result is the position after the last of them, or `start` if there is none.
+        These puts have no options, come before the next deadline, and are within the size limits.
+        The result is the position after the last of them, or `start` if there is none.
         """
         keys, values, limits = puts.keys, puts.values, self.state.limits
-        if keys[start] is None or self._deadlines.next_due_ms <= self.state.elapsed_ms:
+        due_ms = self._deadlines.next_due_ms
+        if keys[start] is None or due_ms <= self.state.elapsed_ms:
             return start
         stop = min(len(keys), start + _MOST_PUTS)
         if not all(run := keys[start:stop]) and None in run:  # `all` is the faster test
             stop = keys.index(None, start)
-        time = times[start]
-        if times[start:stop].count(time) < stop - start:
-            stop = next(at for at in range(start, stop) if times[at] != time)
+        if due_ms < NEVER:
+            stop = next((at for at in range(start + 1, stop) if times[at][1] >= due_ms), stop)
         most_key, most_value = limits.max_key_bytes, limits.max_value_bytes
         if puts.longest_key > most_key or puts.longest_value > most_value:
             for at in range(start, stop):
@@ -704,3 +709,10 @@ class Execution:
         leases = (HEADER.unpack_from(row)[3] for _, row in rows_in(self._patched, key, end))
         for lease in dict.fromkeys(filter(None, leases)):
             self._expire_lease(lease_bytes(lease))
+
+
+def _latest(times: list[tuple[int, int]]) -> tuple[int, int]:
+    """Return the latest clock time and the latest elapsed time; either may go back in a log."""
+    if times[0] == times[-1] and times.count(times[0]) == len(times):
+        return times[0]
+    return max(map(operator.itemgetter(0), times)), max(map(operator.itemgetter(1), times))

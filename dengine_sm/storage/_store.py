@@ -329,7 +329,7 @@ class StoredEngine:
             if size > _LEADING_BYTES:
                 return rows[: missing[done]]
 
-            # The sizes are known only after the read, so each step is at most as long as all before.
+            # Sizes are known only after a read, so a step at most doubles the number of rows.
             step = missing[done : done + min(max(done, _FIRST_STEP), _LONGEST_STEP)]
             size += self._read_into(rows, keys, step)
             done += len(step)
