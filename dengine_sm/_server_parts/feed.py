@@ -1,26 +1,37 @@
-"""Hands the changes of the key-value store to watchers."""
+"""Hands the changes of the key-value store to watchers.
+
+One delete can have more previous values than fit in memory. The feed gets its events abridged, and
+a watcher that wants those values reads them from the history, a part at a time.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left
 from collections import defaultdict, deque
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
-from itertools import chain
+from itertools import chain, islice, takewhile
 from operator import itemgetter
 
+from dengine_sm._capabilities import Capabilities
+from dengine_sm.contract import ReadConsistency
 from dengine_sm.errors import NotRunningError, RevisionError
 from dengine_sm.kv import Event, Range
 from dengine_sm.kv._commands import is_in_range
+from dengine_sm.kv._events import AbridgedEvent
+from dengine_sm.kv._machine import KeyValueStateMachine, abridged_page, completed_events
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of
+from dengine_sm.node._key_value_methods import follow_events
 
 _UNREAD_BYTES = 4 << 20
 """The size limit of the unread changes that are kept for one watcher.
 
 A watcher that has more falls behind, and later reads the rest from the history.
 """
+_PAGE_BYTES = 16 << 20
+"""The size of the changes that the feed reads at a time."""
 _MANY_EVENTS = 5000
 """The number of events above which they are sorted or encoded in a thread."""
 
@@ -60,12 +71,19 @@ class Watcher:
         self.unread: deque[tuple[int, bytes]] = deque()
         """The changes that wait to be sent, each as its revision and the bytes from `encode`."""
         self._unread_bytes = 0
+        self.incomplete: deque[Event] = deque()
+        """The rest of a large revision, which follows `unread` once it has its previous values."""
         self.wake = wake
         self.with_previous = with_previous
         self._format: object = type(self), with_previous
         """Identifies this watcher's encoding. Watchers with equal values share encoded changes."""
         self._puts = puts
         self._deletes = deletes
+
+    @property
+    def needs_history(self) -> bool:
+        """Whether the changes after `unread` have to come from `Feed.catch_up`."""
+        return self.is_behind or bool(self.incomplete)
 
     def encode(self, event: Event) -> bytes:
         """Return a change as the client gets it. This base class only waits, and sends nothing."""
@@ -84,16 +102,29 @@ class Watcher:
         """
         if self.is_behind or not self.wants(event):
             return False
-        if self._unread_bytes > _UNREAD_BYTES and event.revision > self.unread[-1][0]:
+        if self._is_full_before(event.revision):
             self.is_behind = True
             self.revision = event.revision
             return False
+        if self.incomplete or self.lacks_value(event):
+            self.incomplete.append(event)
+            return True
+
         change = encoded.get(self._format)
         if change is None:
             change = encoded[self._format] = self.encode(event)
         self.unread.append((event.revision, change))
         self._unread_bytes += len(change)
         return True
+
+    def _is_full_before(self, revision: int) -> bool:
+        if self.incomplete:
+            return revision > self.incomplete[-1].revision
+        return self._unread_bytes > _UNREAD_BYTES and revision > self.unread[-1][0]
+
+    def lacks_value(self, event: Event) -> bool:
+        """Tell whether a change has come without a previous value that this watcher wants."""
+        return self.with_previous and isinstance(event, AbridgedEvent)
 
     def keep(self, changes: list[tuple[int, bytes]]) -> None:
         """Queue pairs of a revision and an encoded change, regardless of `_UNREAD_BYTES`."""
@@ -103,7 +134,8 @@ class Watcher:
     def read(self, most_bytes: int) -> tuple[int, list[bytes]]:
         """Take about `most_bytes` of unread changes; return their last revision, and the changes.
 
-        The changes of one revision are never split, so they may exceed `most_bytes`.
+        The changes of one revision are never split, so they may exceed `most_bytes`. The last
+        revision may continue in `incomplete`.
         """
         changes: list[bytes] = []
         size = revision = 0
@@ -175,11 +207,24 @@ class Feed:
         """Stop the feed, which ends the calls that use it with a `NotRunningError`."""
         self._stop(NotRunningError("the server stops"))
 
+    def _pages(
+        self, revision: int, key: bytes, end: bytes, max_bytes: int
+    ) -> AsyncGenerator[tuple[int, Sequence[Event]]]:
+        """Do what `Node.events` does, but abridge the events of a large revision."""
+
+        def read(can: Capabilities, start: int) -> tuple[int, list[Event]]:
+            if isinstance(can.machine, KeyValueStateMachine):
+                return abridged_page(can.machine, start, key, end, max_bytes)
+            return can.events_page(start, key, end, max_bytes)
+
+        return follow_events(core_of(self._node), revision, key, end, read)
+
     async def _run(self) -> None:
         try:
             while True:
                 with suppress(RevisionError):  # the history was compacted before the feed read it
-                    async with aclosing(self._node.events(self.revision + 1)) as changes:
+                    pages = self._pages(self.revision + 1, b"", b"\0", _PAGE_BYTES)
+                    async with aclosing(pages) as changes:
                         async for revision, events in changes:
                             if len(events) > _MANY_EVENTS:
                                 await self._hand_out_many(revision, events)
@@ -247,16 +292,21 @@ class Feed:
             del self._of_keys[watcher.key]
 
     async def catch_up(self, watcher: Watcher) -> None:
-        """Queue the next changes from the history for a watcher that is behind.
+        """Queue the next changes from the history for a watcher that needs them.
 
-        The watcher must have no unread changes.
+        If the watcher is within a large revision, queue the next part of that instead. Otherwise it
+        must have no unread changes.
 
         Raises:
             RevisionError: the history does not reach back so far.
         """
+        if watcher.incomplete:
+            await self._complete_part(watcher)
+            return
+
         start = watcher.revision
         try:
-            pages = self._node.events(start, watcher.key, watcher.end, max_bytes=_UNREAD_BYTES)
+            pages = self._pages(start, watcher.key, watcher.end, _UNREAD_BYTES)
             async with aclosing(pages) as changes:
                 revision, events = await anext(changes)
         except RevisionError:
@@ -266,22 +316,52 @@ class Feed:
                 raise
             revision, events = now.revision, []  # the key has not changed meanwhile
 
-        def encode() -> list[tuple[int, bytes]]:
-            return [(one.revision, watcher.encode(one)) for one in events if watcher.wants(one)]
+        def encode() -> tuple[list[tuple[int, bytes]], list[Event]]:
+            wanted = [*filter(watcher.wants, events)]
+            whole = takewhile(lambda one: not watcher.lacks_value(one), wanted)
+            changes = [(one.revision, watcher.encode(one)) for one in whole]
+            return changes, wanted[len(changes) :]
 
-        watcher.keep(await asyncio.to_thread(encode) if len(events) > _MANY_EVENTS else encode())
+        encoded, rest = await asyncio.to_thread(encode) if len(events) > _MANY_EVENTS else encode()
+        watcher.keep(encoded)
+        watcher.incomplete += rest
         watcher.revision = revision + 1
         watcher.is_behind = watcher.revision <= self.revision
 
-    async def wait(self, watcher: Watcher, woken: asyncio.Event) -> None:
-        """Return when a watcher has something to read."""
+    async def _complete_part(self, watcher: Watcher) -> None:
+        """Queue the first of a watcher's incomplete changes, with their previous values."""
+        events = [*islice(watcher.incomplete, _MANY_EVENTS)]
+
+        def read(can: Capabilities) -> list[tuple[int, bytes]]:
+            assert isinstance(can.machine, KeyValueStateMachine)
+            whole = completed_events(can.machine, events, _UNREAD_BYTES)
+            return [(one.revision, watcher.encode(one)) for one in whole]
+
+        changes = await core_of(self._node).reads.run(ReadConsistency.EVENTUAL, read)
+        watcher.keep(changes)
+        for _ in changes:
+            watcher.incomplete.popleft()
+
+    async def wait(
+        self, watcher: Watcher, woken: asyncio.Event, timeout_s: float | None = None
+    ) -> None:
+        """Return when a watcher has something to read, or has had no change for `timeout_s`.
+
+        The timeout does not interrupt a read of the history, which might otherwise never end.
+        """
+        until = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
         while not watcher.unread:
             self.check()
-            if watcher.is_behind:
+            if watcher.needs_history:
                 await self.catch_up(watcher)
-            else:
-                woken.clear()
-                await woken.wait()
+                continue
+
+            woken.clear()
+            try:
+                async with asyncio.timeout_at(until):
+                    await woken.wait()
+            except TimeoutError:
+                return
 
 
 def _sorted_by_key(events: Sequence[Event]) -> tuple[list[bytes], list[int]]:

@@ -116,9 +116,10 @@ def watch(
 
     start, end = (key or b"", b"") if prefix is None else range_of(prefix)
     newest = 0  # the newest revision of the store that a server has reported
+    yielded = 0  # the number of changes of `revision` that the caller already has
 
     async def follow() -> AsyncGenerator[Event | asyncio.CancelledError]:
-        nonlocal revision, newest, has_begun
+        nonlocal revision, yielded, newest, has_begun
         if not has_begun:
             # Ask all servers at once for the current revision. One server may hang, and the changes
             # during a wait for it would be missed.
@@ -128,7 +129,10 @@ def watch(
             has_begun = True
         backoff = new_backoff()
         # The progress notifications keep a compaction from overtaking an idle watch.
-        create = pb.WatchCreateRequest(key=start, range_end=end, prev_kv=True, progress_notify=True)
+        # With fragments, neither side holds all previous values of a large delete at once.
+        create = pb.WatchCreateRequest(
+            key=start, range_end=end, prev_kv=True, progress_notify=True, fragment=True
+        )
         while True:
             try:
                 async with AsyncExitStack() as stack:
@@ -136,6 +140,7 @@ def watch(
                         "/etcdserverpb.Watch/Watch", stack, needs_leader=True
                     )
                     create.start_revision = revision
+                    repeats = yielded  # a stream may have broken within a revision
                     await call.send(pb.WatchRequest(create_request=create).SerializeToString())
                     while True:
                         try:
@@ -145,9 +150,17 @@ def watch(
                             continue
                         response = _response(pb.WatchResponse, message, revision, newest)
                         backoff.failures, newest = 0, response.header.revision
-                        for event in response.events:
-                            yield _event(event)
-                        revision = _next_revision(response, revision)
+                        for event in map(_event, response.events):
+                            if repeats and event.revision == revision:
+                                repeats -= 1
+                                continue
+                            yielded = yielded + 1 if event.revision == revision else 1
+                            revision = event.revision
+                            yield event
+
+                        if (following := _next_revision(response, revision)) > revision:
+                            revision = following
+                            yielded = 0
             except ClientError as exc:
                 await pause_after(exc, backoff)
 
@@ -198,7 +211,9 @@ def _event(event: Any) -> Event:
 
 def _next_revision(response: Any, revision: int) -> int:
     """Return the revision from which a watch resumes after this response."""
-    if response.events:  # a response has whole revisions
+    if response.fragment:  # its last revision continues
+        return revision
+    if response.events:
         return int(response.events[-1].kv.mod_revision) + 1
     if response.created:  # the changes since `revision` are still to come
         return revision

@@ -198,10 +198,10 @@ class WatchStream:
         """Send a watch's changes at once if the stream is idle, and leave the rest to `_send`."""
         watch = self._watches[watch_id]
         is_idle = self._is_waiting and not self._woken.is_set()
-        if is_idle and self._call.has_room and not watch.is_behind:
+        if is_idle and self._call.has_room and not watch.needs_history:
             for response in self._responses(watch):
                 self._call.send_soon(response)
-        if watch.unread or watch.is_behind:
+        if watch.unread or watch.needs_history:
             self._ready[watch_id] = watch
             self._woken.set()
 
@@ -251,21 +251,37 @@ class WatchStream:
 
     async def _deliver(self, watch_id: int, watch: _Watch) -> None:
         """Send a watch's next response, after catching up from the history if it is behind."""
-        if watch.is_behind and not watch.unread:
-            try:
+        try:
+            if watch.needs_history and not watch.unread:
                 await self._feed.catch_up(watch)
-            except RevisionError as exc:
-                if watch_id in self._watches:
-                    self._remove(watch_id)
-                    fields = {"canceled": True, "compact_revision": exc.compacted}
-                    self._answer(exc.revision, watch_id=watch_id, **fields)
-                return
+            await self._complete_revision(watch_id, watch)
+        except RevisionError as exc:
+            if watch_id in self._watches:
+                self._remove(watch_id)
+                fields = {"canceled": True, "compact_revision": exc.compacted}
+                self._answer(exc.revision, watch_id=watch_id, **fields)
+            return
+        if watch.incomplete:  # the client has cancelled the watch
+            return
+
         for response in self._responses(watch):
             await self._call.send(response)
         if (watch.unread or watch.is_behind) and self._watches.get(watch_id) is watch:
             self._ready[watch_id] = watch
 
-    def _responses(self, watch: _Watch) -> Iterator[bytes]:
+    async def _complete_revision(self, watch_id: int, watch: _Watch) -> None:
+        """Read the previous values of a large revision, and send all but its end as fragments.
+
+        No other response may come between fragments. A client that accepts none gets the revision
+        in one response, so all its values are then in memory at once.
+        """
+        while watch.incomplete and self._watches.get(watch_id) is watch:
+            while watch.takes_fragments and watch.unread:
+                for response in self._responses(watch, is_unfinished=True):
+                    await self._call.send(response)
+            await self._feed.catch_up(watch)
+
+    def _responses(self, watch: _Watch, *, is_unfinished: bool = False) -> Iterator[bytes]:
         """Yield a watch's next encoded response, whole or as its fragments."""
         watch.is_idle = False
         revision, changes = watch.read(_RESPONSE_BYTES)
@@ -275,7 +291,8 @@ class WatchStream:
             for part in fragments:
                 yield b"".join((header, watch.encoded_id, _FRAGMENT, *part))
         if changes:
-            yield b"".join((header, watch.encoded_id, *changes))
+            mark = _FRAGMENT if is_unfinished else b""
+            yield b"".join((header, watch.encoded_id, mark, *changes))
 
     async def _send_progress(self, watch_id: int, watches: Iterable[_Watch]) -> None:
         if any(one.first_revision > self._feed.revision + 1 for one in watches):
@@ -285,7 +302,7 @@ class WatchStream:
 
     async def _notify(self) -> None:
         for watch_id, watch in list(self._watches.items()):
-            if watch.wants_notices and not watch.unread and not watch.is_behind:
+            if watch.wants_notices and not watch.unread and not watch.needs_history:
                 if watch.is_idle:
                     await self._send_progress(watch_id, [watch])
                 watch.is_idle = True

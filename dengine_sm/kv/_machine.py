@@ -486,18 +486,6 @@ class KeyValueStateMachine(MachineOnEngine):
         with self._view() as (view, state):
             return _events.events_page(view, state, revision, key, end, max_bytes)
 
-    def _abridged_page(
-        self, revision: int, key: bytes, end: bytes, max_bytes: int
-    ) -> tuple[int, list[Event]]:
-        """Do what `events_page` does, but leave out the previous values of a large revision."""
-        with self._view() as (view, state):
-            return _events.events_page(view, state, revision, key, end, max_bytes, abridges=True)
-
-    def _completed(self, events: Sequence[Event], max_bytes: int) -> list[Event]:
-        """Return about `max_bytes` of the first of one revision's events, with previous values."""
-        with self._view() as (view, state):
-            return _events.completed(view, state, events, max_bytes)
-
     def leases(self) -> list[int]:
         """Return the leases that were granted and have not ended; the next to end is first."""
         with self._view() as (view, state):
@@ -578,6 +566,22 @@ class KeyValueStateMachine(MachineOnEngine):
         applied = self._applied
         may_have_expired = applied.state.index != state.index or applied.has_expired_keys
         return Unexpired(view, state.elapsed_ms) if state.leases and may_have_expired else view
+
+
+def abridged_page(
+    machine: KeyValueStateMachine, revision: int, key: bytes, end: bytes, max_bytes: int
+) -> tuple[int, list[Event]]:
+    """Do what `events_page` does, but leave out the previous values of a large revision."""
+    with machine._view() as (view, state):
+        return _events.events_page(view, state, revision, key, end, max_bytes, abridges=True)
+
+
+def completed_events(
+    machine: KeyValueStateMachine, events: Sequence[Event], max_bytes: int
+) -> list[Event]:
+    """Return about `max_bytes` of the first of one revision's events, with previous values."""
+    with machine._view() as (view, state):
+        return _events.completed(view, state, events, max_bytes)
 
 
 def _applied_in(row: bytes | None) -> LogId:

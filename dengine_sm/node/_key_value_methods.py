@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import aclosing
 from typing import TYPE_CHECKING
 
 import attrs
@@ -177,7 +178,8 @@ class KeyValueMethods:
         """Yield the store's revision when it has risen, and what changed since the last time.
 
         Every change comes once, in order, and whole revisions together. Nothing is queued: a
-        slow reader reads from the history.
+        slow reader reads from the history. The events have the previous values, so those that one
+        command deletes in the range of keys have to fit in memory.
 
         Args:
             revision: of the first changes; 0 for those after this call.
@@ -189,29 +191,14 @@ class KeyValueMethods:
             RevisionError: the history does not reach back so far, also when the reader is too slow.
         """
 
-        def read_few(can: Capabilities) -> tuple[int, list[kv.Event]] | None:
-            return can.events_at_once(revision, key, end)
-
-        def read(can: Capabilities) -> tuple[int, list[kv.Event]]:
+        def read(can: Capabilities, start: int) -> tuple[int, list[kv.Event]]:
             if max_bytes is None:
-                return can.events(revision, key, end)
-            return can.events_page(revision, key, end, max_bytes)
+                return can.events(start, key, end)
+            return can.events_page(start, key, end, max_bytes)
 
-        index = 0
-        while True:
-            read_up_to, index = index, self._core.applier.applied.index
-            latest, _ = await self._core.reads.soon(True, lambda can: can.revisions())
-            revision = revision or latest + 1
-            if revision <= latest:
-                are_few = latest - revision < _FEW_REVISIONS
-                are_few &= self._core.applier.long_index <= read_up_to
-                found = await self._core.reads.soon(True, read_few) if are_few else None
-                if found is None:
-                    found = await self._core.reads.run(_EVENTUAL, read)
-                yield found
-                revision = found[0] + 1
-            if revision > latest:
-                await self._core.applier.wait_applied(index + 1)
+        async with aclosing(follow_events(self._core, revision, key, end, read)) as pages:
+            async for page in pages:
+                yield page
 
     async def revisions(self) -> tuple[int, int]:
         """Return the revision of the key-value store, and the oldest one that can be read."""
@@ -233,3 +220,37 @@ class KeyValueMethods:
             return None
         passed_ms = max(0, self._core.clock.elapsed_ms() - (times or self._core.applier.times)[1])
         return attrs.evolve(found, remaining_ms=max(0, found.remaining_ms - passed_ms))
+
+
+async def follow_events(
+    core: NodeCore,
+    revision: int,
+    key: bytes,
+    end: bytes,
+    read: Callable[[Capabilities, int], tuple[int, list[kv.Event]]],
+) -> AsyncGenerator[tuple[int, Sequence[kv.Event]]]:
+    """Do what `Node.events` does; `read` gets a revision, and reads many changes in a thread."""
+
+    def read_few(can: Capabilities) -> tuple[int, list[kv.Event]] | None:
+        return can.events_at_once(revision, key, end)
+
+    def read_many(can: Capabilities) -> tuple[int, list[kv.Event]]:
+        return read(can, revision)
+
+    index = 0
+    while True:
+        read_up_to, index = index, core.applier.applied.index
+        latest, _ = await core.reads.soon(True, lambda can: can.revisions())
+        revision = revision or latest + 1
+
+        if revision <= latest:
+            are_few = latest - revision < _FEW_REVISIONS
+            are_few &= core.applier.long_index <= read_up_to
+            found = await core.reads.soon(True, read_few) if are_few else None
+            if found is None:
+                found = await core.reads.run(_EVENTUAL, read_many)
+            yield found
+            revision = found[0] + 1
+
+        if revision > latest:
+            await core.applier.wait_applied(index + 1)

@@ -13,10 +13,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.effort import EFFORT
-from support.nodes import JournalEngine, node_on, source_of
+from support.kv_machines import entries_of, machine_on, snapshot_of
+from support.nodes import JournalEngine, node_on
 
 from dengine_sm.conformance._subject.key_value_model import KeyValueModel
-from dengine_sm.contract import ApplyResult, Entry, SnapshotMetadata
+from dengine_sm.contract import ApplyResult, Entry
 from dengine_sm.errors import DEngineError, RevisionError
 from dengine_sm.kv import (
     Compact,
@@ -115,28 +116,6 @@ BEGINNING = [
 LOGS = st.lists(st.tuples(PAYLOADS, STEPS_MS), min_size=10, max_size=50).map(
     lambda log: [(encode_command(command), 0) for command in BEGINNING] + log
 )
-
-
-def machine_on(backend: str, directory: Path) -> KeyValueStateMachine:
-    directory.mkdir()
-    machine = source_of(backend).create(directory)
-    assert isinstance(machine, KeyValueStateMachine)
-    machine.start()
-    return machine
-
-
-async def snapshot_of(machine: KeyValueStateMachine, directory: Path) -> SnapshotMetadata:
-    directory.mkdir()
-    checksum = await machine.generate_snapshot_data(directory, machine.last_applied())
-    return SnapshotMetadata(machine.last_applied(), checksum)
-
-
-def entries_of(log: list[tuple[bytes, int]]) -> list[Entry]:
-    now, entries = 0, []
-    for index, (data, step_ms) in enumerate(log, 1):
-        now += step_ms
-        entries.append(Entry(index, 1 + index // 9, 1000 + now, now, data))
-    return entries
 
 
 async def check(

@@ -1,0 +1,256 @@
+"""Deletes, and reads across them, need memory for keys, but not for values."""
+
+from __future__ import annotations
+
+import tracemalloc
+from contextlib import contextmanager
+
+import pytest
+from etcd.calls import METHODS
+from support.kv_machines import entries_of, machine_on
+from support.nodes import node_on
+from support.polling import until_async
+
+from dengine_sm._server_parts import feed
+from dengine_sm.api import client_pb2
+from dengine_sm.client import Client
+from dengine_sm.etcd.messages import pb
+from dengine_sm.kv import (
+    Compact,
+    Delete,
+    GrantLease,
+    Put,
+    Range,
+    RevokeLease,
+    Transaction,
+    encode_command,
+)
+from dengine_sm.rpc import Channel, Limits
+from dengine_sm.server import NodeServer
+
+KEYS = [b"old/%03d" % number for number in range(400)]
+VALUE_BYTES = 20_000
+MOST_BYTES = len(KEYS) * VALUE_BYTES // 4
+DELETE = Delete(b"old/", b"old0")
+FILL = [GrantLease(5000, 1), *(Put(key, key.ljust(VALUE_BYTES), lease=1) for key in KEYS)]
+FILLED = 1 + len(KEYS)
+"""The revision after `FILL`."""
+
+LOW_LIMITS = (
+    "kv._chunk_history._HELD_BYTES",
+    "kv._chunk_history.HISTORY_ROW_BYTES",
+    "kv._history.HISTORY_ROW_BYTES",
+    "kv._earlier.LARGE_REVISION_BYTES",
+    "kv._events.LARGE_REVISION_BYTES",
+    "storage._store._RECENT_BYTES",
+    "storage._store._LEADING_BYTES",
+    "_server_parts.feed._PAGE_BYTES",
+    "_server_parts.feed._UNREAD_BYTES",
+    "etcd._watch._RESPONSE_BYTES",
+    "kv._execution._ANSWER_BYTES",
+)
+
+
+@pytest.fixture(autouse=True)
+def low_limits(monkeypatch):
+    for name in LOW_LIMITS:
+        monkeypatch.setattr(f"dengine_sm.{name}", 50_000)
+
+
+@contextmanager
+def little_memory():
+    tracemalloc.start()
+    try:
+        yield
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < MOST_BYTES
+
+
+async def filled(tmp_path, commands, step_ms=0):
+    """Return a machine that has all keys, and the entries of some commands that come next."""
+    machine = machine_on("journal", tmp_path / "state")
+    log = [(encode_command(one), 0) for one in FILL]
+    log = entries_of(log + [(encode_command(one), step_ms) for one in commands])
+    await machine.apply_chunk(log[: len(FILL)])
+    return machine, log[len(FILL) :]
+
+
+@pytest.mark.parametrize(
+    ("commands", "step_ms", "left"),
+    [
+        pytest.param([DELETE], 0, 0, id="range"),
+        pytest.param([Delete(b"old/", b"old0", returns_previous=True)], 0, 0, id="unused previous"),
+        pytest.param([Transaction((), (DELETE,))], 0, 0, id="transaction"),
+        pytest.param([Transaction((), (Delete(b"old/", b"old0", True),))], 0, 400, id="refused"),
+        pytest.param([RevokeLease(1)], 0, 0, id="revoked"),
+        pytest.param([Put(b"late", b"")], 5000, 1, id="expired"),
+        pytest.param([*map(Delete, KEYS)], 0, 0, id="single deletes"),
+        pytest.param([Put(key, b"") for key in KEYS], 1, 400, id="overwritten"),
+        pytest.param(
+            [DELETE, Transaction((), (Range(b"old/", b"old0", 1, FILLED),))], 0, 0, id="read back"
+        ),
+    ],
+)
+async def test_a_chunk_does_not_hold_the_values_that_it_drops(tmp_path, commands, step_ms, left):
+    machine, chunk = await filled(tmp_path, commands, step_ms)
+
+    with little_memory():
+        machine.prepare(chunk)
+        await machine.apply_chunk(chunk)
+
+    assert machine.len() == left
+    assert machine.range(Range(KEYS[-1], revision=FILLED)).entries[0].value == FILL[-1].value
+    machine.stop()
+
+
+async def test_reads_across_a_delete_hold_only_what_they_return(tmp_path):
+    machine, chunk = await filled(tmp_path, [DELETE])
+    await machine.apply_chunk(chunk)
+
+    with little_memory():
+        last = machine.range(Range(b"old/", b"old0", 1, FILLED, "descend"))
+        keys = machine.range(Range(b"old/", b"old0", revision=FILLED, keys_only=True))
+        page = machine.range_page(Range(KEYS[200], b"old0", revision=FILLED), 1)
+        few = machine.events_at_once(FILLED + 1, b"", b"\0")
+        _, [event] = machine.events(FILLED + 1, KEYS[300], b"")
+        reached, puts = machine.events_page(2, b"", b"\0", 100_000)
+
+    assert (last.count, last.entries[0].value) == (400, FILL[-1].value)
+    assert [one.key for one in keys.entries] == KEYS
+    assert [one.value for one in page.entries] == [FILL[201].value]
+    assert (few, event.previous.value) == (None, FILL[301].value)
+    assert [one.entry.value for one in puts] == [one.value for one in FILL[1:reached]] != []
+    machine.stop()
+
+
+@pytest.fixture
+async def server(tmp_path):
+    async with node_on(tmp_path, "journal") as node, NodeServer(node) as server:
+        await node.propose_many([*map(encode_command, [GrantLease(10**9, 1), *FILL[1:]])])
+        yield node, server
+
+
+async def create_watch(call, **fields):
+    create = pb.WatchCreateRequest(**fields)
+    await call.send(pb.WatchRequest(create_request=create).SerializeToString())
+    assert pb.WatchResponse.FromString(await anext(call)).created
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_live", [True, False])
+@pytest.mark.parametrize("many_events", [5000, 50])
+async def test_the_client_watches_a_delete_in_parts(server, monkeypatch, is_live, many_events):
+    monkeypatch.setattr(feed, "_MANY_EVENTS", many_events)
+    node, server = server
+    async with Client(server.address) as client:
+        changes = client.watch(prefix=b"old/", start_revision=FILLED)
+        if is_live:
+            await anext(changes)
+
+        with little_memory():
+            await node.propose_many([*map(encode_command, [DELETE, Put(KEYS[0], b"new")])])
+            if not is_live:
+                await anext(changes)
+            for put in FILL[1:]:
+                event = await anext(changes)
+                assert (event.key, event.entry, event.previous.value) == (put.key, None, put.value)
+
+        assert (await anext(changes)).entry.value == b"new"
+        await changes.aclose()
+
+
+@pytest.mark.slow
+async def test_the_client_resumes_within_a_revision(server, monkeypatch):
+    node, server = server
+    complete, calls = feed.Feed._complete_part, []
+
+    async def fail_twice(self, watcher):
+        calls.append(None)
+        if len(calls) in (5, 20):
+            raise feed.NotRunningError("the server stops")
+        await complete(self, watcher)
+
+    monkeypatch.setattr(feed.Feed, "_complete_part", fail_twice)
+    await node.propose_many([*map(encode_command, [DELETE, Put(KEYS[0], b"new")])])
+
+    async with Client(server.address) as client:
+        changes = client.watch(prefix=b"old/", start_revision=FILLED + 1)
+        keys = [(await anext(changes)).key for _ in range(len(KEYS) + 1)]
+        await changes.aclose()
+
+    assert keys == [*KEYS, KEYS[0]]
+
+
+async def test_watches_without_previous_values_hold_none(server):
+    node, server = server
+    async with Channel(server.address) as channel, channel.stream(METHODS["Watch"][0]) as call:
+        await create_watch(call, key=b"old/", range_end=b"old0")
+        await create_watch(call, key=KEYS[-1], prev_kv=True)
+
+        with little_memory():
+            await node.propose(encode_command(DELETE))
+            answers = [pb.WatchResponse.FromString(await anext(call)) for _ in range(2)]
+
+    events = {one.watch_id: one.events for one in answers}
+    assert [one.kv.key for one in events[0]] == KEYS
+    assert [one.prev_kv.value for one in events[1]] == [FILL[-1].value]
+
+
+@pytest.mark.slow
+async def test_fragments_are_not_interleaved_and_others_get_one_response(server):
+    node, server = server
+    channel = Channel(server.address, limits=Limits(message_bytes=16 << 20))
+    async with channel, channel.stream(METHODS["Watch"][0]) as call:
+        for takes_fragments in (True, False, True):
+            await create_watch(
+                call, key=b"old/", range_end=b"old0", prev_kv=True, fragment=takes_fragments
+            )
+        await node.propose(encode_command(DELETE))
+
+        for _ in range(3):
+            parts = [pb.WatchResponse.FromString(await anext(call))]
+            while parts[-1].fragment:
+                parts.append(pb.WatchResponse.FromString(await anext(call)))
+
+            [watch_id] = {one.watch_id for one in parts}
+            values = [event.prev_kv.value for one in parts for event in one.events]
+            assert values == [one.value for one in FILL[1:]]
+            assert (len(parts) == 1) == (watch_id == 1)
+
+
+async def test_a_compaction_within_a_revision_cancels_its_watch(server, monkeypatch):
+    node, server = server
+    complete = feed.Feed._complete_part
+
+    async def compact_first(self, watcher):
+        commands = [Put(b"a", b""), Compact(FILLED + 2)]
+        await node.propose_many([*map(encode_command, commands)])
+        await complete(self, watcher)
+
+    monkeypatch.setattr(feed.Feed, "_complete_part", compact_first)
+    async with Channel(server.address) as channel, channel.stream(METHODS["Watch"][0]) as call:
+        await create_watch(call, key=b"old/", range_end=b"old0", prev_kv=True)
+        await node.propose(encode_command(DELETE))
+
+        answer = pb.WatchResponse.FromString(await anext(call))
+
+    assert (answer.canceled, answer.compact_revision, len(answer.events)) == (True, FILLED + 2, 0)
+
+
+@pytest.mark.slow
+async def test_a_client_of_d_engine_gets_the_previous_values(server):
+    node, server = server
+    request = client_pb2.WatchRequest(key=b"old/", prefix=True, prev_kv=True)
+    method = "/d_engine.client.RaftClientService/Watch"
+    async with Channel(server.address) as channel, channel.stream(method) as call:
+        await call.send(request.SerializeToString())
+        call.end()
+        await until_async(lambda: server._feed._of_ranges)
+
+        with little_memory():
+            await node.propose(encode_command(DELETE))
+            for put in FILL[1:]:
+                change = client_pb2.WatchResponse.FromString(await anext(call))
+                assert (change.key, change.prev_value) == (put.key, put.value)
