@@ -247,6 +247,19 @@ async def test_an_undone_transaction_leaves_no_history(tmp_path, backend):
     machine.stop()
 
 
+async def test_a_key_that_a_large_revision_changes_twice_is_read_as_it_was(tmp_path):
+    machine, _ = observed_machine(tmp_path)
+    twice = (Delete(b"k", KEYS[3]), Put(KEYS[20], b"between"), Delete(KEYS[19], b"\0"))
+    log = entries(*FILL, Transaction((), twice))
+    await machine.apply_chunk(log[:-1])
+    await machine.apply_chunk(log[-1:])
+
+    earlier = machine.range(Range(b"k", b"l", revision=25))
+
+    assert [one.value for one in earlier.entries] == [put.value for put in FILL]
+    machine.stop()
+
+
 async def test_a_small_chunk_and_a_start_write_nothing_more(tmp_path):
     machine, engine = observed_machine(tmp_path)
     writes = []
