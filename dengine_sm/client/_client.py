@@ -295,7 +295,7 @@ class Client:
                 a server.
 
         Raises:
-            RevisionError: the history does not reach back so far.
+            RevisionError: the history does not reach back so far, perhaps within a large revision.
             ClientError: refused, or no server answered the first time.
         """
         if (key is None) == (prefix is None):

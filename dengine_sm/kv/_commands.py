@@ -112,9 +112,10 @@ class Delete:
     linearizable reads in a cluster wait. Lease renewals are answered at once, with the earlier
     revision. Other writes commit, and get their results afterwards.
 
-    On `file`, reads pause briefly, and the first range read, range delete or snapshot after a start
-    sorts all keys. On `rocksdb`, a range read next to many deleted keys is slow until a compaction
-    or `defrag`.
+    A backend on disk needs memory for the keys, and room on the disk for a copy of the values. On
+    `file`, reads pause briefly, and the first range read, range delete or snapshot after a start
+    sorts all keys. On `rocksdb`, a read of a range with many deleted keys is slow until a
+    compaction or `defrag`.
     """
 
     key: bytes

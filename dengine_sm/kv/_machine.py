@@ -76,7 +76,7 @@ _HUGE_ROWS, _WARY_CHUNKS = 50_000, 10_000
 """A chunk that changes `_HUGE_ROWS` rows or more can make later scans slow. So the next
 `_WARY_CHUNKS` chunks that scan at all are applied in a thread, and not on the event loop.
 
-For example, RocksDB takes 0.4 s to scan one row next to a million deleted rows, until it compacts
+For example, RocksDB takes 0.4 s to scan a range with a million deleted rows, until it compacts
 them.
 """
 _KEY_OVERHEAD_BYTES = ROW_OVERHEAD_BYTES + len(USER)
