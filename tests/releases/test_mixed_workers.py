@@ -64,7 +64,9 @@ EXPECTED = [[1, 2, 3, 4, 5, 6]] * 2
 
 
 @pytest.fixture(
-    params=usually(["637d940", "5b34d7f", "ddf9d21", "68a0a07", "d7f0e3a", "63291a5"], "63291a5")
+    params=usually(
+        ["637d940", "5b34d7f", "ddf9d21", "68a0a07", "d7f0e3a", "63291a5", "1f7307f"], "1f7307f"
+    )
 )
 def old_program(request, tmp_path):
     start = f"import sys; sys.path.insert(0, {str(tmp_path)!r}); import mixed_counters as m"

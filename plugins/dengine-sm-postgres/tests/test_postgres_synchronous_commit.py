@@ -31,7 +31,17 @@ async def test_commits_wait_for_the_standby_after_a_reload(pair, tmp_path, level
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "commit",
-    ["1602308", "117e0d6", "637d940", "5b34d7f", "ddf9d21", "68a0a07", "d7f0e3a", "63291a5"],
+    [
+        "1602308",
+        "117e0d6",
+        "637d940",
+        "5b34d7f",
+        "ddf9d21",
+        "68a0a07",
+        "d7f0e3a",
+        "63291a5",
+        "1f7307f",
+    ],
 )
 async def test_a_role_that_cannot_upgrade_works_beside_an_old_host(database, tmp_path, commit):
     s, server = database.schema, database.primary
