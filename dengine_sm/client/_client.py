@@ -46,6 +46,7 @@ from dengine_sm.kv import (
     encode_command,
 )
 from dengine_sm.kv._commands import Operation
+from dengine_sm.kv._results import TOO_LARGE
 from dengine_sm.rpc._unix import path_in
 
 # These modules are imported when a method needs them, so that a small client starts fast.
@@ -157,7 +158,7 @@ class Client:
             ClientError: also when key or value are too long, or the lease has ended.
         """
         result = await self._change(Put(key, value, ttl_ms, lease))
-        self._check(result, f"a key of {len(key)} bytes with a value of {len(value)} bytes")
+        self._check(result, _sizes_of(key, value))
 
     async def delete(self, key: bytes) -> None:
         """Make a key absent; no error when it was."""
@@ -168,8 +169,15 @@ class Client:
 
         Returns:
             Whether the value was as expected; if not, nothing changed.
+
+        Raises:
+            ClientError: also when the key or the new value is too long.
         """
-        return (await self._change(CompareAndSwap(key, expected, new))).succeeded
+        result = await self._change(CompareAndSwap(key, expected, new))
+        # A custom machine may give a reason of its own for a failed comparison.
+        if result.value == TOO_LARGE:
+            self._check(result, _sizes_of(key, new or b""))
+        return result.succeeded
 
     def _check(self, result: ApplyResult, what: str) -> None:
         if not result.succeeded:
@@ -603,6 +611,10 @@ async def close_sessions(client: Client, session_ids: Collection[int]) -> None:
         with suppress(ClientError, TimeoutError):
             async with asyncio.timeout(_CLOSE_S):
                 await client._apply([_internal.close_sessions(sorted(session_ids))])
+
+
+def _sizes_of(key: bytes, value: bytes) -> str:
+    return f"a key of {len(key)} bytes with a value of {len(value)} bytes"
 
 
 def _items(text: str) -> list[str]:
