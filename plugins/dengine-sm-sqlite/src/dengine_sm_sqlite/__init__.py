@@ -13,6 +13,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
+from typing import cast
 from weakref import ref
 
 import attrs
@@ -74,6 +75,23 @@ class _Borrowed:
     def __del__(self) -> None:
         if hasattr(self, "connection"):  # a signal may have interrupted the constructor
             self.connection.close()
+
+
+class _Guard(sqlite3.Connection):
+    """A read-only connection that keeps a dropped writer from being the last one to close.
+
+    The last connection copies the log into the database, which the next start would take for
+    another program's write. With a guard, an engine that is dropped, or still open when a process
+    or its forked child exits, leaves its files as a kill does.
+    """
+
+    writer: sqlite3.Connection
+
+    def __del__(self) -> None:
+        # Python finalizes garbage in any order, so the guard closes the writer before itself.
+        if hasattr(self, "writer"):
+            self.writer.close()
+            self.close()
 
 
 class _Idle(list[_Borrowed]):
@@ -235,6 +253,7 @@ class SQLiteEngine(Engine):
                 self._copied = copied if has_ended else -1
                 self._stamp.accept(self._copied)
                 self._copy_log()
+                self._guard = self._open_guard()
             except BaseException as exc:
                 self._writer.close()
                 if isinstance(exc, OSError | MemoryError):
@@ -247,6 +266,15 @@ class SQLiteEngine(Engine):
         self._reader = SQLiteReader(
             lambda: self._connect("ro", _WRITER_WAIT_S), self._setup, self._path
         )
+
+    def _open_guard(self) -> _Guard:
+        with _disk_errors(self._path), ExitStack() as on_failure:
+            guard = cast("_Guard", self._connect("ro", _WRITER_WAIT_S, _Guard))
+            on_failure.callback(guard.close)
+            _get(guard, _WRITES)  # the first read takes a lock, which lasts until `close`
+            guard.writer = self._writer
+            on_failure.pop_all()
+        return guard
 
     def open_shared_reader(self) -> SQLiteReader:
         """Open the state for reading, beside a writer in any process."""
@@ -277,13 +305,16 @@ class SQLiteEngine(Engine):
         if verdict != "ok":
             raise CorruptionError(f"{self._path}: is damaged: {verdict.splitlines()[-1]}")
 
-    def _connect(self, mode: str, timeout_s: float) -> sqlite3.Connection:
+    def _connect(
+        self, mode: str, timeout_s: float, factory: type[sqlite3.Connection] = sqlite3.Connection
+    ) -> sqlite3.Connection:
         uri = f"{self._path.absolute().as_uri()}?mode={mode}"
         return sqlite3.connect(
             uri,
             timeout=timeout_s,
             isolation_level=None,
             check_same_thread=False,
+            factory=factory,
             uri=True,
             cached_statements=_CACHED_STATEMENTS,
         )
@@ -333,19 +364,13 @@ class SQLiteEngine(Engine):
 
     def close(self) -> None:
         """Copy the log, and disconnect."""
-        with (
-            _disk_errors(self._path),
-            self._notes,
-            ExitStack() as after_writer,
-            closing(self._writer),
-        ):
+        with _disk_errors(self._path), self._notes, closing(self._guard), closing(self._writer):
             self._reader.close()
             self._copy_log()
-            if self._copied != self._writes:
-                # A shared reader's view is in the way. If that reader left now, the writer would
-                # be the last to close, and delete the log that the unfinished checkpoint requires.
-                last = after_writer.enter_context(closing(self._connect("ro", _WRITER_WAIT_S)))
-                _get(last, _WRITES)
+            # Without the guard, the writer deletes the log if it is the last to close. A checkpoint
+            # that a shared reader's view has left unfinished still requires that log.
+            if self._copied == self._writes:
+                self._guard.close()
             self._stamp.look()
         self._stamp.renew(-1)
 
