@@ -68,6 +68,7 @@ test-peers: $(INSTALLED)
 test-python: $(INSTALLED)
 	$(PYTEST) -m 'not slow or every_python' tests/application tests/connect/test_connect.py \
 	  tests/simple/test_plain.py tests/simple/test_simple_names.py tests/log/test_tls_authorities.py \
+	  plugins/dengine-sm-sqlite/tests/test_sqlite_without_close.py \
 	  $(patsubst %,--ignore-glob='*%*',_deploy _older_ _rolled_back _schema _http _ways_to_call)
 
 # The tests that depend most on threads and reference counts, for free-threaded Python:
@@ -79,7 +80,7 @@ THREAD_TESTS := tests/test_free_threading.py tests/storage/test_memory.py tests/
   $(patsubst %,tests/connect/custom/test_custom_%.py,calls local_queries) \
   $(patsubst %,tests/connect/serving/test_%.py,decimal_context unawaited_calls) \
   tests/connect/calls/test_execute_many.py tests/connect/local_queries/test_local_queries.py \
-  plugins/dengine-sm-sqlite/tests/test_sqlite.py
+  $(wildcard plugins/dengine-sm-sqlite/tests/test_sqlite*.py)
 test-threads: $(INSTALLED)
 	$(PYTEST) -m 'not slow or every_python' $(THREAD_TESTS)
 
