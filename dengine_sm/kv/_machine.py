@@ -149,12 +149,13 @@ class KeyValueStateMachine(MachineOnEngine):
 
     def _open(self) -> None:
         if self._external:  # such an engine gets no catalog, and `_begin` checks its rows
-            self._engine.open()
+            self._storage.store.open()
         else:
             self.directory.mkdir(exist_ok=True)  # also for an engine in memory
             super()._open()
 
     def _begin(self) -> None:
+        self._engine = self._storage.store
         if self._external and (name := self._external.other_format()):
             self._refuse_until_reset(name)
             return
