@@ -356,6 +356,8 @@ class StateMachine(Protocol):
     ) -> None:
         """Fill this empty machine from a snapshot's directory, which the node has verified.
 
+        A built-in machine also accepts a direct call when it has a state, and replaces that state.
+
         After `SnapshotError`, the node tries an older snapshot, and then the log alone. While the
         log is whole, it does so after any exception on a snapshot of the same version, and logs a
         warning. Such an exception ends the start if the log is purged, has commands of another

@@ -16,8 +16,9 @@ from dengine_sm._base.platform import lock
 from dengine_sm._compat.ram_store import RamStore
 from dengine_sm._compat.stores import _StoreEngine
 from dengine_sm.errors import StorageLockedError
-from dengine_sm.files import make_directory, remove_directory
+from dengine_sm.files import make_directory
 from dengine_sm.kv import Engine, KeyValueStateMachine, MemoryEngine, View
+from dengine_sm.storage._emptying import empty_directory
 from dengine_sm.storage.engine import ExternalEngine
 
 
@@ -111,7 +112,7 @@ class _InSubdirectory(ExternalEngine):
             raise StorageLockedError(text, path=directory) from None
 
     def clear(self) -> None:
-        remove_directory(self._path)
+        empty_directory(self._path)
         make_directory(self._path)
 
     def close(self) -> None:

@@ -3,20 +3,31 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any, NoReturn, TypeAlias
+from typing import Any, NamedTuple, NoReturn, TypeAlias
 
 from dengine_sm._base.codec import encode
 from dengine_sm._base.library_errors import is_error
+from dengine_sm._base.loop_thread import run_in_new_loop
 from dengine_sm._base.shortage import is_shortage
+from dengine_sm._base.threads import awaited, in_thread
+from dengine_sm._identity import is_copy
 from dengine_sm.contract import BaseStateMachine, LogId, SnapshotMetadata, destroy_method
-from dengine_sm.errors import CorruptionError, DEngineError, SnapshotError, StorageError
-from dengine_sm.snapshots import write_blocks
+from dengine_sm.errors import (
+    CorruptionError,
+    DEngineError,
+    SnapshotError,
+    SnapshotFormatError,
+    StorageError,
+)
+from dengine_sm.snapshots import PublishedSnapshot, write_blocks
 from dengine_sm.storage._descriptors import StateFiles
+from dengine_sm.storage._emptying import empty_directory
 from dengine_sm.storage._memory import MemoryEngine
-from dengine_sm.storage._rows import SNAPSHOT_FILE, blocks_of, install_rows
+from dengine_sm.storage._rows import SNAPSHOT_FILE, STATE, WriteRows, blocks_of, install_rows
 from dengine_sm.storage._seal_and_scrub import CompleteRows
 from dengine_sm.storage._store import StoredEngine, engine_errors, refuse
 from dengine_sm.storage.engine import Engine, shared_reader_method
@@ -26,6 +37,13 @@ AppliedIn: TypeAlias = Callable[[bytes | None], LogId]
 """A function that returns the last applied log id from the row `STATE`, or raises ValueError."""
 
 _SCRUB_POLL_S = 0.05
+
+
+class Snapshot(NamedTuple):
+    """A snapshot that a machine was asked to install."""
+
+    metadata: SnapshotMetadata
+    directory: Path
 
 
 class Storage:
@@ -39,10 +57,15 @@ class Storage:
     """
 
     def __init__(self, directory: Path, engine: Engine, blame: Blame = lambda rows: None) -> None:
-        self.directory, self.engine, self._blame = directory, engine, blame
-        self.store: Any = engine if isinstance(engine, MemoryEngine) else StoredEngine(engine)
+        self.directory, self.engine, self.blame = directory, engine, blame
+        self.renew_store()
         self.is_open = False
         self.failure: BaseException | None = None
+
+    def renew_store(self) -> None:
+        """Wrap the closed engine anew; the previous wrapper refuses its readers for good."""
+        engine = self.engine
+        self.store: Any = engine if isinstance(engine, MemoryEngine) else StoredEngine(engine)
 
     @contextmanager
     def errors(self, action: str, rows: Mapping[bytes, Any] = {}) -> Iterator[None]:
@@ -55,7 +78,7 @@ class Storage:
                 yield
             except BaseException as exc:
                 is_of_engine = is_error(exc) and not isinstance(exc, DEngineError)
-                if is_of_engine and not is_shortage(exc) and (error := self._blame(rows)):
+                if is_of_engine and not is_shortage(exc) and (error := self.blame(rows)):
                     raise error from exc
                 raise
 
@@ -100,6 +123,10 @@ class MachineOnEngine(BaseStateMachine):
         second reader of the state in this process could otherwise release the engine's locks.
         """
         self._complete_rows, self._applied_in = complete_rows, applied_in
+        self._incoming: Snapshot | None = None
+        """The snapshot that replaces the state; `start` installs it before it allows reads."""
+        self._replacing = threading.RLock()
+        """Held while the state is replaced, so that another thread's start or stop waits."""
         # A node detects `SupportsDestroy` by the presence of `destroy_state`, so only an instance
         # whose engine can destroy its state gets that method.
         if (destroy := destroy_method(engine)) and not hasattr(self, "destroy_state"):
@@ -107,12 +134,20 @@ class MachineOnEngine(BaseStateMachine):
 
     def start(self) -> None:
         """Open the engine, and check it if it does not notice damage itself."""
-        if self._storage.is_open:
-            return
+        with self._replacing:
+            if self._storage.is_open:
+                return
         self._storage.failure = None
+        incoming, self._incoming = self._incoming, None
+        if incoming is not None:
+            # A read that began before the stop may still reach the old store.
+            self._storage.renew_store()
+
         with self._storage.errors("open"):
             files = self._open()
             try:
+                if incoming is not None:
+                    self._fill(incoming)
                 self._begin()
             except BaseException:
                 self._storage.store.close()
@@ -132,7 +167,8 @@ class MachineOnEngine(BaseStateMachine):
     def _begin(self) -> None:
         """Load what the subclass keeps in memory, and begin to allow reads.
 
-        `start` calls this hook just after it has opened the engine.
+        `start` calls this hook just after it has opened the engine. The subclass takes the store
+        from its `Storage` here, because a snapshot that replaces the state brings a new one.
         """
         raise NotImplementedError
 
@@ -145,8 +181,11 @@ class MachineOnEngine(BaseStateMachine):
 
     def stop(self) -> None:
         """Close the engine."""
-        if self._storage.is_open:
+        with self._replacing:
+            was_open = self._storage.is_open
             self._storage.is_open = False
+
+        if was_open:
             self._end()
             try:
                 with self._storage.errors("close"):
@@ -159,6 +198,33 @@ class MachineOnEngine(BaseStateMachine):
         self.last_applied()
         with self._storage.errors("flush"):
             self._storage.store.flush()
+
+    async def reset(self) -> None:
+        """Stop, destroy the state, empty the machine's directory, and start again."""
+        self.last_applied()
+        await awaited(self.stop())  # type: ignore[func-returns-value]  # a subclass may be async
+
+        with self._storage.errors("reset"):
+            # If the directory is a copy, the data outside it belongs to the original.
+            if (destroy := destroy_method(self)) and not is_copy(self.directory):
+                self._disown_rows()
+                destroy()
+            empty_directory(self.directory, keep=self._incoming and self._incoming.directory)
+        self._newest_snapshot = None
+
+        await awaited(self.start())  # type: ignore[func-returns-value]  # a subclass may be async
+
+    def _disown_rows(self) -> None:
+        """Delete the row `STATE`, so that a half-destroyed state reports `LogId.ZERO`.
+
+        Without checksums of the engine's own, a start counts the rows, and refuses such a state.
+        """
+        engine = self.storage_engine
+        if engine.has_checksums:
+            with suppress(CorruptionError), self._storage.errors("reset"):
+                engine.open()
+                with closing(engine):
+                    engine.write({STATE: None})
 
     def _destroy(self, destroy: Callable[[], None]) -> None:
         if self.is_running():
@@ -199,21 +265,112 @@ class MachineOnEngine(BaseStateMachine):
     async def apply_snapshot_from_file(
         self, metadata: SnapshotMetadata, snapshot_path: Path
     ) -> None:
-        """Write the rows of a snapshot into the empty engine, and flush them."""
-        self.last_applied()
+        """Replace the state by that of a snapshot, and flush it.
+
+        A machine that has rows verifies the whole snapshot first, so a damaged one changes nothing.
+        Reads raise `NotRunningError` while the rows are replaced, and a call that is cancelled by
+        then replaces them before it ends. After a kill or a failure, the machine reports
+        `LogId.ZERO` or its old state, or does not start.
+
+        Raises:
+            SnapshotError: the snapshot is damaged, or does not match `metadata`.
+        """
+
+        def install() -> None:
+            self._install(metadata, snapshot_path)
+            self._read_state()  # in the thread, which goes on if the call is cancelled
+
         with self._storage.errors("install a snapshot"):
-            await asyncio.to_thread(self._install, metadata, snapshot_path)
-            self._read_state()
+            if not self._has_rows():
+                await asyncio.to_thread(install)
+                return
+
+            snapshot = Snapshot(metadata, snapshot_path.resolve())
+            await in_thread(self._verify, snapshot)
+            await in_thread(self._replace, snapshot)
+
+    def _has_rows(self) -> bool:
+        """Tell whether the engine has any row; a partly installed state reports `LogId.ZERO`."""
+        if self.last_applied() != LogId.ZERO:
+            return True
+        if isinstance(store := self._storage.store, MemoryEngine):
+            return store.size_bytes > 0  # after a scan, each write would keep the keys sorted
+        with closing(store.view()) as view:
+            return any(view.scan(b"", None))
+
+    def _verify(self, snapshot: Snapshot) -> None:
+        directory = snapshot.directory
+        if directory == self.directory.resolve():
+            text = f"{directory}: is the machine's own directory, expected another one"
+            raise SnapshotError(text, path=directory)
+
+        format = snapshot.metadata.format
+        if format not in ("", self.snapshot_format, *self.readable_formats):
+            text = f"{directory}: has format {format!r}, expected {self.snapshot_format!r}"
+            raise SnapshotFormatError(text, path=directory)
+
+        PublishedSnapshot(snapshot.metadata, directory, size_bytes=0).verify()
+        self._load(snapshot, self._refuse_long_keys)
+
+    def _refuse_long_keys(self, rows: Mapping[bytes, bytes | None]) -> None:
+        if error := self._storage.blame(rows):
+            raise error
+
+    def _replace(self, snapshot: Snapshot) -> None:
+        with self._replacing:
+            self.last_applied()  # a stop may have come during the verification
+            if isinstance(self._storage.store, MemoryEngine):
+                self._overwrite(snapshot)
+                return
+
+            self._incoming = snapshot
+            try:
+                run_in_new_loop(self.reset())
+                if self._incoming is not None:  # a subclass resets without a start
+                    self._fill(snapshot)
+                    self._read_state()
+            finally:
+                self._incoming = None
+
+    def _overwrite(self, snapshot: Snapshot) -> None:
+        """Replace the rows in memory by one write.
+
+        A reset would empty the engine under the reads that have begun, which nothing waits for.
+        """
+        storage = self._storage
+        storage.is_open = False
+        self._end()
+        try:
+            with closing(storage.store.view()) as view:
+                rows: dict[bytes, bytes | None] = {key: None for key, _ in view.scan(b"", None)}
+            self._load(snapshot, rows.update)
+            storage.store.write(rows)
+            storage.store.flush()
+            storage.failure = self._newest_snapshot = None
+        finally:
+            self._begin()
+            storage.is_open = True
 
     def _install(self, metadata: SnapshotMetadata, directory: Path) -> None:
+        """Write the rows of a snapshot into the empty engine of a running machine."""
+        self._fill(Snapshot(metadata, directory))
+
+    def _fill(self, snapshot: Snapshot) -> None:
+        store = self._storage.store  # a cancelled install must not reach a later store
+
         def write(rows: Mapping[bytes, bytes | None]) -> None:
             with self._storage.errors("install a snapshot", rows):
-                self._storage.store.write(rows)
+                store.write(rows)
 
-        install_rows(directory / SNAPSHOT_FILE, write, self._applied_in, metadata.last_included)
+        self._load(snapshot, write)
         # An engine may keep its last writes in memory. They include the row that marks the state as
         # complete, so without a flush, the start after a kill would install the snapshot again.
-        self._storage.store.flush()
+        store.flush()
+
+    def _load(self, snapshot: Snapshot, write: WriteRows) -> None:
+        """Pass the rows of a snapshot to `write` in blocks, and the row `STATE` last."""
+        path = snapshot.directory / SNAPSHOT_FILE
+        install_rows(path, write, self._applied_in, snapshot.metadata.last_included)
 
 
 def damage_in(machine: object) -> CorruptionError | None:

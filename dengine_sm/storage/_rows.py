@@ -10,7 +10,7 @@ import logging
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, TypeAlias
 
 from dengine_sm._base.codec import decode
 from dengine_sm._base.progress import ProgressLog
@@ -22,6 +22,8 @@ STATE = b"\x00S"
 """The key of the row with the last applied log id, which is written with every chunk."""
 DATA = b"\x01"
 SNAPSHOT_FILE = "rows.cbor"
+
+WriteRows: TypeAlias = Callable[[Mapping[bytes, bytes | None]], None]
 
 _BLOCK_ROWS = 1024
 _BLOCK_BYTES = 1 << 20
@@ -83,7 +85,7 @@ def rows_in(blocks: Iterable[bytes], path: Path) -> Iterator[tuple[list[bytes], 
 
 def install_rows(
     path: Path,
-    write: Callable[[Mapping[bytes, bytes | None]], None],
+    write: WriteRows,
     applied_in: Callable[[bytes | None], LogId],
     expected: LogId,
 ) -> None:
@@ -95,9 +97,20 @@ def install_rows(
         applied_in: reads the last applied log id from the row `STATE`, or raises ValueError.
         expected: the log id at which the snapshot must end.
     """
+    write_in_order(read_rows(path), path, write, applied_in, expected)
+
+
+def write_in_order(
+    blocks: Iterable[Sequence[list[bytes]]],
+    path: Path,
+    write: WriteRows,
+    applied_in: Callable[[bytes | None], LogId],
+    expected: LogId,
+) -> None:
+    """Do what `install_rows` does, with blocks of keys and values that come from `path`."""
     last: dict[bytes, bytes | None] = {}
     progress, done = ProgressLog(logger), 0
-    for keys, values in read_rows(path):
+    for keys, values in blocks:
         rows = dict(zip(keys, values, strict=True))
         # `STATE` is written last, so that a partly filled state reports that it is empty.
         if STATE in rows:
