@@ -8,26 +8,35 @@ from __future__ import annotations
 
 import errno
 import fnmatch
+import gc
+import mmap
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from dengine_sm._base.platform import has_free_descriptors
 from dengine_sm.errors import DEngineError, StorageError
 
 _NUMBERS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
-_TEXTS = (
-    *map(os.strerror, _NUMBERS),
-    *("can't start new thread", "out of memory", "MemoryError", "bad_alloc"),
+_MEMORY_TEXTS = (
+    *(os.strerror(errno.ENOMEM), "out of memory", "MemoryError", "bad_alloc"),
     *("PyObject pointer is null", "(*writer).obj.is_null()"),  # the panics of cbor2
 )
+_NO_THREAD = "can't start new thread"
+_TEXTS = (*map(os.strerror, _NUMBERS), *_MEMORY_TEXTS, _NO_THREAD)
 _ABOUT_DATA = (DEngineError, ValueError, LookupError, TypeError, AssertionError)
 """The errors whose messages are not searched, because they may quote the user's data."""
 _SPARE_DESCRIPTORS = 16
 """With fewer free descriptors, any failure of a library may be due to the shortage. The number is
 more than 0, because a library that fails closes the files that it has opened so far.
 """
+_WITHOUT_MEMORY = (MemoryError, SystemError)
+"""Python raises the second if it had no memory left to pass the first on to a caller."""
+_RESERVE_BYTES = 20 << 20
+"""This is enough for the stacks of two threads, and for the objects that a stop creates."""
+
+_reserve: list[mmap.mmap] = []
 
 
 def _reported(error: BaseException | None) -> BaseException | None:
@@ -47,6 +56,60 @@ def _reported(error: BaseException | None) -> BaseException | None:
 def is_shortage(error: BaseException | None) -> bool:
     """Tell whether an error, or one that caused it, reports a shortage."""
     return _reported(error) is not None
+
+
+def lack_of_memory(error: BaseException) -> str:
+    """Say that memory ran out, if an error or one that caused it reports that; otherwise empty."""
+    shortage = _reported(error)
+    if isinstance(shortage, MemoryError) or getattr(shortage, "errno", None) == errno.ENOMEM:
+        return "memory ran out"
+    if _NO_THREAD in str(shortage):  # a thread needs memory for its stack
+        return "memory or threads ran out"
+    return "memory ran out" if any(one in str(shortage) for one in _MEMORY_TEXTS) else ""
+
+
+def keep_reserve() -> None:
+    """Set memory aside for the stop after a `MemoryError`, once for the process.
+
+    Without memory, a thread cannot hand its error to the event loop, and Python waits forever for a
+    new thread that cannot begin. The reserve counts against a limit, but no page of it is touched.
+    """
+    if not _reserve:
+        with suppress(OSError):
+            _reserve.append(mmap.mmap(-1, _RESERVE_BYTES, mmap.MAP_PRIVATE))
+
+
+def free_reserve(error: BaseException) -> None:
+    """Give up the reserve after a `MemoryError`; a handler calls this before it allocates."""
+    if isinstance(error, _WITHOUT_MEMORY):
+        _reserve.clear()
+
+
+def release_memory(error: BaseException) -> None:
+    """Give up the reserve and the tracebacks of an error and its causes, if memory ran out.
+
+    Their frames hold what has filled the memory. They may also hold a read view, for which closing
+    the state would wait forever.
+    """
+    free_reserve(error)
+    if not lack_of_memory(error):
+        return
+
+    _reserve.clear()
+    errors = [error]
+    for one in errors:
+        one.__traceback__ = None
+        causes = one.__cause__, one.__context__
+        errors += [cause for cause in causes if cause is not None and cause not in errors]
+    gc.collect()
+
+
+def require_memory(size_bytes: int) -> None:
+    """Raise `MemoryError` unless the process may allocate so much; no page is touched."""
+    try:
+        mmap.mmap(-1, size_bytes, mmap.MAP_PRIVATE).close()
+    except OSError as exc:
+        raise MemoryError(f"{size_bytes} bytes are not available") from exc
 
 
 def raise_if_shortage(error: BaseException, place: Path | str) -> None:

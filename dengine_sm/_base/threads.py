@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 from dengine_sm._base.greenlets import stay_in
 from dengine_sm._base.library_errors import raise_catchable
 from dengine_sm._base.overload.shed import LIMIT
+from dengine_sm._base.shortage import free_reserve
 
 T = TypeVar("T")
 
@@ -56,9 +57,16 @@ async def in_thread(function: Callable[..., T], *args: Any) -> T:
     derives only from `BaseException` is raised as a `LibraryError`.
     """
 
+    def call() -> T:
+        try:
+            return function(*args)
+        except BaseException as exc:
+            free_reserve(exc)  # the thread needs memory to hand the error to the event loop
+            raise
+
     async def run() -> T:
         try:
-            return await awaited(await asyncio.to_thread(function, *args))
+            return await awaited(await asyncio.to_thread(call))
         except BaseException as exc:
             raise_catchable(exc)
 

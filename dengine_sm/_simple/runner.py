@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import attrs
 
 from dengine_sm._base.log_once import warn_once
-from dengine_sm._base.shortage import raise_if_shortage
+from dengine_sm._base.shortage import free_reserve, raise_if_shortage
 from dengine_sm._base.source_lines import defined_at
 from dengine_sm._rejected import Rejected
 from dengine_sm._simple import sqlite
@@ -166,6 +166,7 @@ class Runner(ABC):
             try:
                 results.append(self._apply_one(machine, entry))
             except BaseException as exc:
+                free_reserve(exc)
                 exc.add_note(f"while applying the entry {entry.log_id}")
                 self.thread.failure, self.failed_entry = exc, entry
                 if isinstance(exc, StorageError):

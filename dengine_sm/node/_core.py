@@ -20,6 +20,7 @@ from typing import Any, Protocol, cast
 from dengine_sm._backup.shipper import Shipper, checked_target, shown_target
 from dengine_sm._base.clock import Clock, LogClock
 from dengine_sm._base.loop_guard import cancel_all, require_loop, running_loop
+from dengine_sm._base.shortage import free_reserve, release_memory
 from dengine_sm._base.signatures import offered
 from dengine_sm._capabilities import Capabilities
 from dengine_sm._loader.source import MachineSource
@@ -363,20 +364,28 @@ class NodeCore:
     def _fail(self, error: BaseException) -> None:
         """Stop the node after a failure of the log or the machine; no entry is skipped (NODE-8)."""
         if self.failure is None:
-            if (failed := failed_command(error)) is not None:
-                if failed.explanation:  # a start raises the machine's own error, unchanged
-                    logger.warning("%s", failed.explanation)
-                is_copy = self.role.is_copy or self.role.is_trial
-                self._remedy = Remedy(failed, error, self.config, self.manager, is_copy)
-                self._remedy.report(may_wait=self._stopping is None)
-            else:
-                logger.error("node %s stops: %s", self.config.node.name, str(error) or repr(error))
+            free_reserve(error)
+            with suppress(MemoryError):  # the stop matters more than its report
+                self._report(error)
+            release_memory(error)
             self.failure = error
             # A built-in machine diverges only on a faulty disk, which a restart may well repair.
             if isinstance(error, StateDivergenceError) and self.manager.is_custom:
                 self.directory.note_divergence(error)
             self._end_waiting()
             self.begin_stop()
+
+    def _report(self, error: BaseException) -> None:
+        if (failed := failed_command(error)) is None:
+            text = failure_text(error) or repr(error)
+            logger.error("node %s stops: %s", self.config.node.name, text)
+            return
+
+        if failed.explanation:  # a start raises the machine's own error, unchanged
+            logger.warning("%s", failed.explanation)
+        is_copy = self.role.is_copy or self.role.is_trial
+        self._remedy = Remedy(failed, error, self.config, self.manager, is_copy)
+        self._remedy.report(may_wait=self._stopping is None)
 
     def _end_waiting(self) -> None:
         cause = f" ({failure_text(self.failure)})" if self.failure else ""

@@ -16,6 +16,7 @@ from pathlib import Path
 import attrs
 
 from dengine_sm._base.short_traceback import short_traceback
+from dengine_sm._base.shortage import lack_of_memory
 from dengine_sm.config import NodeConfig
 from dengine_sm.errors import StorageError
 from dengine_sm.log.store import StoreFullError
@@ -133,6 +134,8 @@ class Remedy:
             data, legend, then = shlex.quote(str(path)), "", "replace the data directory with that"
             options = " --take-over" if config.backup.target else ""
         doubt = "unless the storage is at fault, " if failed.may_be_storage else ""
+        if lack_of_memory(self._error):
+            doubt = "unless it gets more memory, "
         return (
             f"The command is committed, so {doubt}every node stops there at every start; "
             f"`dengine-sm history --target {data} --since {first} --until {last}` shows it. "

@@ -9,6 +9,8 @@ from traceback import walk_tb
 import attrs
 
 from dengine_sm._base.defaults import keeps_defaults
+from dengine_sm._base.short_traceback import one_line
+from dengine_sm._base.shortage import lack_of_memory
 from dengine_sm._base.signatures import class_of
 from dengine_sm._base.source_lines import raised_at
 from dengine_sm._simple.boundary import entry_that_raised
@@ -49,8 +51,9 @@ class FailedCommand:
         """Describe what a machine has raised for a chunk."""
         entry, cause = entry_that_raised(machine, error), type(error).__name__ + raised_at(error)
         place, indexes = locate(chunk, error, entry)
+        summary = f"the state machine {name!r} has raised {cause} while applying {place}"
         return cls(
-            f"the state machine {name!r} has raised {cause} while applying {place}",
+            f"{lack}: {summary}" if (lack := lack_of_memory(error)) else summary,
             cause,
             {index: chunk.times[index - chunk.first_index] for index in indexes},
             _import_name(class_of(machine)),
@@ -88,6 +91,8 @@ def failed_command(error: BaseException) -> FailedCommand | None:
 def failure_text(error: BaseException) -> str:
     """Describe for callers the error that has stopped a node."""
     failed = failed_command(error)
+    if (lack := lack_of_memory(error)) and lack not in str(error):
+        return failed.summary if failed else f"{lack}: {one_line(error)}"
     return failed.explanation if failed and failed.explanation else str(error)
 
 
