@@ -8,10 +8,16 @@ and floats, which are not shortened: equal values may have different bytes there
 from __future__ import annotations
 
 import io
-from typing import Any
+from typing import Any, NoReturn
 
 import cbor2
 
+from dengine_sm._base.shortage import require_memory
+
+_LARGE_BYTES = 32 << 10
+_SPARE_BYTES = 2 << 20
+_DECODED_PER_BYTE = 100
+"""The most memory that a byte needs once it is decoded: an empty dict, and its place in a list."""
 _MALFORMED = (cbor2.CBORError, ValueError, TypeError, OverflowError, RecursionError)
 
 encode = cbor2.dumps
@@ -19,6 +25,18 @@ encode = cbor2.dumps
 
 decode_prefix = cbor2.loads
 """Decode the first item of bytes that were verified before; what follows it is ignored."""
+
+
+def encode_large(value: Any, size_bytes: int) -> bytes:
+    """Encode a value of about `size_bytes`, or raise `MemoryError`.
+
+    When cbor2 runs out of memory, it aborts the process or panics. With `RUST_BACKTRACE` set, that
+    panic needs memory too, and then waits forever for a lock that it holds, with the GIL.
+    """
+    if size_bytes >= _LARGE_BYTES:
+        # The encoder's buffer grows by doubling, and is then copied.
+        require_memory(3 * size_bytes + _SPARE_BYTES)
+    return encode(value)
 
 
 def decode_pair(data: bytes) -> tuple[Any, Any]:
@@ -34,7 +52,7 @@ def split_first(data: bytes) -> tuple[Any, bytes]:
     try:
         return cbor2.load(stream), data[stream.tell() :]
     except _MALFORMED as exc:
-        raise ValueError(f"not CBOR: {exc}") from exc
+        _refuse(data, exc)
 
 
 def decode_any(data: bytes) -> Any:
@@ -46,7 +64,22 @@ def decode_any(data: bytes) -> Any:
     try:
         return cbor2.loads(data)
     except _MALFORMED as exc:
-        raise ValueError(f"not CBOR: {exc}") from exc
+        _refuse(data, exc)
+
+
+def _refuse(data: bytes, error: Exception) -> NoReturn:
+    """Raise ValueError for malformed bytes, and `MemoryError` if they may well be valid.
+
+    cbor2 reports both alike, and a command that only one host rejects makes its state diverge.
+    """
+    if isinstance(_first_cause(error), MemoryError):
+        # Bytes that need more than any valid ones must not be able to stop every host.
+        require_memory(_DECODED_PER_BYTE * len(data) + _SPARE_BYTES)
+    raise ValueError(f"not CBOR: {error}") from error
+
+
+def _first_cause(error: BaseException) -> BaseException:
+    return error if error.__cause__ is None else _first_cause(error.__cause__)
 
 
 def decode(data: bytes) -> Any:

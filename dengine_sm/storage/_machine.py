@@ -6,10 +6,11 @@ import asyncio
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
+from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn, TypeAlias
 
-from dengine_sm._base.codec import encode
+from dengine_sm._base.codec import encode_large
 from dengine_sm._base.library_errors import is_error
 from dengine_sm._base.loop_thread import run_in_new_loop
 from dengine_sm._base.shortage import is_shortage
@@ -246,7 +247,7 @@ class MachineOnEngine(BaseStateMachine):
                 for block in blocks_of(self._complete_rows(view)):
                     if not self._storage.is_open:
                         raise SnapshotError(f"{self.directory}: stopped; no snapshot was written")
-                    yield encode(block)
+                    yield encode_large(block, sum(map(len, chain(*block))))
 
         # `stop` waits until the view is closed, and may block the event loop meanwhile. So the
         # thread that writes the snapshot has to close the view.
@@ -285,7 +286,7 @@ class MachineOnEngine(BaseStateMachine):
                 await asyncio.to_thread(install)
                 return
 
-            snapshot = Snapshot(metadata, snapshot_path.resolve())
+            snapshot = Snapshot(metadata, await in_thread(snapshot_path.resolve))
             await in_thread(self._verify, snapshot)
             await in_thread(self._replace, snapshot)
 
