@@ -19,7 +19,7 @@ from weakref import ref
 
 from zlib_ng.zlib_ng import crc32  # for short rows, several times as fast as `zlib.crc32`
 
-from dengine_sm._base.codec import encode
+from dengine_sm._base.codec import encode_large
 from dengine_sm._base.library_errors import LibraryError, is_error, raise_catchable
 from dengine_sm._base.os_errors import missing_feature_in
 from dengine_sm._base.shortage import raise_if_shortage
@@ -120,8 +120,12 @@ class StoredEngine:
     Reads raise an engine's errors as `Exception`s. Callers wrap all other calls in `engine_errors`.
     """
 
-    pack = staticmethod(encode)
-    """The function that encodes a tuple of changes as a row of the key-value store's history."""
+    @staticmethod
+    def pack(changes: tuple[object, Sequence[bytes], Sequence[bytes | None] | None]) -> bytes:
+        """Encode revisions, keys and previous rows as a row of the key-value store's history."""
+        _, keys, previous = changes
+        size_bytes = sum(map(len, keys)) + sum(map(len, filter(None, previous or ())))
+        return encode_large(changes, size_bytes)
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
