@@ -40,7 +40,14 @@ from typing import Any, TypeAlias
 
 import attrs
 
-from dengine_sm._base.codec import decode, decode_any, decode_prefix, encode, split_first
+from dengine_sm._base.codec import (
+    decode,
+    decode_any,
+    decode_prefix,
+    encode,
+    encode_large,
+    split_first,
+)
 from dengine_sm.application._containers.layout import PART
 from dengine_sm.contract import Entry, LogId
 from dengine_sm.entries import EntryBlock
@@ -157,7 +164,9 @@ class Effect:
 
     def entries(self, node: str, max_bytes: int = 1 << 62) -> Iterator[bytes]:
         """Yield the effect as log entries of at most `max_bytes`; the last entry commits it."""
-        body = encode((self.rows, self.notes))
+        values_bytes = sum(map(len, filter(None, self.rows.values())))
+        size_bytes = sum(map(len, self.rows)) + values_bytes + len(self.notes)
+        body = encode_large((self.rows, self.notes), size_bytes)
         size = max_bytes - _OVERHEAD_BYTES - 4 * len(node)
         # The first part takes the write lease. It is small, since all nodes read it even if it
         # loses.
@@ -165,7 +174,8 @@ class Effect:
         cuts = [0, *range(first, len(body), size), len(body)]
         for number, (start, stop) in enumerate(pairwise(cuts)):
             is_last, part = stop == len(body), body[start:stop]
-            yield MAGIC + encode((_EFFECT, node, self.base, self.id, number, is_last, part))
+            fields = _EFFECT, node, self.base, self.id, number, is_last, part
+            yield MAGIC + encode_large(fields, len(part))
 
     def fields(self, node: str) -> list[Any]:
         """Return the fields that `read_entry` would decode, for an effect that fits one entry."""
