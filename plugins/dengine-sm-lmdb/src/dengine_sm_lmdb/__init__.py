@@ -62,7 +62,7 @@ class LMDBView:
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None when it is absent."""
-        return self._transaction.get(key if len(key) <= LIMIT else _long_keys.path(key)[-1])
+        return self._transaction.get(_long_keys.row_of(key))
 
     def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         """Yield the rows of a range, in key order."""
@@ -180,11 +180,11 @@ class LMDBEngine(Engine):
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None when it is absent."""
-        return self._environment.begin().get(key if len(key) <= LIMIT else _long_keys.path(key)[-1])
+        return self._environment.begin().get(_long_keys.row_of(key))
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the values of several keys."""
-        if max(map(len, keys), default=0) > LIMIT:
+        if _long_keys.are_among(keys):
             return [*map(self.get, keys)]
         return [*map(self._environment.begin().get, keys)]
 
@@ -199,19 +199,21 @@ class LMDBEngine(Engine):
             self._environment.reader_check()
         try:
             with self._environment.begin(write=True) as transaction:
-                if max(map(len, rows), default=0) > LIMIT:
-                    for key in [key for key in rows if len(key) > LIMIT]:
-                        _long_keys.write(transaction, key, rows[key])
-                    rows = {key: value for key, value in rows.items() if len(key) <= LIMIT}
-                changed: Any = rows
-                if not all(rows.values()):
-                    changed = {**rows}
-                    for key in [key for key, value in rows.items() if value is None]:
-                        transaction.delete(key)
-                        del changed[key]
-                transaction.cursor().putmulti(changed.items())  # faster than a call for each
+                _write_short(transaction, _long_keys.write_among(transaction, rows))
         except lmdb.MapFullError as exc:
             raise OSError(errno.ENOSPC, f"the address space for the file is full: {exc}") from exc
+
+
+def _write_short(transaction: lmdb.Transaction[bytes], rows: Mapping[bytes, bytes | None]) -> None:
+    """Set and delete rows whose keys are within LMDB's limit."""
+    changed: Any = rows
+    if not all(rows.values()):
+        changed = {**rows}
+        for key in [key for key, value in rows.items() if value is None]:
+            transaction.delete(key)
+            del changed[key]
+
+    transaction.cursor().putmulti(changed.items())  # faster than a call for each
 
 
 @hookimpl

@@ -10,7 +10,7 @@ A long key is split into segments, one row each. `PREFIX` carries the version of
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from hashlib import sha256
 from itertools import takewhile
 
@@ -42,6 +42,16 @@ def path(key: bytes) -> list[bytes]:
     return rows
 
 
+def row_of(key: bytes) -> bytes:
+    """Return the row that holds the value of a key of any length."""
+    return key if len(key) <= LIMIT else path(key)[-1]
+
+
+def are_among(keys: Iterable[bytes]) -> bool:
+    """Tell whether one of these keys is long."""
+    return max(map(len, keys), default=0) > LIMIT
+
+
 def _children(transaction: lmdb.Transaction[bytes], first: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Return the rows with the parent of `first`, from that row on."""
     cursor, parent = transaction.cursor(), first[: len(_ROOT)]
@@ -63,6 +73,18 @@ def other_version(transaction: lmdb.Transaction[bytes]) -> str | None:
         if row.startswith(RESERVED) and not row.startswith(PREFIX):
             return b"/".join(row[2:].split(b"/")[:2]).decode(errors="replace")
     return None
+
+
+def write_among(
+    transaction: lmdb.Transaction[bytes], rows: Mapping[bytes, bytes | None]
+) -> Mapping[bytes, bytes | None]:
+    """Write those rows that have long keys, and return the others."""
+    if not are_among(rows):
+        return rows
+
+    for key in [key for key in rows if len(key) > LIMIT]:
+        write(transaction, key, rows[key])
+    return {key: value for key, value in rows.items() if len(key) <= LIMIT}
 
 
 def write(transaction: lmdb.Transaction[bytes], key: bytes, value: bytes | None) -> None:
