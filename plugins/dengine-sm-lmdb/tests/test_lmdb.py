@@ -1,7 +1,9 @@
 from __future__ import annotations
 
+import errno
 import mmap
 import random
+import resource
 import subprocess
 import sys
 from contextlib import closing, suppress
@@ -84,6 +86,35 @@ def test_a_newer_layout_of_long_keys_is_refused(tmp_path: Path) -> None:
         engine.open()
 
     assert open_files(tmp_path) == []
+
+
+@pytest.mark.parametrize(("has_room", "code"), [(False, errno.ENOSPC), (True, errno.EIO)])
+def test_a_partial_write_is_an_error_of_the_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_room: bool, code: int
+) -> None:
+    monkeypatch.setattr("dengine_sm_lmdb.has_room", lambda _: has_room)
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    engine = LMDBEngine(tmp_path)
+    engine.open()
+
+    with closing(engine):
+        resource.setrlimit(resource.RLIMIT_FSIZE, (10 * mmap.PAGESIZE, limits[1]))
+        try:
+            with pytest.raises(OSError, match="mdb_txn_commit") as raised:
+                engine.write({b"large": bytes(20 * mmap.PAGESIZE)})
+        finally:
+            resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+
+        assert raised.value.errno == code
+        assert engine.get(b"large") is None
+
+
+def test_another_error_of_a_write_is_not_blamed_on_the_disk(tmp_path: Path) -> None:
+    engine = LMDBEngine(tmp_path)
+    engine.open()
+
+    with closing(engine), pytest.raises(lmdb.BadValsizeError):
+        engine.write({b"": b"a key is never empty"})
 
 
 def test_commits_do_not_sync(tmp_path: Path) -> None:

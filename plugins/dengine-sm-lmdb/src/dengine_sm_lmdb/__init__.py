@@ -7,6 +7,7 @@ never syncs: writes run on the event loop, and each commit would need two syncs.
 from __future__ import annotations
 
 import errno
+import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
@@ -22,6 +23,7 @@ from lmdb.verify import verify
 
 from dengine_sm.contract import Survives
 from dengine_sm.errors import CorruptionError, StorageFormatError
+from dengine_sm.files import has_room
 from dengine_sm.kv import Engine, KeyValueOptions, key_value_backend
 from dengine_sm.plugin_support import Retired, old_names, retired
 from dengine_sm.plugins import Backend, hookimpl
@@ -202,6 +204,12 @@ class LMDBEngine(Engine):
                 _write_short(transaction, _long_keys.write_among(transaction, rows))
         except lmdb.MapFullError as exc:
             raise OSError(errno.ENOSPC, f"the address space for the file is full: {exc}") from exc
+        except lmdb.Error as exc:
+            if os.strerror(errno.EIO) not in str(exc):
+                raise
+            # LMDB also reports an I/O error if the disk had room for only some pages of a write.
+            code = errno.EIO if has_room(self._directory) else errno.ENOSPC
+            raise OSError(code, f"{os.strerror(code)}: {exc}") from exc
 
 
 def _write_short(transaction: lmdb.Transaction[bytes], rows: Mapping[bytes, bytes | None]) -> None:
