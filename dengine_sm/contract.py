@@ -59,8 +59,8 @@ After a crash, for machines that survive it (`Survives`):
         `stop` that returned.
     CRASH-3: a machine that declares `POWER_LOSS` keeps CRASH-1 and CRASH-2 even if all data that
         was not synced is lost.
-    CRASH-4: a machine raises `StorageError` if its disk is full or fails. Once the disk has room
-        again, a restart gives a correct state.
+    CRASH-4: a machine raises `StorageError`, and not `CorruptionError`, if its disk is full or
+        fails. Once the disk has room again, a restart gives a correct state.
 
 Snapshots:
     SNAP-1: a snapshot holds exactly the state at its `last_included`, whichever entries are applied

@@ -254,6 +254,18 @@ class RaisesAnotherErrorOnAFullDisk(Machine):
             raise RuntimeError("cannot write") from exc
 
 
+class TakesAFullDiskForCorruption(Machine):
+    clause = "CRASH-4"
+    survives = Survives.KILL
+
+    class Engine(JournalEngine):
+        def append(self, data):
+            try:
+                super().append(data)
+            except StorageError:
+                raise RuntimeError("the commit has failed") from None
+
+
 class SnapshotsTheStateOfLater(Machine):
     clause = "SNAP-1"
 

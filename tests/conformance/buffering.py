@@ -58,3 +58,11 @@ class RepeatsItsErrorInClose(Buffers):
         except OSError as exc:
             self.error = exc
             raise
+
+
+class HidesTheErrorOfItsFlush(HasNoFlush):
+    def flush(self):
+        try:
+            self.save()
+        except OSError:
+            raise RuntimeError("cannot save") from None

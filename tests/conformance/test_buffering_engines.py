@@ -10,6 +10,7 @@ from conformance.buffering import (
     EmptiesItsFileBeforeAWrite,
     FlushesNothing,
     HasNoFlush,
+    HidesTheErrorOfItsFlush,
     RepeatsItsErrorInClose,
 )
 from conformance.command_lines import run
@@ -58,6 +59,14 @@ def test_a_close_that_raises_after_a_failed_write_is_named(failure_of):
     assert "\n  close() after a full disk\n" in text
     assert "buffering.py:" in text
     assert "start" not in text.partition("\n\n")[2]
+
+
+def test_a_full_disk_that_counts_as_corruption_has_a_remedy(failure_of):
+    text = " ".join(failure_of(HidesTheErrorOfItsFlush, "CRASH-4").split())
+
+    assert "error of flush()" in text
+    assert "rebuilds the state instead of waiting for room; raise OSError" in text
+    assert "observed CorruptionError: " in text
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from dengine_sm.conformance._subject.driver import Driver
 from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
-from dengine_sm.errors import StorageError
+from dengine_sm.errors import CorruptionError, StorageError
 
 SIZES = (0, 1.01)
 """The limits on file size to try, as multiples of the machine's largest file. With 0 nothing can be
@@ -23,6 +23,16 @@ written, and with 1.01 that file can grow by only a part of a record.
 
 OWN_TEST = "make a write fail in a test of your own"
 """The remedy for a plugin that the limit does not reach, because it buffers or is on a server."""
+
+_NO_CORRUPTION = (
+    "StorageError, but not CorruptionError, after which a node rebuilds the state instead of "
+    "waiting for room"
+)
+_REMEDY = "raise it from an OSError with errno.ENOSPC if the disk is full"
+_REMEDY_OF_ENGINES = (
+    "raise OSError, with errno.ENOSPC if the disk is full and errno.EIO for another I/O error, "
+    "because the other errors of an engine count as corruption"
+)
 
 Look = tuple[LogId | None, Mapping[str, Any]]
 """A machine's `last_applied()` and the answers of its reads, without those that raise
@@ -42,6 +52,13 @@ class FullDiskOutcome:
     is_storage_error: bool
     before: Look
     after: Look
+    is_corruption: bool = False
+
+    def expected_error(self, has_engine: bool) -> str:
+        """Return what the call should have raised, with the remedy; empty if it has raised that."""
+        if self.is_corruption:
+            return f"{_NO_CORRUPTION}; {_REMEDY_OF_ENGINES if has_engine else _REMEDY}"
+        return "" if self.is_storage_error else "StorageError"
 
 
 def fill_disk(
@@ -96,8 +113,15 @@ def _fail(driver: Driver, chunks: Sequence[EntryBlock]) -> FullDiskOutcome:
             try:
                 driver.apply(chunk) if call == "apply_chunk" else driver.machine.flush()
             except Exception as exc:
-                error, is_right = describe_error(exc), isinstance(exc, StorageError)
-                return FullDiskOutcome(durable, call, error, is_right, before, driver.look())
+                return FullDiskOutcome(
+                    durable,
+                    call,
+                    describe_error(exc),
+                    is_storage_error=isinstance(exc, StorageError),
+                    is_corruption=isinstance(exc, CorruptionError),
+                    before=before,
+                    after=driver.look(),
+                )
             before = driver.look()
         durable = driver.last_applied()
     return FullDiskOutcome(durable, "", "", True, before, before)
