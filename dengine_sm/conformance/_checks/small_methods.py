@@ -72,10 +72,14 @@ def expect_reset(case: Case) -> None:
     first, *rest = case.chunks
     driver.apply(first)
     snapshot = case.snapshot(driver)
+    metadata, _ = snapshot
+    driver.note(f"update_last_snapshot_metadata(at {metadata.last_included})")
+    driver.machine.update_last_snapshot_metadata(metadata)
     driver.apply_all(rest)
     driver.flush()
     driver.reset()
     case.expect_state("the state after reset()", driver, LogId.ZERO)
+    _warn_of_kept_metadata(case, driver)
     driver.install(*snapshot)
     case.apply(driver, *rest)
     case.expect_state("the refilled state", driver, case.last_id)
@@ -83,3 +87,16 @@ def expect_reset(case: Case) -> None:
     case.restart_if_durable(driver)
     case.expect_state("the state after reset() and a restart", driver, LogId.ZERO)
     case.apply(driver, first)
+
+
+def _warn_of_kept_metadata(case: Case, driver: Driver) -> None:
+    """Warn if a machine that was reset still names a snapshot.
+
+    Nothing here fails the check, because a node never calls `snapshot_metadata`.
+    """
+    with suppress(Exception):
+        if driver.machine.snapshot_metadata() is not None:
+            case.trial.warn(
+                "after reset(), snapshot_metadata() still returns a snapshot of the earlier state",
+                "clear it in reset(), so that it is None, as in a new machine",
+            )
