@@ -12,8 +12,10 @@ Ties in the ranking are broken by id, so that the order does not depend on a rep
 Run all replicas with the same build of SQLite, which computes the ranking in floating point.
 """
 
+import errno
 import hashlib
 import json
+import os
 import re
 import sqlite3
 import threading
@@ -52,6 +54,7 @@ MAX_QUERY_BYTES = 1000
 SNAPSHOT_FILE = "documents.jsonl"
 COPIES = ("original", "mirror")
 DISK_ERRORS = ("SQLITE_FULL", "SQLITE_IOERR", "SQLITE_CANTOPEN", "SQLITE_BUSY")
+FULL_DISK_ERRORS = ("SQLITE_FULL", "SQLITE_IOERR_SHMSIZE")
 
 # In SQL, {0} stands for the name of a copy.
 CREATE_INDEX = "CREATE VIRTUAL TABLE IF NOT EXISTS {0} USING fts5(text)"
@@ -72,6 +75,17 @@ def connect(path: Path) -> sqlite3.Connection:
         db.close()
         raise
     return db
+
+
+def translated(error: Exception, path: Path) -> StorageError:
+    """Return the contract's error for an error of SQLite (CRASH-4, READ-4)."""
+    name = getattr(error, "sqlite_errorname", "")
+    if name in FULL_DISK_ERRORS:
+        # A node waits for room if an error has the system's message, which SQLite's does not.
+        return StorageError(f"{path}: {os.strerror(errno.ENOSPC)}", path=path)
+
+    kind = StorageError if name.startswith(DISK_ERRORS) else CorruptionError
+    return kind(f"{path}: {error}", path=path)
 
 
 def write(db: sqlite3.Connection, sql: str, *args: object) -> None:
@@ -172,9 +186,7 @@ class SearchIndex(BaseStateMachine):
                 db.execute("BEGIN")
                 yield db
         except (sqlite3.Error, UnicodeDecodeError) as exc:
-            is_disk = getattr(exc, "sqlite_errorname", "").startswith(DISK_ERRORS)
-            error = StorageError if is_disk else CorruptionError
-            raise error(f"{self._path}: {exc}", path=self._path) from exc
+            raise translated(exc, self._path) from exc
         finally:
             with self._lock:
                 if db and self._idle is idle:
