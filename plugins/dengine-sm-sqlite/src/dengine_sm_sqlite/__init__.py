@@ -423,6 +423,8 @@ def _disk_errors(database: Path | None) -> Iterator[None]:
         if exc.sqlite_errorcode == sqlite3.SQLITE_IOERR_SHMMAP:
             text = f"{exc}: out of memory, or the file system lacks mmap, which SQLite needs"
             raise OSError(errno.ENOMEM, text) from exc
+        if exc.sqlite_errorcode == sqlite3.SQLITE_IOERR_SHMSIZE:  # the file `-shm` cannot grow
+            raise OSError(errno.ENOSPC, f"{exc}; probably: {os.strerror(errno.ENOSPC)}") from exc
         # SQLite does not say why it cannot open a file.
         is_unopened = exc.sqlite_errorcode & 0xFF == sqlite3.SQLITE_CANTOPEN
         if is_unopened and database and _may_open(database):
