@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
+import shutil
 import threading
 import time
 from collections.abc import Mapping
@@ -22,6 +24,8 @@ __all__ = ["SledEngine", "SledOptions", "dengine_sm_backends"]
 
 _UNLOCK_TIMEOUT_S = 5.0
 _UNLOCK_POLL_S = 0.002
+_SPARE_BYTES = 8 << 20
+"""The room that a write needs beyond its values, because sled also rewrites their neighbours."""
 
 
 @attrs.frozen
@@ -81,6 +85,8 @@ class SledEngine(Engine):
 
     def write(self, rows: Mapping[bytes, bytes | None]) -> None:
         """Set and delete rows atomically."""
+        _require_room(self._directory, sum(len(value) for value in rows.values() if value))
+
         with self._lock:
             for view in self._views:
                 view.preserve(rows)
@@ -99,6 +105,16 @@ def _process_with_sleds_threads() -> int:
     sled starts its threads once, and they outlive every database. A fork does not copy them.
     """
     return os.getpid()
+
+
+def _require_room(directory: Path, size_bytes: int) -> None:
+    """Refuse a write that may not fit on the disk, so that the node can wait for room.
+
+    sled keeps a large page in a file of its own. If it cannot write that file, every later flush
+    hangs, and so does closing the database.
+    """
+    if shutil.disk_usage(directory).free < size_bytes + _SPARE_BYTES:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(directory))
 
 
 def _wait_until_unlocked(path: Path) -> None:
