@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from support.effort import EFFORT
+from support.full_disks import expect_to_go_on
 from support.programs import Programs
 from support.shell import Shell
 from support.sled import BUILD_TIMEOUT, EXAMPLE, cargo_environment
@@ -164,6 +165,10 @@ def test_a_snapshot_moves_to_rocksdb_and_back(serve, shell, tmp_path):
 
     assert serve()("db.query(App.texts)") == ["from sled", "from rocksdb"]
     assert [*tmp_path.glob("data/state-*/conf")]
+
+
+def test_a_node_goes_on_after_a_full_disk(sled, tmp_path):
+    expect_to_go_on(tmp_path, ["sled"])
 
 
 def test_a_forked_child_is_refused_instead_of_hanging(shell, tmp_path):
