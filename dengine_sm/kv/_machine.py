@@ -297,7 +297,7 @@ class KeyValueStateMachine(MachineOnEngine):
             if is_long:
                 stepwise = offered(self._engine, SupportsWriteInSteps)
                 write = self._engine.write if stepwise is None else stepwise.write_in_steps
-                await asyncio.to_thread(write, execution.rows)
+                await in_thread(write, execution.rows)
             else:
                 self._engine.write(execution.rows)
         except BaseException as exc:
