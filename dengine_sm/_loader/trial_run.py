@@ -358,10 +358,10 @@ class _Run:
             try:
                 with catchable():
                     work()
-            except Exception as exc:
+            except BaseException as exc:  # even an exit would only end this thread, unnoticed
                 self._report(exc)
 
-    def _report(self, error: Exception) -> None:
+    def _report(self, error: BaseException) -> None:
         """Add an error to the findings, with the present step and the place in the plugin."""
         problem = f"{type(error).__name__}: {error}"
         if isinstance(error, MismatchError):
@@ -587,7 +587,7 @@ class _ScenarioRun(_EngineRun):
             try:
                 with catchable():
                     self._play(scenario, name)
-            except Exception as exc:
+            except (Exception, SystemExit) as exc:
                 self._report(exc)
                 self.findings[-1] += self._history(clause)
 
@@ -638,7 +638,7 @@ class _MachineRun(_Run):
             await self._exercise()
         finally:
             for machine in self._running:
-                with suppress(Exception), catchable():  # there is a finding already
+                with suppress(Exception, SystemExit), catchable():  # there is a finding already
                     await awaited(machine.stop())
 
     async def _exercise(self) -> None:

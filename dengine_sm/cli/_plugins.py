@@ -10,6 +10,7 @@ import click
 from dengine_sm._backup.targets import check_url
 from dengine_sm._base import inputs
 from dengine_sm._base.source_lines import raised_at
+from dengine_sm._loader.exits import refusing_exits
 from dengine_sm._loader.load import backend_source, survival_text
 from dengine_sm._loader.source import MachineSource
 from dengine_sm._loader.trial_run import check_machine
@@ -100,18 +101,21 @@ def check(
     if backup is not None and (options or not ("/" in backup or os.path.isdir(backup))):
         raise click.UsageError("--backup: expected a URL such as s3://bucket/shop, and no --option")
     kind, name = ("backend", name or "") if log is None else ("log", log)
+    if backup is not None:
+        kind, name = "backup", without_secrets(backup, backup)
+
     try:
-        if backup is not None:
-            kind, name = "backup", without_secrets(backup, backup)
-            check_url(backup)
-        elif log is None and _names_a_class(name):
-            kind = "class"
-            _check_class(name, options)
-        elif log is None:
-            backend_source(name, parse_options(options), is_thorough=True)
-        else:
-            installed_log(name, options)
-            check_url_options(name)
+        with refusing_exits(name):
+            if backup is not None:
+                check_url(backup)
+            elif log is None and _names_a_class(name):
+                kind = "class"
+                _check_class(name, options)
+            elif log is None:
+                backend_source(name, parse_options(options), is_thorough=True)
+            else:
+                installed_log(name, options)
+                check_url_options(name)
     except PluginError as exc:
         if as_json:
             print_json({kind: name, "findings": exc.findings or [str(exc)]})
