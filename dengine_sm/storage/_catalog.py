@@ -36,6 +36,7 @@ from dengine_sm.storage._pages import (
     PAGES,
     Page,
     PageCache,
+    is_sparse,
     pack_all,
     pages_of,
     read_page,
@@ -285,14 +286,17 @@ class Cataloged:
         """Rebuild each catalog page that covers a key of `due`, and yield its replacements.
 
         `due` is sorted. `take_keys` returns the keys that a page has to list from now on. A page
-        with too many keys is split, and an empty page is merged with the next page.
+        with too many keys is split, and one with too few is merged with the next page.
         """
         done: bytes | None = b""
         for key in due:
             if done is not None and key >= done:
                 first = page = find(key)
-                while not (keys := take_keys(page)) and page.high is not None:
+                keys = take_keys(page)
+                while is_sparse(keys) and page.high is not None:
                     page = find(page.high)
+                    keys += take_keys(page)
+
                 done = page.high
                 yield pages_of(first.low, done, keys, self._longest_bound)
 

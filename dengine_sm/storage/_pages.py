@@ -17,7 +17,8 @@ END = b"\xfe"
 _PAGE_KEYS, _PAGE_BYTES = 64, 2048
 """The target size of a page of the key catalog, as a number of keys and as their total bytes.
 
-A page that is rewritten with twice as many keys or bytes is split.
+A page that is rewritten with twice as many keys or bytes is split, and one with fewer than half as
+many is merged with the next page.
 """
 _CACHED_BYTES = 64 << 20
 _OVERHEAD_BYTES = 256
@@ -106,6 +107,11 @@ def _separator(before: bytes, key: bytes) -> bytes:
     """Return the shortest prefix of `key` that sorts after `before`."""
     differences = (n for n, byte in enumerate(before) if byte != key[n])
     return key[: next(differences, len(before)) + 1]
+
+
+def is_sparse(keys: list[bytes]) -> bool:
+    """Tell whether keys are too few for a page of their own, which each scan would have to read."""
+    return 2 * len(keys) < _PAGE_KEYS and 2 * sum(map(len, keys)) < _PAGE_BYTES
 
 
 def pages_of(

@@ -143,6 +143,24 @@ def test_a_store_with_a_catalog_is_a_map_that_misses_every_lost_row(tmp_path, mo
     assert [key for key, _ in all_rows(engine)] == [b"\0\0\2", b"\0\0\3"]
 
 
+@pytest.mark.parametrize(
+    "order", [sorted, reversed, lambda keys: Random(0).sample(keys, len(keys))]
+)
+def test_the_pages_of_deleted_keys_are_merged(tmp_path, order):
+    engine = Unchecked(tmp_path)
+    store = opened(engine, tmp_path)
+    keys = [b"%04d" % number for number in range(3000)]
+    kept = dict.fromkeys(keys[::30], b"")
+    store.write(dict.fromkeys(keys, b""))
+
+    deleted = [key for key in order(keys) if key not in kept]
+    for first in range(0, len(deleted), 50):
+        store.write(dict.fromkeys(deleted[first : first + 50]))
+
+    assert all_rows(store) == [*kept.items()]
+    assert len(all_rows(engine, _pages.PAGES, _journal.HEAD)) <= 4
+
+
 @pytest.mark.slow
 def test_random_inserts_write_few_pages(tmp_path, monkeypatch):
     monkeypatch.setattr(_journal, "_JOURNAL_ROWS", 20)
