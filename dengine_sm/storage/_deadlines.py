@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
-from bisect import insort
-from collections.abc import Iterable, Iterator
+from bisect import bisect_left, insort
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
+from typing import NamedTuple, TypeAlias
 
 from dengine_sm.storage._rows import Rows
 
 NEVER = (1 << 64) - 1
 _PAGE = 64
+_FRONT_ROWS = 256
+"""About the most rows of one index that `Fronts` keeps in memory."""
+
+_Row: TypeAlias = tuple[bytes, bytes]
 
 
 class Deadlines:
@@ -21,7 +26,8 @@ class Deadlines:
 
     def __init__(self, prefix: bytes) -> None:
         self._prefix = prefix
-        self._stop = prefix[:1] + bytes([prefix[1] + 1])
+        self.stop = prefix[:1] + bytes([prefix[1] + 1])
+        """The first key after the rows of this index."""
 
     def key(self, due: int, owner: bytes) -> bytes:
         """Return the key of a deadline's row."""
@@ -33,7 +39,7 @@ class Deadlines:
         The scan begins at the time `due` and the id `owner`. Callers should pass the latest start
         that they know, because an engine may be slow to skip the deleted rows of past deadlines.
         """
-        found = rows.scan(self.key(due, owner), self._stop)
+        found = rows.scan(self.key(due, owner), self.stop)
         return ((int.from_bytes(key[2:10], "big"), key[10:]) for key, _ in found)
 
 
@@ -70,3 +76,71 @@ class DuePage:
             for key in written:
                 if prefix < key < last:
                     insort(keys, key)
+
+
+class _Front(NamedTuple):
+    """All rows of an index with `low <= key < high`, in key order. The list never changes."""
+
+    low: bytes
+    high: bytes
+    rows: list[_Row]
+
+    def after(self, changes: Mapping[bytes, bytes | None]) -> _Front:
+        """Return this front as it is after a write."""
+        low, high, rows = self
+        inside = {key: changes[key] for key in changes if low <= key < high}
+        if not inside:
+            return self
+
+        rows = [row for row in rows if row[0] not in inside]
+        rows += [(key, value) for key, value in inside.items() if value is not None]
+        rows.sort()
+
+        if len(rows) > _FRONT_ROWS:
+            high, _ = rows[_FRONT_ROWS]
+        return _Front(low, high, rows[:_FRONT_ROWS])
+
+
+class Fronts:
+    """Remembers the first rows of some indexes, so that scans pass each deleted row only once.
+
+    A lower bound of the deadlines is not enough for that. Cancelled deadlines lie in the future, so
+    the search for the next deadline would pass them again after each earlier one.
+
+    An object describes the rows between two writes, and `after` returns its successor. So a thread
+    may go on using it with a view of those rows, while another thread writes.
+    """
+
+    def __init__(self, indexes: Sequence[Deadlines]) -> None:
+        self._indexes = indexes
+        self._fronts: dict[bytes, _Front] = {}
+        """The front of each index that has been scanned, by the `stop` of that index."""
+
+    def after(self, changes: Mapping[bytes, bytes | None]) -> Fronts:
+        """Return what is known after a write."""
+        successor = Fronts(self._indexes)
+        for stop, front in self._fronts.copy().items():
+            successor._fronts[stop] = front.after(changes)
+        return successor
+
+    def scan(self, rows: Rows, start: bytes, stop: bytes | None) -> Iterator[_Row]:
+        """Do what `rows.scan` does; `rows` must be the rows that this object describes."""
+        for index in self._indexes:
+            if index.key(0, b"") <= start < index.stop == stop:
+                return self._scan_index(rows, start, index.stop)
+        return rows.scan(start, stop)
+
+    def _scan_index(self, rows: Rows, start: bytes, stop: bytes) -> Iterator[_Row]:
+        front = self._fronts.get(stop)
+        if front is None or not front.low <= start <= front.high:
+            front = _Front(start, start, [])
+        yield from front.rows[bisect_left(front.rows, (start,)) :]
+
+        while front.high < stop and len(front.rows) < _FRONT_ROWS:
+            page = [*islice(rows.scan(front.high, stop), _PAGE)]
+            high = page[-1][0] + b"\0" if len(page) == _PAGE else stop
+            front = self._fronts[stop] = _Front(front.low, high, front.rows + page)
+            yield from page
+
+        if front.high < stop:
+            yield from rows.scan(front.high, stop)

@@ -9,13 +9,14 @@ from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
 import pytest
-from support.applications import application_of, builder
+from support.applications import application_of, builder, rows_of
 from support.shared_nodes import Cluster
 
 from dengine_sm import Machine, ManualClock, command, query
 from dengine_sm.application._model.timers import Timers
 from dengine_sm.application._runtime import executor
 from dengine_sm.storage import _deadlines
+from dengine_sm.storage._rows import STATE
 
 START = datetime(2030, 1, 1, tzinfo=UTC)
 MS, SECOND, DAY = timedelta(milliseconds=1), timedelta(seconds=1), timedelta(days=1)
@@ -242,6 +243,26 @@ async def test_timers_that_are_read_ahead_run_as_if_each_were_looked_up(
 
     assert await outcome("singly") == observed
     assert len(observed[0]) > 64
+
+
+async def test_remembered_due_times_change_no_row(tmp_path, monkeypatch):
+    async def states(name):
+        clock = ManualClock(ms(START))
+        found = []
+        async with builder(Meddlers, tmp_path / name).clock(clock).build() as node:
+            for seed in range(0, 40, 2):
+                await node.execute(Meddlers.meddle, seed, 12)
+                clock.advance(1)
+                await node.execute(Meddlers.outcome)
+                found.append(rows_of(node) | {STATE: None})  # it has the effect's random id
+        return found
+
+    monkeypatch.setattr(_deadlines, "_PAGE", 2)
+    monkeypatch.setattr(_deadlines, "_FRONT_ROWS", 5)
+    observed = await states("remembered")
+    monkeypatch.setattr(_deadlines.Fronts, "scan", lambda self, rows, *ends: rows.scan(*ends))
+
+    assert await states("scanned") == observed
 
 
 async def test_due_timers_share_the_scans_of_their_index(start, clock, monkeypatch):
