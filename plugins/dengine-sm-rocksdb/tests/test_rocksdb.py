@@ -91,14 +91,6 @@ def test_the_engine_passes_its_options_on(tmp_path: Path) -> None:
     assert f"write_buffer_size={3 << 20}" in max(tmp_path.glob("OPTIONS-*")).read_text()
 
 
-def test_a_page_of_large_rows_is_bounded_by_bytes(tmp_path: Path) -> None:
-    engine = RocksDBEngine(tmp_path)
-    engine.open()
-    engine.write({b"%02d" % number: bytes(200_000) for number in range(64)})
-    with closing(engine), closing(engine.view()) as view:
-        assert len(view._page(b"", None, 64)) == 6
-
-
 def test_writes_have_no_log_and_flushes_leave_no_checkpoint(tmp_path: Path) -> None:
     engine = RocksDBEngine(tmp_path)
     engine.open()

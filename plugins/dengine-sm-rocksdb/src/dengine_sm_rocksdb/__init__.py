@@ -12,9 +12,15 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+import threading
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
+from heapq import merge
+from itertools import groupby, islice
 from pathlib import Path
+from typing import Protocol, cast
+from weakref import WeakSet
 
 from dengine_sm.contract import Survives
 from dengine_sm.kv import Engine, key_value_backend
@@ -40,53 +46,197 @@ __all__ = ["Compression", "RocksDBEngine", "RocksDBOptions", "RocksDBView", "den
 _Row = tuple[bytes, bytes]
 """A key and its value."""
 
-_FIRST_PAGE_ROWS = 64
-"""The first page of a scan is short, because many callers need only the first rows."""
-_PAGE_BYTES = 1 << 20
+_KEPT_DELETES = 8192
+"""After so many more deleted rows, a view of `rocksdict` scans without a bound."""
 _FILES_AT_START = 6
 """How many descriptors have to be free before RocksDB starts."""
 
 
+class _Range(Protocol):
+    """An iterator of RocksDB with an upper bound."""
+
+    def rows(self, start: bytes) -> Iterator[_Row]: ...
+
+    def close(self) -> None: ...
+
+
+class _BoundingCursor(Protocol):
+    """The cursor of `rocksdict`, which can bound only an iterator over the present rows."""
+
+    def present_range(self, stop: bytes) -> _Range: ...
+
+
+class _SeekingCursor(Protocol):
+    """The cursor of python-rocksdb, which cannot bound an iterator without a leak."""
+
+    def first_row(self, start: bytes) -> _Row | None: ...
+
+    def key_before(self, stop: bytes) -> bytes: ...
+
+
+class _Writes:
+    """Counts the writes, and keeps the keys that the latest of them have deleted."""
+
+    def __init__(self) -> None:
+        self.lock = threading.Lock()
+        """Held while the database is written or pinned, so that these counts match its rows."""
+        self.count = 0
+        self.deletes = 0
+        self._deleted: deque[bytes] = deque(maxlen=_KEPT_DELETES)
+
+    def add(self, rows: Mapping[bytes, bytes | None]) -> None:
+        deleted = [key for key, value in rows.items() if value is None]
+        self._deleted.extend(deleted)
+        self.deletes += len(deleted)
+        self.count += 1
+
+    def deleted_after(self, deletes: int) -> list[bytes] | None:
+        """Return the keys after the first `deletes` ones; None if some of them are forgotten."""
+        count = self.deletes - deletes
+        if count > len(self._deleted):
+            return None
+        return list(islice(reversed(self._deleted), count))
+
+
 class RocksDBView:
-    """The rows at one point in time, which an iterator of RocksDB keeps from its creation on."""
+    """The rows at one point in time, which a snapshot of RocksDB keeps from its creation on.
+
+    An iterator that looks for the next row walks over all deleted rows on its way, until RocksDB
+    has compacted them. So a scan moves only when its caller asks for a row, and avoids the step
+    past the last row of its range. Each binding needs a subclass for that.
+    """
 
     def __init__(self, cursor: Cursor) -> None:
-        self._rows = cursor.rows
-        self.close = cursor.close
+        self._cursor = cursor
+        self._is_open = True
+        self._moved_by: object = None
+        """The scan that has used the cursor's iterator last."""
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None when it is absent."""
-        for found, value in self._rows(key):
-            return value if found == key else None
-        return None
+        return self._cursor.get(key)
 
     def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         """Yield the rows of a range, in key order."""
-        # All reads of a view share one iterator, which the caller may move between two rows. So the
-        # scan reads whole pages, and seeks the start of each.
-        count = _FIRST_PAGE_ROWS
-        while page := self._page(start, stop, count):
-            yield from page
+        return self._walk(start, stop)
 
-            last_key, _ = page[-1]
-            start = last_key + b"\0"
-            count *= 4
+    def close(self) -> None:
+        """Release the snapshot and the iterators. A second call does nothing."""
+        if self._is_open:
+            self._is_open = False
+            self._cursor.close()
 
-    def _page(self, start: bytes, stop: bytes | None, count: int) -> list[_Row]:
-        """Return the first `count` rows of a range, or fewer if they are large."""
-        page: list[_Row] = []
-        size = 0
+    def _walk(self, start: bytes, stop: bytes | None) -> Iterator[_Row]:
+        """Yield the rows of a range from the cursor's iterator, which has no bound."""
+        while True:
+            self._moved_by = rows = self._cursor.rows(start)
+            for row in rows:
+                if stop is not None and row[0] >= stop:
+                    return
+                yield row
 
-        for key, value in self._rows(start):
-            if stop is not None and key >= stop:
-                break
-            if len(page) == count or size >= _PAGE_BYTES:
-                break
+                # The scans of a view share the iterator, and the caller may have run another one.
+                if self._moved_by is not rows:
+                    start = row[0] + b"\0"
+                    break
+            else:
+                return
 
-            page.append((key, value))
-            size += len(key) + len(value)
 
-        return page
+class _BoundingView(RocksDBView):
+    """Scans the present rows with a bounded iterator, and undoes the writes after the view."""
+
+    def __init__(self, cursor: Cursor, writes: _Writes) -> None:
+        super().__init__(cursor)
+        self._writes = writes
+        self._earlier_writes = writes.count
+        self._earlier_deletes = writes.deletes
+        self._ranges: set[_Range] = set()
+        """The iterators of the unfinished scans."""
+
+    def scan(self, start: bytes, stop: bytes | None) -> Iterator[_Row]:
+        return self._walk(start, None) if stop is None else self._scan_up_to(start, stop)
+
+    def close(self) -> None:
+        while self._ranges:
+            self._ranges.pop().close()
+        super().close()
+
+    def _scan_up_to(self, start: bytes, stop: bytes) -> Iterator[_Row]:
+        with self._writes.lock:
+            present = cast("_BoundingCursor", self._cursor).present_range(stop)
+            is_unchanged = self._writes.count == self._earlier_writes
+            deleted = [] if is_unchanged else self._writes.deleted_after(self._earlier_deletes)
+
+        self._ranges.add(present)
+        try:
+            if is_unchanged:
+                yield from present.rows(start)
+            elif deleted is None:
+                yield from self._walk(start, stop)
+            else:
+                missing = sorted(key for key in deleted if start <= key < stop)
+                yield from self._look_up(merge(missing, (key for key, _ in present.rows(start))))
+        finally:
+            # The traceback of an error keeps `present` alive, and so it would the database.
+            self._ranges.discard(present)
+            present.close()
+
+    def _look_up(self, keys: Iterable[bytes]) -> Iterator[_Row]:
+        """Yield the view's rows among sorted keys, which may repeat."""
+        for key, _ in groupby(keys):
+            if (value := self._cursor.get(key)) is not None:
+                yield key, value
+
+
+class _SeekingView(RocksDBView):
+    """Finds the last row of a range by a seek backwards, and walks only up to that row.
+
+    If a range has no row, the first seek still walks over the deleted rows that follow the range.
+    """
+
+    def scan(self, start: bytes, stop: bytes | None) -> Iterator[_Row]:
+        cursor = cast("_SeekingCursor", self._cursor)
+        first = cursor.first_row(start) if stop is None or start < stop else None
+        if first is None or (stop is not None and first[0] >= stop):
+            return
+        yield first
+
+        done, _ = first
+        for end in _ends_of_parts(done, stop):
+            last = cursor.key_before(end)
+            if last == done:
+                continue
+
+            # The iterator is always one row ahead, so the walk has to end one row early.
+            before_last = cursor.key_before(last)
+            if before_last != done:
+                for row in self._walk(done + b"\0", None):
+                    yield row
+                    if row[0] == before_last:
+                        break
+
+            yield last, cast("bytes", self._cursor.get(last))
+            done = last
+
+        if stop is None:
+            yield from self._walk(done + b"\0", None)
+
+
+def _ends_of_parts(first: bytes, stop: bytes | None) -> Iterator[bytes]:
+    """Divide the range from its first key on into parts, and yield the end of each.
+
+    A seek backwards walks over the deleted rows at the end of its part. The first parts have only
+    the keys that differ from `first` in the last bytes, so a caller that wants a few numbered rows
+    does not pay for the end of the whole range.
+    """
+    for length in (1, 2):
+        end = first[:-length] + b"\xff"
+        if first < end and (stop is None or end < stop):
+            yield end
+
+    if stop is not None:
+        yield stop
 
 
 class RocksDBEngine(Engine):
@@ -102,12 +252,18 @@ class RocksDBEngine(Engine):
         """Open the database, or create it in an empty directory."""
         _require_free_descriptors()
         self._database = Database(self._directory, self._tuning)
+        self._writes = _Writes() if hasattr(Cursor, "present_range") else None
+        self._views: WeakSet[RocksDBView] = WeakSet()
 
         # Reads go straight to the binding, which saves one call for each.
         self.get = self._database.get  # type: ignore[method-assign]  # the signatures are equal
 
     def close(self) -> None:
         """Close the database."""
+        # A view that outlived the database would crash the process, or keep the directory locked.
+        for view in list(self._views):
+            view.close()
+
         self._database.close()
 
     def get(self, key: bytes) -> bytes | None:
@@ -120,7 +276,13 @@ class RocksDBEngine(Engine):
 
     def write(self, rows: Mapping[bytes, bytes | None]) -> None:
         """Set and delete rows, in one atomic write batch."""
-        self._database.write(rows)
+        if self._writes is None:
+            self._database.write(rows)
+            return
+
+        with self._writes.lock:
+            self._writes.add(rows)
+            self._database.write(rows)
 
     def flush(self) -> None:
         """Write the rows that are still in memory to a table file."""
@@ -128,7 +290,15 @@ class RocksDBEngine(Engine):
 
     def view(self) -> RocksDBView:
         """Return a view of the present rows."""
-        return RocksDBView(self._database.cursor())
+        view: RocksDBView
+        if self._writes is None:
+            view = _SeekingView(self._database.cursor())
+        else:
+            with self._writes.lock:
+                view = _BoundingView(self._database.cursor(), self._writes)
+
+        self._views.add(view)
+        return view
 
 
 def _require_free_descriptors() -> None:

@@ -2,7 +2,10 @@
 
 The objects of this binding crash the process if they are freed after their database was closed. So
 each object has one owner, which drops it in `close`. No function keeps such an object in a local
-variable, where the traceback of an error would keep it alive.
+variable, where the traceback of an error or an unfinished generator would keep it alive.
+
+The positional flags of a read are `verify_checksums` and `fill_cache`, which take longer as
+keywords.
 """
 
 from __future__ import annotations
@@ -14,7 +17,6 @@ import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import cast
 
 import rocksdb
 
@@ -25,19 +27,57 @@ _OPENING_OR_CLOSING = threading.Lock()
 
 
 class Cursor:
-    """Reads the rows as they were when the cursor was created."""
+    """Reads the rows as they were when the cursor was created.
+
+    No iterator gets an upper bound, because the binding never frees the memory of a bound.
+    """
 
     def __init__(self, database: rocksdb.DB) -> None:
-        self._rows = database.iteritems(verify_checksums=True)
+        self._database = database
+        self._snapshot = database.snapshot()
+
+        # Many views scan nothing, so each iterator is created at its first use.
+        self._rows: rocksdb.BaseIterator = None
+        self._keys: rocksdb.BaseIterator = None
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of a key, or None when it is absent."""
+        value: bytes | None = self._database.get(key, True, True, self._snapshot)
+        return value
 
     def rows(self, start: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Return the rows from the key `start` on, in key order."""
+        """Yield the rows from the key `start` on. Before each, RocksDB moves on to the next one."""
+        if self._rows is None:
+            self._rows = self._database.iteritems(None, True, True, self._snapshot)
+
         self._rows.seek(start)
-        return cast("Iterator[tuple[bytes, bytes]]", self._rows)
+        while row := next(self._rows, None):
+            yield row
+
+    def first_row(self, start: bytes) -> tuple[bytes, bytes] | None:
+        """Return the first row from the key `start` on, without moving past that row."""
+        if self._keys is None:
+            self._keys = self._database.iterkeys(None, True, True, self._snapshot)
+        self._keys.seek(start)
+
+        # The binding cannot tell whether the seek has found a row. If there is none, the iterator
+        # still has its own copy of `start` or of a key that it has skipped, and that has no value.
+        key = self._keys.get()
+        value = self.get(key)
+        return None if value is None else (key, value)
+
+    def key_before(self, stop: bytes) -> bytes:
+        """Return the last key before `stop`. `first_row` must have returned such a key."""
+        self._keys.seek_for_prev(stop)
+        if self._keys.get() == stop:
+            next(reversed(self._keys))
+
+        key: bytes = self._keys.get()
+        return key
 
     def close(self) -> None:
-        """Free the iterator."""
-        del self._rows
+        """Free the iterators and the snapshot."""
+        del self._rows, self._keys, self._snapshot, self._database
 
 
 class Database:
@@ -52,7 +92,6 @@ class Database:
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None when it is absent."""
-        # The second argument is `verify_checksums`, which takes longer as a keyword.
         value: bytes | None = self._database.get(key, True)
         return value
 

@@ -12,6 +12,8 @@ from rocksdict import (
     DBCompressionType,
     Options,
     Rdict,
+    RdictIter,
+    ReadOptions,
     WriteBatch,
     WriteOptions,
 )
@@ -19,12 +21,10 @@ from rocksdict import (
 from dengine_sm_rocksdb.options import RocksDBOptions
 
 
-class Cursor:
-    """Reads the rows as they were when the cursor was created."""
+class _Iterator:
+    """Owns an iterator. Nothing else may refer to that, because it keeps the database open."""
 
-    def __init__(self, database: Rdict) -> None:
-        # The iterator of a `snapshot()` would not do, because it shows later writes too.
-        self._rows = database.iter()
+    _rows: RdictIter
 
     def rows(self, start: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the rows from the key `start` on, in key order."""
@@ -36,8 +36,43 @@ class Cursor:
         self._rows.status()  # this raises if the iterator has ended at a damaged block
 
     def close(self) -> None:
-        """Free the iterator."""
-        del self._rows
+        """Free the iterator and all that it needs. A second call does nothing."""
+        vars(self).clear()
+
+
+class Cursor(_Iterator):
+    """Reads the rows as they were when the cursor was created. No write may run at that moment."""
+
+    def __init__(self, database: Rdict) -> None:
+        self._database = database
+
+        # Only the lookups of a snapshot are pinned. Its iterators show later writes too.
+        self._snapshot = database.snapshot()
+        self._rows = database.iter()
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of a key, or None when it is absent."""
+        try:
+            value: bytes = self._snapshot[key]
+        except Exception as exc:
+            if exc.args == ("key not found",):  # the binding has no class for this error
+                return None
+            raise
+        return value
+
+    def present_range(self, stop: bytes) -> _Range:
+        """Return the rows before `stop` as they are now, with the writes after this cursor."""
+        return _Range(self._database, stop)
+
+
+class _Range(_Iterator):
+    """Reads the rows before a key, and looks at no deleted row after that key."""
+
+    def __init__(self, database: Rdict, stop: bytes) -> None:
+        options = ReadOptions()
+        options.set_iterate_upper_bound(stop)
+        self._rows = database.iter(options)
+        self._stop = stop  # the iterator points into these bytes, but has no reference to them
 
 
 class Database:
