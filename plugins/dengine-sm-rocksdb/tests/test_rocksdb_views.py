@@ -43,7 +43,7 @@ def between(rows, start, stop):
 
 @pytest.mark.parametrize("seed", range(4))
 def test_views_agree_with_a_dict_during_writes(tmp_path, binding, monkeypatch, seed):
-    monkeypatch.setattr(dengine_sm_rocksdb, "_KEPT_DELETES", 30)
+    monkeypatch.setattr(dengine_sm_rocksdb, "_MOST_LATER_KEYS", 60)
     rng = random.Random(seed)
     share_of_puts = (0.05, 0.3, 0.6, 0.9)[seed]
     engine = RocksDBEngine(tmp_path)
@@ -172,7 +172,7 @@ def test_a_read_skips_no_deleted_rows_that_it_does_not_need(aged, binding, later
         assert bytes_read(aged) > 5 * FEW_BLOCKS
 
 
-def test_an_old_view_keeps_few_deleted_keys(tmp_path, binding):
+def test_an_old_view_keeps_few_later_keys(tmp_path, binding):
     key = bytes(range(50))
     references = sys.getrefcount(key)
     engine = RocksDBEngine(tmp_path)
@@ -181,7 +181,8 @@ def test_an_old_view_keeps_few_deleted_keys(tmp_path, binding):
 
     with closing(engine), closing(engine.view()) as view:
         engine.write({key: None})
-        engine.write(dict.fromkeys(DELETED))
+        for _ in range(4):
+            engine.write(dict.fromkeys(DELETED))
 
         assert references == sys.getrefcount(key)
         assert list(view.scan(b"", b"z")) == [(key, b"value")]

@@ -4,8 +4,8 @@ RocksDB's write-ahead log is turned off, because the node has a log of its own. 
 memory until 16 MiB of them become a table file, which RocksDB syncs. After a kill or a power loss,
 the state is that of the latest table file, and the node replays the entries after it.
 
-This module is the engine and its hook. `on_python_rocksdb.py` and `on_rocksdict.py` give the same
-two classes for RocksDB's two bindings, and the version of Python selects one of them.
+This module is the engine and its hook. `on_python_rocksdb.py` and `on_rocksdict.py` have the calls of
+RocksDB's two bindings, and the version of Python selects one of them.
 """
 
 from __future__ import annotations
@@ -13,11 +13,12 @@ from __future__ import annotations
 import os
 import sys
 import threading
-from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from bisect import bisect_left
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from heapq import merge
-from itertools import groupby, islice
+from itertools import groupby
+from operator import itemgetter
 from pathlib import Path
 from typing import Protocol, cast
 from weakref import WeakSet
@@ -46,8 +47,8 @@ __all__ = ["Compression", "RocksDBEngine", "RocksDBOptions", "RocksDBView", "den
 _Row = tuple[bytes, bytes]
 """A key and its value."""
 
-_KEPT_DELETES = 8192
-"""After so many more deleted rows, a view of `rocksdict` scans without a bound."""
+_MOST_LATER_KEYS = 32_768
+"""How many keys of later writes a view of `rocksdict` keeps. After more, its scans have no bound."""
 _FILES_AT_START = 6
 """How many descriptors have to be free before RocksDB starts."""
 
@@ -71,31 +72,7 @@ class _SeekingCursor(Protocol):
 
     def first_row(self, start: bytes) -> _Row | None: ...
 
-    def key_before(self, stop: bytes) -> bytes: ...
-
-
-class _Writes:
-    """Counts the writes, and keeps the keys that the latest of them have deleted."""
-
-    def __init__(self) -> None:
-        self.lock = threading.Lock()
-        """Held while the database is written or pinned, so that these counts match its rows."""
-        self.count = 0
-        self.deletes = 0
-        self._deleted: deque[bytes] = deque(maxlen=_KEPT_DELETES)
-
-    def add(self, rows: Mapping[bytes, bytes | None]) -> None:
-        deleted = [key for key, value in rows.items() if value is None]
-        self._deleted.extend(deleted)
-        self.deletes += len(deleted)
-        self.count += 1
-
-    def deleted_after(self, deletes: int) -> list[bytes] | None:
-        """Return the keys after the first `deletes` ones; None if some of them are forgotten."""
-        count = self.deletes - deletes
-        if count > len(self._deleted):
-            return None
-        return list(islice(reversed(self._deleted), count))
+    def keys_before(self, stop: bytes) -> Iterator[bytes]: ...
 
 
 class RocksDBView:
@@ -144,49 +121,73 @@ class RocksDBView:
 
 
 class _BoundingView(RocksDBView):
-    """Scans the present rows with a bounded iterator, and undoes the writes after the view."""
+    """Scans the present rows with a bound, and takes those that have changed from its snapshot."""
 
-    def __init__(self, cursor: Cursor, writes: _Writes) -> None:
+    def __init__(self, cursor: Cursor, writing: threading.Lock) -> None:
         super().__init__(cursor)
-        self._writes = writes
-        self._earlier_writes = writes.count
-        self._earlier_deletes = writes.deletes
+        self._writing = writing
+        self._later_keys: list[bytes] | None = []
+        """The keys that were written after the view was opened; None if they are too many."""
+        self._is_sorted = True
         self._ranges: set[_Range] = set()
         """The iterators of the unfinished scans."""
+
+    def note_write(self, keys: Collection[bytes]) -> None:
+        """Note the keys of a later write. The caller holds the lock `writing`."""
+        if self._later_keys is None or len(self._later_keys) + len(keys) > _MOST_LATER_KEYS:
+            self._later_keys = None
+        else:
+            self._later_keys.extend(keys)
+            self._is_sorted = False
 
     def scan(self, start: bytes, stop: bytes | None) -> Iterator[_Row]:
         return self._walk(start, None) if stop is None else self._scan_up_to(start, stop)
 
     def close(self) -> None:
-        while self._ranges:
-            self._ranges.pop().close()
+        for present in list(self._ranges):
+            present.close()
         super().close()
 
     def _scan_up_to(self, start: bytes, stop: bytes) -> Iterator[_Row]:
-        with self._writes.lock:
+        # The iterator has to show exactly the writes whose keys were noted.
+        with self._writing:
+            changed = self._changed_keys(start, stop)
             present = cast("_BoundingCursor", self._cursor).present_range(stop)
-            is_unchanged = self._writes.count == self._earlier_writes
-            deleted = [] if is_unchanged else self._writes.deleted_after(self._earlier_deletes)
 
         self._ranges.add(present)
         try:
-            if is_unchanged:
-                yield from present.rows(start)
-            elif deleted is None:
+            if changed is None:
                 yield from self._walk(start, stop)
+            elif changed:
+                yield from self._undo(changed, present.rows(start))
             else:
-                missing = sorted(key for key in deleted if start <= key < stop)
-                yield from self._look_up(merge(missing, (key for key, _ in present.rows(start))))
+                yield from present.rows(start)
         finally:
-            # The traceback of an error keeps `present` alive, and so it would the database.
+            # Otherwise the traceback of an error would keep the iterator, and that the database.
             self._ranges.discard(present)
             present.close()
 
-    def _look_up(self, keys: Iterable[bytes]) -> Iterator[_Row]:
-        """Yield the view's rows among sorted keys, which may repeat."""
-        for key, _ in groupby(keys):
-            if (value := self._cursor.get(key)) is not None:
+    def _changed_keys(self, start: bytes, stop: bytes) -> list[bytes] | None:
+        """Return the later keys in a range, in order and with repeats; None if they are unknown."""
+        keys = self._later_keys
+        if keys is None:
+            return None
+
+        if not self._is_sorted:
+            keys.sort()
+            self._is_sorted = True
+        return keys[bisect_left(keys, start) : bisect_left(keys, stop)]
+
+    def _undo(self, changed: list[bytes], present: Iterator[_Row]) -> Iterator[_Row]:
+        """Yield the present rows, with the snapshot's rows in place of the changed ones."""
+        old = ((key, self._cursor.get(key)) for key, _ in groupby(changed))
+
+        # Of two rows with the same key, `merge` yields the old one first.
+        previous = None
+        for key, value in merge(old, present, key=itemgetter(0)):
+            if key != previous and value is not None:
                 yield key, value
+            previous = key
 
 
 class _SeekingView(RocksDBView):
@@ -204,12 +205,13 @@ class _SeekingView(RocksDBView):
 
         done, _ = first
         for end in _ends_of_parts(done, stop):
-            last = cursor.key_before(end)
+            backwards = cursor.keys_before(end)
+            last = next(backwards)
             if last == done:
                 continue
 
             # The iterator is always one row ahead, so the walk has to end one row early.
-            before_last = cursor.key_before(last)
+            before_last = next(backwards)
             if before_last != done:
                 for row in self._walk(done + b"\0", None):
                     yield row
@@ -231,9 +233,10 @@ def _ends_of_parts(first: bytes, stop: bytes | None) -> Iterator[bytes]:
     does not pay for the end of the whole range.
     """
     for length in (1, 2):
-        end = first[:-length] + b"\xff"
-        if first < end and (stop is None or end < stop):
-            yield end
+        if prefix := first[:-length].rstrip(b"\xff"):
+            end = prefix[:-1] + bytes([prefix[-1] + 1])
+            if stop is None or end < stop:
+                yield end
 
     if stop is not None:
         yield stop
@@ -252,8 +255,11 @@ class RocksDBEngine(Engine):
         """Open the database, or create it in an empty directory."""
         _require_free_descriptors()
         self._database = Database(self._directory, self._tuning)
-        self._writes = _Writes() if hasattr(Cursor, "present_range") else None
         self._views: WeakSet[RocksDBView] = WeakSet()
+
+        self._can_bound = hasattr(Cursor, "present_range")
+        self._writing = threading.Lock()
+        """Keeps a write and its notes in the views together, if the binding can bound."""
 
         # Reads go straight to the binding, which saves one call for each.
         self.get = self._database.get  # type: ignore[method-assign]  # the signatures are equal
@@ -276,12 +282,13 @@ class RocksDBEngine(Engine):
 
     def write(self, rows: Mapping[bytes, bytes | None]) -> None:
         """Set and delete rows, in one atomic write batch."""
-        if self._writes is None:
+        if not self._can_bound:
             self._database.write(rows)
             return
 
-        with self._writes.lock:
-            self._writes.add(rows)
+        with self._writing:
+            for view in self._views:
+                cast("_BoundingView", view).note_write(rows)
             self._database.write(rows)
 
     def flush(self) -> None:
@@ -291,13 +298,14 @@ class RocksDBEngine(Engine):
     def view(self) -> RocksDBView:
         """Return a view of the present rows."""
         view: RocksDBView
-        if self._writes is None:
-            view = _SeekingView(self._database.cursor())
+        if self._can_bound:
+            with self._writing:
+                view = _BoundingView(self._database.cursor(), self._writing)
+                self._views.add(view)
         else:
-            with self._writes.lock:
-                view = _BoundingView(self._database.cursor(), self._writes)
+            view = _SeekingView(self._database.cursor())
+            self._views.add(view)
 
-        self._views.add(view)
         return view
 
 

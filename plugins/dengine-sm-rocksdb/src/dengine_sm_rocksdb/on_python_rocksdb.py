@@ -66,14 +66,13 @@ class Cursor:
         value = self.get(key)
         return None if value is None else (key, value)
 
-    def key_before(self, stop: bytes) -> bytes:
-        """Return the last key before `stop`. `first_row` must have returned such a key."""
+    def keys_before(self, stop: bytes) -> Iterator[bytes]:
+        """Yield the keys before `stop`, backwards. Ask for none before a key from `first_row`."""
         self._keys.seek_for_prev(stop)
-        if self._keys.get() == stop:
+        while True:
+            if (key := self._keys.get()) != stop:
+                yield key
             next(reversed(self._keys))
-
-        key: bytes = self._keys.get()
-        return key
 
     def close(self) -> None:
         """Free the iterators and the snapshot."""
