@@ -69,6 +69,7 @@ test-python: $(INSTALLED)
 	$(PYTEST) -m 'not slow or every_python' tests/application tests/connect/test_connect.py \
 	  tests/simple/test_plain.py tests/simple/test_simple_names.py tests/log/test_tls_authorities.py \
 	  plugins/dengine-sm-sqlite/tests/test_sqlite_without_close.py \
+	  $$($(BIN)/python -c 'import dengine_sm_rocksdb' 2>/dev/null && echo $(ROCKSDB)/tests) \
 	  $(patsubst %,--ignore-glob='*%*',_deploy _older_ _rolled_back _schema _http _ways_to_call)
 
 # The tests that depend most on threads and reference counts, for free-threaded Python:

@@ -13,22 +13,16 @@ import dengine_sm_rocksdb
 import pytest
 from dengine_sm_rocksdb import RocksDBEngine, RocksDBView
 
+pytestmark = pytest.mark.usefixtures("binding_module")
+
 KEYS = [bytes(key) for size in (1, 2, 3) for key in product(b"\0ab\xff", repeat=size)]
 DELETED = [b"m/%06d" % number for number in range(10_000)]
 FEW_BLOCKS = 4 * 4096
 """The deleted rows fill about 30 blocks."""
 
 
-@pytest.fixture(params=["on_python_rocksdb", "on_rocksdict"])
-def binding(request, monkeypatch) -> str:
-    module = pytest.importorskip(f"dengine_sm_rocksdb.{request.param}", exc_type=ImportError)
-    monkeypatch.setattr(dengine_sm_rocksdb, "Database", module.Database)
-    monkeypatch.setattr(dengine_sm_rocksdb, "Cursor", module.Cursor)
-    return request.param
-
-
 @pytest.fixture
-def engine(tmp_path, binding):
+def engine(tmp_path, binding_module):
     engine = RocksDBEngine(tmp_path)
     engine.open()
     with closing(engine):
@@ -42,7 +36,7 @@ def between(rows, start, stop):
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_views_agree_with_a_dict_during_writes(tmp_path, binding, monkeypatch, seed):
+def test_views_agree_with_a_dict_during_writes(tmp_path, monkeypatch, seed):
     monkeypatch.setattr(dengine_sm_rocksdb, "_MOST_LATER_KEYS", 60)
     rng = random.Random(seed)
     share_of_puts = (0.05, 0.3, 0.6, 0.9)[seed]
@@ -157,14 +151,14 @@ LATER_WRITES = {
 
 
 @pytest.mark.parametrize("later", LATER_WRITES)
-def test_a_read_skips_no_deleted_rows_that_it_does_not_need(aged, binding, later):
+def test_a_read_skips_no_deleted_rows_that_it_does_not_need(aged, binding_module, later):
     with closing(aged.view()) as view:
         if LATER_WRITES[later]:
             aged.write(LATER_WRITES[later])
 
         for name, (read, expected) in READS.items():
             assert expected == read(view), name
-            if (name, binding) != ("an empty range", "on_python_rocksdb"):
+            if name != "an empty range" or binding_module.__name__.endswith("rocksdict"):
                 assert bytes_read(aged) < FEW_BLOCKS, name
 
         # The count notices a walk over the deleted rows.
@@ -172,7 +166,7 @@ def test_a_read_skips_no_deleted_rows_that_it_does_not_need(aged, binding, later
         assert bytes_read(aged) > 5 * FEW_BLOCKS
 
 
-def test_an_old_view_keeps_few_later_keys(tmp_path, binding):
+def test_an_old_view_keeps_few_later_keys(tmp_path):
     key = bytes(range(50))
     references = sys.getrefcount(key)
     engine = RocksDBEngine(tmp_path)
@@ -205,7 +199,35 @@ def test_views_and_scans_may_outlive_the_engine(engine, closes_the_view):
     assert engine.get(b"a/0") == b"value"
 
 
-def test_a_view_of_a_plain_cursor_scans_its_range(tmp_path, binding):
+def test_a_view_notices_a_damaged_block(engine, tmp_path):
+    rows = {b"%04d" % number: random.Random(number).randbytes(200) for number in range(1000)}
+    engine.write(rows)
+    engine.close()
+    table = max(tmp_path.glob("*.sst"))
+    content = bytearray(table.read_bytes())
+    content[len(content) // 2] ^= 1
+    table.write_bytes(content)
+    engine.open()
+    reads = [
+        lambda view: list(map(view.get, rows)),
+        lambda view: list(view.scan(b"", None)),
+        lambda view: list(view.scan(b"", b"z")),
+        lambda view: [next(view.scan(key, b"z")) for key in rows],
+    ]
+    errors = []
+
+    with closing(engine.view()) as view:
+        for read in reads:
+            with pytest.raises(Exception, match=r"[Cc]orruption") as error:
+                read(view)
+            errors.append(error)
+
+    # The tracebacks are still alive, and must not keep the database open.
+    engine.close()
+    engine.open()
+
+
+def test_a_view_of_a_plain_cursor_scans_its_range(tmp_path):
     with closing(dengine_sm_rocksdb.Database(tmp_path)) as database:
         database.write(ten_rows(b"a/") | ten_rows(b"b/"))
         with closing(RocksDBView(database.cursor())) as view:

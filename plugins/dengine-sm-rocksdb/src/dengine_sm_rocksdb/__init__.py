@@ -270,6 +270,7 @@ class RocksDBEngine(Engine):
         for view in list(self._views):
             view.close()
 
+        vars(self).pop("get", None)  # the binding's method would keep the caches alive
         self._database.close()
 
     def get(self, key: bytes) -> bytes | None:

@@ -16,10 +16,12 @@ import shutil
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
 import rocksdb
 
+from dengine_sm_rocksdb._limits import LOG_FILE_BYTES, LOG_FILES, ROW_CACHE_BYTES
 from dengine_sm_rocksdb.options import Compression, RocksDBOptions
 
 _OPENING_OR_CLOSING = threading.Lock()
@@ -126,7 +128,11 @@ class Database:
     def close(self) -> None:
         """Write a table file if the disk has room, and close the database."""
         with _OPENING_OR_CLOSING:
+            if self._database is None:
+                return
+
             self._database.close()
+            self._database = None  # the binding's closed database still has its block cache
             _close_descriptors_of(self._path)
 
 
@@ -148,8 +154,19 @@ def _native_options(tuning: RocksDBOptions) -> rocksdb.Options:
         compression=getattr(rocksdb.CompressionType, f"{compression}_compression"),
         table_factory=table,
         # This cache halves the time of a read that finds its row there.
-        row_cache=rocksdb.LRUCache(64 << 20),
+        row_cache=_row_cache(),
+        max_log_file_size=LOG_FILE_BYTES,
+        keep_log_file_num=LOG_FILES,
     )
+
+
+@cache
+def _row_cache() -> rocksdb.LRUCache:
+    """Return the row cache of all databases, since the binding never frees that of a closed one.
+
+    RocksDB begins the keys of each database with a number that it takes anew from the cache.
+    """
+    return rocksdb.LRUCache(ROW_CACHE_BYTES)
 
 
 def _compression_name(compression: Compression) -> str:

@@ -18,6 +18,7 @@ from rocksdict import (
     WriteOptions,
 )
 
+from dengine_sm_rocksdb._limits import LOG_FILE_BYTES, LOG_FILES, ROW_CACHE_BYTES
 from dengine_sm_rocksdb.options import RocksDBOptions
 
 
@@ -80,7 +81,9 @@ class Database:
 
     def __init__(self, directory: Path, tuning: RocksDBOptions | None = None) -> None:
         options = _native_options(tuning or RocksDBOptions())
-        self._database = Rdict(str(directory), options)
+
+        # Unless the column family is named, the binding takes its options from the last start.
+        self._database = Rdict(str(directory), options, {"default": options})
         self.get = self._database.get
 
         self._without_log = WriteOptions()
@@ -115,6 +118,8 @@ class Database:
         with suppress(Exception):
             self._database.close()
 
+        vars(self).clear()  # the binding's closed database still has its caches
+
 
 def _native_options(tuning: RocksDBOptions) -> Options:
     """Return the binding's options for those of the backend."""
@@ -132,7 +137,10 @@ def _native_options(tuning: RocksDBOptions) -> Options:
     # The default of 4 MiB takes most of the time of a start.
     options.set_manifest_preallocation_size(64 << 10)
     # This cache halves the time of a read that finds its row there.
-    options.set_row_cache(Cache(64 << 20))
+    options.set_row_cache(Cache(ROW_CACHE_BYTES))
+
+    options.set_max_log_file_size(LOG_FILE_BYTES)
+    options.set_keep_log_file_num(LOG_FILES)
 
     options.set_block_based_table_factory(table)
     return options
