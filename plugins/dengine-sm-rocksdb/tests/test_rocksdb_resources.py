@@ -7,6 +7,7 @@ import json
 import random
 import re
 from contextlib import closing
+from functools import cache
 from pathlib import Path
 
 import attrs
@@ -86,7 +87,7 @@ def test_a_state_that_has_lost_its_options_gets_them_back(tmp_path, binding_modu
         old[b"old"] = b"row"
         old.close()
 
-    assert FIRST | FIXED == options_in_force(tmp_path, FIRST)
+    assert options_in_force(tmp_path, FIRST) == FIRST | FIXED
     config = json.loads((tmp_path / "rocksdict-config.json").read_text())
     assert config == {"raw_mode": True, "prefix_extractors": {}}
     with opened(tmp_path) as engine:
@@ -137,10 +138,13 @@ def test_no_database_reads_the_cached_rows_of_another(tmp_path):
 
 
 class _Mallinfo(ctypes.Structure):
-    _fields_ = [
-        (name, ctypes.c_size_t)
-        for name in "arena ordblks smblks hblks hblkhd usmblks fsmblks uordblks fordblks keep".split()
-    ]
+    _fields_ = (
+        ("first_counts", ctypes.c_size_t * 4),
+        ("hblkhd", ctypes.c_size_t),
+        ("middle_counts", ctypes.c_size_t * 2),
+        ("uordblks", ctypes.c_size_t),
+        ("last_counts", ctypes.c_size_t * 2),
+    )
 
 
 def allocated_bytes() -> int:
@@ -153,10 +157,8 @@ def allocated_bytes() -> int:
 @pytest.fixture
 def small_row_cache(binding_module, monkeypatch):
     monkeypatch.setattr(binding_module, "ROW_CACHE_BYTES", MIB)
-    forget_shared_cache = getattr(getattr(binding_module, "_row_cache", None), "cache_clear", int)
-    forget_shared_cache()
-    yield
-    forget_shared_cache()
+    if shared := getattr(binding_module, "_row_cache", None):
+        monkeypatch.setattr(binding_module, "_row_cache", cache(shared.__wrapped__))
 
 
 @pytest.mark.usefixtures("small_row_cache")

@@ -4,8 +4,8 @@ RocksDB's write-ahead log is turned off, because the node has a log of its own. 
 memory until 16 MiB of them become a table file, which RocksDB syncs. After a kill or a power loss,
 the state is that of the latest table file, and the node replays the entries after it.
 
-This module is the engine and its hook. `on_python_rocksdb.py` and `on_rocksdict.py` have the calls of
-RocksDB's two bindings, and the version of Python selects one of them.
+This module is the engine, its views and its hook. `on_python_rocksdb.py` and `on_rocksdict.py` have
+the calls of RocksDB's two bindings, and the version of Python selects one of them.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ _Row = tuple[bytes, bytes]
 """A key and its value."""
 
 _MOST_LATER_KEYS = 32_768
-"""How many keys of later writes a view of `rocksdict` keeps. After more, its scans have no bound."""
+"""A view of `rocksdict` keeps so many keys of later writes. After more, it scans unbounded."""
 _FILES_AT_START = 6
 """How many descriptors have to be free before RocksDB starts."""
 
@@ -79,8 +79,8 @@ class RocksDBView:
     """The rows at one point in time, which a snapshot of RocksDB keeps from its creation on.
 
     An iterator that looks for the next row walks over all deleted rows on its way, until RocksDB
-    has compacted them. So a scan moves only when its caller asks for a row, and avoids the step
-    past the last row of its range. Each binding needs a subclass for that.
+    has compacted them. So a scan moves only when its caller asks for a row. The engine returns a
+    subclass for its binding, which also avoids the step past the last row of a range.
     """
 
     def __init__(self, cursor: Cursor) -> None:
@@ -163,7 +163,7 @@ class _BoundingView(RocksDBView):
             else:
                 yield from present.rows(start)
         finally:
-            # Otherwise the traceback of an error would keep the iterator, and that the database.
+            # The traceback of an error must not keep the iterator, which keeps the database open.
             self._ranges.discard(present)
             present.close()
 
