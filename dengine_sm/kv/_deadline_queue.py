@@ -2,13 +2,14 @@
 
 Each renewal and each expiry deletes a row of the stored deadlines, and an engine may be slow to
 skip deleted rows. So the scan of the deadlines resumes where the last chunk has left it, and the
-deadlines that are set before that point are remembered in memory.
+deadlines before that point are remembered in memory.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from itertools import islice
 from typing import NamedTuple, TypeAlias
 
 from dengine_sm.kv._state import DEADLINES
@@ -19,6 +20,8 @@ Deadline: TypeAlias = tuple[int, bytes]
 """An elapsed time in ms, and the id of the lease that ends then."""
 
 _NO_DEADLINE: Deadline = (NEVER, b"")
+_PAGE_ROWS = 128
+"""How many deadlines a scan reads; it may have to pass the deleted rows at the index's end."""
 _MOST_REMEMBERED = 256
 
 
@@ -53,11 +56,9 @@ class DeadlineQueue:
         """A lower bound for the earliest deadline."""
         self._stored = stored
         self._known = known
-        self._unscanned: list[Deadline] | None = None
+        self._scan_from = known.scan_from
+        self._earlier: list[Deadline] | None = None
         """The deadlines that the scan will not find, in order; None until the queue changes."""
-        self._scan: Iterator[Deadline] | None = None
-        self._next_stored = known.scan_from
-        """The deadline at which the scan stands; until the scan has begun, a lower bound for it."""
 
     def add(self, deadline: Deadline) -> None:
         """Add a deadline that the chunk has set."""
@@ -67,42 +68,37 @@ class DeadlineQueue:
     def first(self, get: Callable[[bytes], bytes | None]) -> Deadline:
         """Return the earliest deadline whose row `get` still finds, and drop those before it."""
         while (deadline := self._peek()) != _NO_DEADLINE and get(DEADLINES.key(*deadline)) is None:
-            self.drop(deadline)
+            self.drop_first()
 
         self.next_due_ms = deadline[0]
         return deadline
 
-    def drop(self, first: Deadline) -> None:
-        """Remove the earliest deadline."""
-        listed = self._listed()
-        if listed and listed[0] == first:
-            del listed[0]
-        else:
-            assert self._scan is not None
-            self._next_stored = next(self._scan, _NO_DEADLINE)
+    def drop_first(self) -> None:
+        """Remove the deadline that `first` has returned."""
+        del self._listed()[0]
 
     def known(self) -> KnownDeadlines:
         """Return what the next chunk has to know, once this one is written."""
-        if self._unscanned is None:
+        earlier = self._earlier
+        if earlier is None:
             return self._known
 
-        earlier = self._unscanned[: bisect_left(self._unscanned, self._next_stored)]
-        if len(earlier) <= _MOST_REMEMBERED:
-            return KnownDeadlines(self._next_stored, tuple(earlier))
-
-        scan_from = earlier[_MOST_REMEMBERED]
+        scan_from = self._scan_from
+        if len(earlier) > _MOST_REMEMBERED:
+            scan_from = min(scan_from, earlier[_MOST_REMEMBERED])
         return KnownDeadlines(scan_from, tuple(earlier[: bisect_left(earlier, scan_from)]))
 
     def _listed(self) -> list[Deadline]:
-        if self._unscanned is None:
-            self._unscanned = [*self._known.earlier]
-        return self._unscanned
+        if self._earlier is None:
+            self._earlier = [*self._known.earlier]
+        return self._earlier
 
     def _peek(self) -> Deadline:
         listed = self._listed()
-        first = listed[0] if listed else _NO_DEADLINE
-        if self._scan is None and self._next_stored < first:
-            self._scan = DEADLINES.scan(self._stored, *self._next_stored)
-            self._next_stored = next(self._scan, _NO_DEADLINE)
+        if self._scan_from < (listed[0] if listed else _NO_DEADLINE):
+            page = [*islice(DEADLINES.scan(self._stored, *self._scan_from), _PAGE_ROWS + 1)]
+            self._scan_from = page.pop() if len(page) > _PAGE_ROWS else _NO_DEADLINE
+            listed += page
+            listed.sort()
 
-        return min(first, self._next_stored)
+        return listed[0] if listed else _NO_DEADLINE

@@ -684,7 +684,7 @@ class Execution:
             if self.state.keys + self.state.leases <= least:
                 break
 
-            self._deadlines.drop(due)
+            self._deadlines.drop_first()
             self._expire_lease(due[1])
 
     def _expire_lease(self, lease: bytes) -> None:

@@ -8,6 +8,7 @@ from support.nodes import JournalEngine, JournalView
 
 from dengine_sm.kv import GrantLease, KeepAlive, KeyValueStateMachine, Put, Range, encode_command
 from dengine_sm.kv._execution import Execution
+from dengine_sm.kv._state import DEADLINES
 
 
 class Graveyard(JournalEngine):
@@ -78,6 +79,20 @@ async def test_short_leases_do_not_pass_the_renewals_of_a_long_one_again(machine
     assert machine.len() == 1
     assert machine.storage_engine.passed <= 300
     assert machine.next_deadline() == 10**6 + 300
+
+
+async def test_expiry_scans_once_for_a_page_of_deadlines(machine, monkeypatch):
+    puts = [(Put(b"%d" % number, b"", 1000), 1) for number in range(500)]
+    log = log_of([*puts, *[(KeepAlive(1), 10)] * 100])
+    await machine.apply_chunk(log[:500])
+    scans, scan = [], DEADLINES.scan
+    monkeypatch.setattr(DEADLINES, "scan", lambda *given: scans.append(given) or scan(*given))
+
+    for entry in log[500:]:
+        await machine.apply_chunk([entry])
+
+    assert machine.len() == 0
+    assert len(scans) == 2
 
 
 async def test_puts_with_different_times_run_together_until_a_deadline(machine, monkeypatch):
