@@ -189,12 +189,14 @@ def test_the_manual_uses_the_standard_terms() -> None:
 
 
 def test_only_the_upgrade_pages_name_earlier_releases() -> None:
-    """The benchmarks name the versions that they have measured."""
+    """The benchmarks and the tables of figures name the versions that they have measured."""
     upgrades = "".join(page.read_text() for page in UPGRADE_PAGES)
     earlier = "|".join(re.findall(r"## From (0\S+)", upgrades))
     pages = [page for page in ROOT.glob("docs/**/*.md") if page.stem != "benchmarks"]
 
-    found = {page for page in pages if re.search(rf"\b({earlier})\b", prose_of(page))}
+    found = {
+        page for page in pages if re.search(rf"(?<!\*Release )\b({earlier})\b", prose_of(page))
+    }
 
     assert found == {*UPGRADE_PAGES}
 

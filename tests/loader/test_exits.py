@@ -6,7 +6,7 @@ import importlib
 import sys
 
 import pytest
-from loader.test_plugins import install
+from loader.toy_plugins import install
 from support.cli import cli, cli_json
 
 from dengine_sm.cli import _exit_codes

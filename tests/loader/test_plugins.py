@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from loader.toy_plugins import install
 from support.nodes import JournalEngine
 
 from dengine_sm._base.installation import _entry_points, installed_entry_points
@@ -27,46 +28,6 @@ from dengine_sm.plugins import (
     installed,
     structure_options,
 )
-
-BACKENDS = """
-from dengine_sm.contract import Survives
-from dengine_sm.kv import Engine, MemoryEngine, key_value_backend
-from dengine_sm.plugins import Backend, hookimpl
-{imports}
-@hookimpl
-def {hook}():
-    return [{returned}]
-"""
-
-CUTTING = """
-from dengine_sm_sqlite import SQLiteEngine
-class Cutting(SQLiteEngine):
-    def close(self):
-        try:
-            self.write({b"large": self.get(b"large")[:65536]})
-        finally:
-            super().close()
-"""
-
-
-def install(
-    site: Path,
-    name: str,
-    *,
-    module: str = "",
-    imports: str = "",
-    hook: str = "dengine_sm_backends",
-    returned: str = "",
-) -> None:
-    """Put a distribution with one plugin into a directory of `sys.path`."""
-    module = module or f"toy_{name}"
-    returned = returned or f"key_value_backend({name!r}, MemoryEngine, survives=Survives.NOTHING)"
-    source = BACKENDS.format(imports=imports, hook=hook, returned=returned)
-    (site / f"{module}.py").write_text(source)
-    info = site / f"{module}-1.0.dist-info"
-    info.mkdir()
-    (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {module}\nVersion: 1.0\n")
-    (info / "entry_points.txt").write_text(f"[dengine_sm]\n{name} = {module}\n")
 
 
 @pytest.fixture
