@@ -29,6 +29,16 @@ from dengine_sm.plugins import (
     structure_options,
 )
 
+CUTTING = """
+from dengine_sm_sqlite import SQLiteEngine
+class Cutting(SQLiteEngine):
+    def close(self):
+        try:
+            self.write({b"large": self.get(b"large")[:65536]})
+        finally:
+            super().close()
+"""
+
 
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:

@@ -12,16 +12,6 @@ def {hook}():
     return [{returned}]
 """
 
-CUTTING = """
-from dengine_sm_sqlite import SQLiteEngine
-class Cutting(SQLiteEngine):
-    def close(self):
-        try:
-            self.write({b"large": self.get(b"large")[:65536]})
-        finally:
-            super().close()
-"""
-
 
 def install(
     site: Path,
