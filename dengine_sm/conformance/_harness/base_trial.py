@@ -10,6 +10,7 @@ import shutil
 import sys
 import tempfile
 import threading
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -40,6 +41,8 @@ class BaseTrial:
         """The first finding for each `Finding.what`."""
         self.properties: list[tuple[str, object]] = []
         """The (name, value) pairs that pytest adds to the test's report, as `user_properties`."""
+        self.reach = Counter[str]()
+        """How far this run has gone, by the names in `_search/reach.py`."""
         self.clause = ""
         """The clause under which a failure is reported; empty for the check's own clause."""
         self.announce: Callable[[str, str], None] = lambda name, text: None
@@ -56,6 +59,10 @@ class BaseTrial:
         """Add each finding to `self.findings`, unless an earlier one has the same `what`."""
         for finding in findings:
             self.findings.setdefault(finding.what, finding)
+
+    def note_reach(self, name: str, count: int) -> None:
+        """Keep the largest count of a name in `self.reach`."""
+        self.reach[name] = max(self.reach[name], count)
 
     def partly_tested(self, what: str, remedy: str) -> None:
         """Report a part that the check leaves out; the check goes on, and may pass.
@@ -166,6 +173,9 @@ class BaseTrial:
         except pytest.skip.Exception:
             if not self.findings:
                 raise
+        finally:
+            if self.reach:
+                self.properties.append(("reach", {**self.reach}))
         self._judge(clause)
 
     def _judge(self, clause: str) -> None:

@@ -33,6 +33,7 @@ from dengine_sm.application._types.values import (
     type_of,
     unaliased,
 )
+from dengine_sm.conformance._harness.findings import shown
 
 Strategies: TypeAlias = Mapping[Any, st.SearchStrategy[Any]]
 """The user's Hypothesis strategies, by type, `"method.argument"` or `"method"`; see
@@ -220,6 +221,24 @@ def fields_of(value: Any) -> dict[str, Any]:
     if pydantic_support.is_model(type(value)):
         return {**vars(value)}
     return {name: getattr(value, name) for name in getattr(value, "_fields", ())}
+
+
+def shown_call(name: str, arguments: Arguments) -> str:
+    """Return a call as a line of a history."""
+    return shown(f"{name}({', '.join(f'{key}={value!r}' for key, value in arguments.items())})")
+
+
+def longest_text(value: Any) -> int:
+    """Return the length of the longest string within a value; 0 if it has none."""
+    if isinstance(value, str):
+        return len(value)
+
+    parts: Iterable[Any] = fields_of(value).values()
+    if isinstance(value, dict):
+        parts = (*value, *value.values())
+    elif isinstance(value, list | tuple | set | frozenset):
+        parts = value
+    return max(map(longest_text, parts), default=0)
 
 
 def in_order(items: Iterable[Any]) -> Iterable[Any]:

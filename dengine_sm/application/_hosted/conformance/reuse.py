@@ -6,6 +6,7 @@ recent call has changed. So the values are kept by step, each with the name of i
 
 from __future__ import annotations
 
+import copy
 import functools
 import itertools
 import re
@@ -28,6 +29,7 @@ stored it, its name, its class, and its position among that step's new values of
 
 _IDS = str, bytes, int, UUID
 _MEASURES = Decimal, float, date, datetime
+_WITHOUT_FIELDS = frozenset([*_IDS, *_MEASURES, bool, dict, list, tuple, set])
 _END = re.compile(r"(?i)\binf|nan\b|date(time)?\((1|9999),")
 """Matches the text of a measure that stands for "never" or "no limit", such as `date.max`."""
 _MONEY = "total|price|cents|cost|balance|owed|fee|payment|paid"
@@ -58,6 +60,12 @@ class Values:
         self._texts: set[tuple[str, str]] = set()
         self._by_step: list[list[Known]] = []
 
+    def copy(self) -> Values:
+        """Return the same values, to which other steps can be added."""
+        other = Values()
+        vars(other).update((name, copy.copy(one)) for name, one in vars(self).items())
+        return other
+
     def add(self, number: int, machine: Any, result: Any) -> None:
         """Keep the values in the result of step `number`, and in the rows that it has changed."""
         rows, before = [*_rows_in(machine)], self.state
@@ -77,7 +85,7 @@ class Values:
     def chooser(self, rng: Random, is_refused: bool) -> Choose:
         """Return a function that replaces some drawn values of one call by related known values.
 
-        `is_refused` says that the command has refused several other arguments; see `_suits`.
+        `is_refused` says that the command has refused several other arguments; see `suits`.
         """
         recent = rng.choice(self._by_step[-rng.choice([1, 1, 3, 100]) :] or [[]])
         share, following = rng.choice([0.6, 0.9, 1] if is_refused else [0.3, 0.7]), None
@@ -89,7 +97,7 @@ class Values:
                 if places := [
                     at
                     for at, one in enumerate(pool)
-                    if type(one.value) in classes and _suits(name, one, is_refused)
+                    if type(one.value) in classes and suits(name, one, is_refused)
                 ]:
                     # The parts of a tuple key follow each other, also as arguments.
                     odds = [_affinity(name, pool[at].name) + 8 * (at == following) for at in places]
@@ -107,7 +115,7 @@ class Values:
             text = _text(value)
             alike = [one for one in row if type(one.value) is type(value)]
             others = [
-                one for one in alike if (one.name, text) in self._texts and _suits(name, one, True)
+                one for one in alike if (one.name, text) in self._texts and suits(name, one, True)
             ]
             if not others:
                 return value
@@ -129,7 +137,7 @@ class Values:
         return value
 
 
-def _suits(name: str, known: Known, is_refused: bool) -> bool:
+def suits(name: str, known: Known, is_refused: bool) -> bool:
     """Tell whether a known value is harmless as the argument or field `name`.
 
     A sum that is fed back grows without limit, until it loses digits, overflows, or stalls a loop
@@ -176,7 +184,8 @@ def _rows_in(machine: Any) -> Iterator[tuple[str, Any]]:
 
 def _values_in(name: str, value: Any) -> Iterator[Known]:
     """Yield the immutable values within a value, which a later call cannot have changed."""
-    cls, parts = type(value), [*fields_of(value).items()]
+    cls = type(value)
+    parts = [] if cls in _WITHOUT_FIELDS else [*fields_of(value).items()]
     is_whole = cls in (*_IDS, *_MEASURES, bool) or isinstance(value, Enum) or is_record(cls)
     if is_whole and 0 < len(text := _text(value)) <= _MOST_CHARS:
         yield Known(name, text, value)

@@ -1,0 +1,227 @@
+"""The few values that the arguments of one small world take; see `small_worlds.py`."""
+
+from __future__ import annotations
+
+import string
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Collection, Iterable, Sequence
+from datetime import date, datetime, timedelta
+from decimal import Decimal
+from functools import cache
+from random import Random
+from typing import Any
+from uuid import UUID
+
+from dengine_sm.application._hosted.conformance.arguments import Choose
+from dengine_sm.application._hosted.conformance.reuse import Known, Values, suits
+
+Constants = Sequence[int | float | str]
+Chosen = list[tuple[str, Any]]
+"""The values in a call, each with the name of its argument or field. A result has no name."""
+_Use = tuple[str, str, str]
+"""A command, the name of one of its values, and the source of that value."""
+
+_SCALARS = str, bytes, int, float, Decimal, UUID, date, datetime, timedelta
+_SIZES = 2, 3, 3, 4, 6
+"""The sizes of a pool. With a small one, many commands meet on one row."""
+_KINDS_OF_LIKENESS = {"part": 6, "case": 5, "joined": 5, "space": 2, "digits": 1, "symbol": 1}
+"""The odds of each way in which two texts resemble each other; see `resembling`."""
+_LONGEST_TEXT = 24
+
+
+def separators_in(constants: Constants) -> list[str]:
+    """Return the punctuation in the short texts of some code, which may join names with it."""
+    texts = (one for one in constants if isinstance(one, str) and len(one) <= 2)
+    return sorted({char for text in texts for char in text if not char.isalnum()})
+
+
+def resembling(text: str, other: str, kind: str, separator: str) -> list[str]:
+    """Return texts that careless code confuses with `text`, or with a pair of it and `other`."""
+    # A doubled text also makes two pairs equal when they are joined: "a" + "aa" == "aa" + "a".
+    joined = f"{text}{separator}{text}"
+    return {
+        "part": [text * 2, text * 2, text + text[-1:], text + other, other + text],
+        "case": [text.swapcase(), text.swapcase(), text.capitalize()],
+        "joined": [joined, joined, text + separator + other, text + separator, separator + text],
+        "space": [f"{text} ", f" {text}"],
+        "digits": ["1", "01", "2", "10", f"{text}1", f"{text}10"],
+        "symbol": [text + one for one in ("*", "%", ".", "\u00df", "ss", "\u00e9", "e\u0301")],
+    }[kind]
+
+
+def _is_scalar(value: Any, classes: Collection[Any]) -> bool:
+    return type(value) in _SCALARS and type(value) in classes
+
+
+def _values_for(name: str, cls: type, call: Chosen) -> list[Any]:
+    """Return the values of a call that have this name, or else those that may stand for it."""
+    alike = [(other, value) for other, value in call if type(value) is cls]
+    same = [value for other, value in alike if other == name]
+    return same or [value for _, value in alike if suits(name, Known("", repr(value), value), True)]
+
+
+class Yields:
+    """Learns, over all worlds, from which source each argument gets values that are accepted."""
+
+    def __init__(self) -> None:
+        self._tried = Counter[_Use]()
+        self._accepted = Counter[_Use]()
+
+    def note(self, uses: Iterable[_Use], *, is_accepted: bool) -> None:
+        """Count the sources of one call's values."""
+        for use in uses:
+            self._tried[use] += 1
+            self._accepted[use] += is_accepted
+
+    def odds(self, use: _Use) -> float:
+        """Return a weight for a source, which is never zero."""
+        return 0.005 + ((1 + self._accepted[use]) / (2 + self._tried[use])) ** 2
+
+
+class Pools:
+    """Chooses the values of arguments and fields, each from one of three sources.
+
+    - `call`: an earlier call that has led to the present state, so that both act on one row.
+    - `pool`: the few values that accepted calls have had under that name.
+    - `new`: another name's value, a text that resembles one, a number next to a stored one or to a
+      constant, or a stored value.
+    """
+
+    def __init__(self, rng: Random, constants: Constants, yields: Yields) -> None:
+        self._rng = rng
+        self._yields = yields
+        self._numbers = [one for one in constants if type(one) is int]
+        self._separators = separators_in(constants)
+        self._pools: dict[tuple[str, type], deque[Any]] = defaultdict(
+            lambda: deque(maxlen=rng.choice(_SIZES))
+        )
+        self._used: dict[type, list[Any]] = defaultdict(list)
+        """The distinct arguments and results of the accepted calls, by their classes."""
+        self._uses: list[_Use] = []
+        self.chosen: Chosen = []
+        """The names and values of the latest call."""
+
+        self._odds_of_calls: dict[str, float] = defaultdict(lambda: rng.choice((0.3, 1, 3)))
+        self._focus = rng.choice((1, 4, 12))
+        """The extra odds of an earlier call for the first argument, which tends to name the row."""
+        odds = _KINDS_OF_LIKENESS | {"joined": 8 if self._separators else 1}
+        self._likenesses = rng.choices([*odds], [*odds.values()], k=rng.choice((0, 1, 1, 2, 3)))
+
+    def chooser(
+        self, command: str, earlier: Chosen, stored: Callable[[], Values], *, is_stuck: bool
+    ) -> Choose:
+        """Return a function that chooses the values of one call.
+
+        Args:
+            command: the name of the command.
+            earlier: the values of an earlier call, with its result.
+            stored: returns the values in the present state.
+            is_stuck: whether the command has refused its latest calls, and so needs new values.
+        """
+        rng = self._rng
+        self.chosen = []
+        self._uses = []
+        from_state = cache(lambda: stored().chooser(rng, True))
+
+        def choose(name: str, classes: Collection[Any], drawn: Any) -> Any:
+            if not _is_scalar(drawn, classes):
+                return drawn
+
+            pool = self._pools[name, type(drawn)]
+            of_call = _values_for(name, type(drawn), earlier)
+            odds = {
+                "call": bool(of_call) * self._odds_of_calls[name],
+                "pool": bool(pool) * 1.0,
+                "new": 1 if len(pool) != pool.maxlen or is_stuck else 0.15,
+            }
+            odds["call"] *= 1 if self.chosen else self._focus
+            weights = [odds[one] * self._yields.odds((command, name, one)) for one in odds]
+            (source,) = rng.choices([*odds], weights)
+
+            if source != "new":
+                value = rng.choice(of_call if source == "call" else pool)
+            elif (value := self._related(name, drawn, stored, is_stuck)) is None:
+                value = from_state()(name, classes, drawn)
+
+            self._uses.append((command, name, source))
+            self.chosen.append((name, value))
+            return value
+
+        return choose
+
+    def note_outcome(self, *, is_accepted: bool) -> None:
+        """Learn from the latest call of a `chooser`."""
+        self._yields.note(self._uses, is_accepted=is_accepted)
+
+    def _related(self, name: str, drawn: Any, stored: Callable[[], Values], is_stuck: bool) -> Any:
+        """Return a value that is or resembles one in use; None to take a stored or drawn value."""
+        rng = self._rng
+        used = self._used[type(drawn)]
+        choice = rng.random()
+
+        if choice < 0.2 and used:
+            value = rng.choice(used[-rng.choice((2, 8)) :])
+        elif choice > 0.8:
+            return drawn
+        elif choice < 0.6 and type(drawn) is str:
+            return self._resembling(rng.choice(used or [drawn]), drawn, is_stuck)
+        elif choice < 0.45 and type(drawn) is int:
+            in_state = [one.value for one in stored().latest if type(one.value) is int]
+            numbers = rng.choice((in_state, in_state, self._numbers, used)) or [drawn]
+            value = rng.choice(numbers) + rng.choice((-1, 0, 0, 1))
+        else:
+            return None
+        return value if suits(name, Known("", repr(value), value), True) else None
+
+    def _resembling(self, text: str, other: str, is_stuck: bool) -> str | None:
+        rng = self._rng
+        # A command that refuses plain names may want an address or a path.
+        kinds = self._likenesses + ["joined"] * (is_stuck and bool(self._separators))
+        if not kinds:
+            return None
+
+        separator = rng.choice(self._separators or ["/"])
+        found = rng.choice(resembling(text or "a", other or "b", rng.choice(kinds), separator))
+        return found if len(found) <= _LONGEST_TEXT else None
+
+    def keep(self, result: Any, *, replaces: bool) -> None:
+        """Add the values of an accepted call to their pools; with `replaces`, also to full ones."""
+        for name, value in self.chosen:
+            pool = self._pools[name, type(value)]
+            if value not in pool and (replaces or len(pool) != pool.maxlen):
+                pool.append(value)
+
+        for value in (*(value for _, value in self.chosen), result):
+            if type(value) in _SCALARS and value not in self._used[type(value)]:
+                self._used[type(value)].append(value)
+
+    def series(self) -> Callable[[int, Any], Choose]:
+        """Return a function that varies a call for its next repetition, given a count and a result.
+
+        Each name either keeps its value, counts up, or names the item of the call before.
+        """
+        roles: dict[str, str] = defaultdict(lambda: self._rng.choice(("same", "counts", "links")))
+
+        def chooser(count: int, result: Any) -> Choose:
+            counted = [value for name, value in self.chosen if roles[name] == "counts"]
+            self.chosen = []
+
+            def choose(name: str, classes: Collection[Any], value: Any) -> Any:
+                if type(value) not in (str, int) or type(value) not in classes:
+                    return value
+
+                if roles[name] == "links":
+                    alike = (one for one in (result, *counted) if type(one) is type(value))
+                    linked = next(alike, value)
+                    value = linked if suits(name, Known("", "", linked), False) else value
+                elif roles[name] == "counts" and isinstance(value, str):
+                    value = f"{value.rstrip(string.digits)}{count}"
+                elif roles[name] == "counts":
+                    value += 1
+
+                self.chosen.append((name, value))
+                return value
+
+            return choose
+
+        return chooser

@@ -1,0 +1,386 @@
+"""Tries many orders and repetitions of a few calls on a few rows, without logging them.
+
+A random sequence spreads its calls over many rows, but many mistakes need five or six calls on one
+row, or two names that resemble each other. In a *small world*, each argument has only a few values,
+and no call is made twice in the same state. The states are overlays, so the search can go back to
+any of them. A world only names suspicious steps; a real sequence then has to show the failure.
+"""
+
+from __future__ import annotations
+
+import math
+import zlib
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from functools import partial
+from random import Random
+from typing import Any
+
+import attrs
+
+from dengine_sm.application import Application, Machine, Rejected
+from dengine_sm.application._containers.containers import Changes
+from dengine_sm.application._containers.layout import NEXT_DUE
+from dengine_sm.application._hosted.conformance.arguments import Arguments, Replacer, shown_call
+from dengine_sm.application._hosted.conformance.pools import Chosen, Constants, Pools, Yields
+from dengine_sm.application._hosted.conformance.reuse import Values
+from dengine_sm.application._model.scope import Scope
+from dengine_sm.application._model.timers import next_deadline
+from dengine_sm.application._runtime.executor import Evaluation
+from dengine_sm.application._runtime.queries import UNSAFE_TO_RAISE
+from dengine_sm.application._runtime.watchdog import Watchdog
+from dengine_sm.conformance._commands.times import DAY_MS, shown_duration
+from dengine_sm.conformance._subject.probes import Probes
+from dengine_sm.storage._overlay import Overlay, Patched
+
+WAITS_MS = (1, 10, 1000, 100_000, 3_600_000, 366 * DAY_MS)
+_UNITS_MS = (1, 1000, 1000, 60_000, 3_600_000, DAY_MS)
+_FEW_SAMPLES = 4
+_MOST_REFUSALS = 40
+"""A world ends after this many attempts in a row that lead to no new state."""
+_LONGEST_SERIES = 130
+_MOST_SERIES = 5
+"""A series tries this many ways to vary its call."""
+_MOVES_IN_AN_ATTEMPT = 30
+"""An attempt counts once more for this many moves before it, since a large state is slower."""
+_STATEMENTS_IN_AN_ATTEMPT = 300
+
+
+@attrs.frozen
+class Move:
+    """A call of the command `name`, or an outage of `wait_ms` if the name is empty."""
+
+    name: str
+    arguments: Arguments = attrs.Factory(dict)
+    wait_ms: int = 0
+
+    def __str__(self) -> str:
+        if self.name:
+            return shown_call(self.name, self.arguments)
+        return f"wait {shown_duration(self.wait_ms)}"
+
+
+@attrs.define(eq=False)
+class State:
+    """A state of a small world, with the moves that have led to it."""
+
+    path: tuple[State, ...] = ()
+    """The states since the world's first one, which is not included. The last is this state."""
+    move: Move = Move("")
+    text: str = ""
+    """The line for `move` in a history."""
+    result: Any = None
+    chosen: Chosen = attrs.Factory(list)
+    changes: Changes = attrs.Factory(dict)
+    waited_ms: int = 0
+    lines: Hashable = None
+    """The command and the statements that `move` has run."""
+    rarity: float = 1
+    """Is the larger, the fewer moves have run these lines after the lines of the previous move."""
+    tried: set[str] = attrs.Factory(set)
+    values: Values | None = None
+
+    @property
+    def calls(self) -> int:
+        """The number of calls that have led to this state."""
+        return sum(bool(one.move.name) for one in self.path)
+
+
+@attrs.frozen
+class Rules:
+    """What all small worlds of one search share."""
+
+    samples: Mapping[str, Sequence[Sequence[Arguments]]]
+    """For each command, the drawn values of each part of its arguments."""
+    replacers: Mapping[str, Replacer]
+    probes: Probes
+    constants: Constants
+    is_sound: Callable[[Machine], bool] | None
+    """Tells whether the invariants hold. If it is None, the search looks for crashes instead."""
+    reads_time: bool
+    yields: Yields = attrs.Factory(Yields)
+    pairs: Counter[Hashable] = attrs.Factory(Counter)
+    """How often each `State.lines` has followed each other one."""
+
+
+class _SuspicionError(Exception):
+    """Ends the search of a world at the `State` in its argument."""
+
+
+class SmallWorld:
+    """Searches the states that are near the present one of `application`, which stays unchanged.
+
+    Args:
+        rules: the machine's commands and invariants.
+        rng: the source of all choices.
+        application: has the world's first state.
+        values: the values in that state.
+        history: gets the moves while they run, for the report of a hang.
+    """
+
+    def __init__(
+        self,
+        rules: Rules,
+        rng: Random,
+        application: Application,
+        values: Values,
+        history: list[str],
+    ) -> None:
+        self._rules = rules
+        self._rng = rng
+        self._stored = application.state
+        self._operations = application.machine_class().operations
+        self._values = values
+        self._history = history
+        self._opening_lines = len(history)
+
+        first = application.machine.__scope__
+        self._times = first.time_ms, first.elapsed_ms
+        self._pools = Pools(rng, rules.constants, rules.yields)
+        self._salt = rng.getrandbits(32)
+        self._few: dict[str, list[list[Arguments]]] = {}
+        self._waits_ms = [self._new_wait_ms(), self._new_wait_ms()]
+
+        # The weights are uneven, so that some worlds use only a few of the commands.
+        power = rng.choice((0, 1, 3))
+        self._weights = {name: 0.02 + rng.random() ** power for name in ("", *rules.samples)}
+        self._odds_of_a_run = rng.choice((0, 0.4, 0.6))
+        self._accepted = Counter[str]()
+        self._refused = Counter[str]()
+        self._refused_lately = Counter[str]()
+
+        self.states = [State()]
+        self._by_rows: dict[Hashable, State] = {(0, frozenset()): self.states[0]}
+        self.cost = 0.0
+        """The attempts so far. A slow one counts as several."""
+
+    def suspicious_state(self, attempts: int) -> State | None:
+        """Return a state with a broken invariant, or whose move crashes; None if none is found."""
+        try:
+            self._explore(attempts)
+        except _SuspicionError as exc:
+            found: State = exc.args[0]
+            return found
+        return None
+
+    def values_along(self, state: State, numbers: Sequence[int]) -> Values:
+        """Return the values of a real sequence whose steps with `numbers` lead to `state`."""
+        values = self._values.copy()
+        for number, one in zip(numbers, state.path[:-1], strict=False):
+            values.add(number, self._scope(one).machine, one.result)
+        return values
+
+    def _explore(self, attempts: float) -> None:
+        rng = self._rng
+        state = self.states[0]
+        series_after = rng.choice((math.inf,) * 4 + (attempts * rng.random(),))
+        in_vain = 0
+
+        while self.cost < attempts and in_vain < _MOST_REFUSALS:
+            count = len(self.states)
+            after = self._attempt(state)
+            in_vain = 0 if len(self.states) > count else in_vain + 1
+            state = after or self._after_refusal(state, in_vain)
+
+            if after and after.move.name and self.cost > series_after:
+                state = self._repeated(after)
+                series_after = math.inf
+                # The calls that follow show what a long series has broken, but they are slow.
+                attempts = max(attempts, self.cost + len(state.path))
+
+    def _attempt(self, state: State) -> State | None:
+        """Make a random move; return the state after it, or None if it is in vain."""
+        name = self._next_name(state)
+        is_stuck = self._refused_lately[name] > 2
+        move = self._call(name, state, is_stuck) if name else self._wait(state)
+        after = self._after(state, move)
+
+        (self._accepted if after else self._refused)[name] += 1
+        self._refused_lately[name] = 0 if after else self._refused_lately[name] + 1
+        if name:
+            self._pools.note_outcome(is_accepted=after is not None)
+        if name and after:
+            self._pools.keep(after.result, replaces=is_stuck)
+        return after
+
+    def _after_refusal(self, state: State, in_vain: int) -> State:
+        """Choose the state in which to go on, after `in_vain` attempts without a new state."""
+        # The latest move may have ended the life of its row.
+        if in_vain % 4 == 3 and state.path[1:] and self._rng.random() < 0.7:
+            return state.path[-2]
+        if self._rng.random() > 0.04 and in_vain % 8:
+            return state
+
+        # Prefer a state with few attempts so far, and one that a rare move has led to.
+        some = self._rng.choices(self.states, k=3)
+        return max(some, key=lambda one: one.rarity / (1 + len(one.tried)))
+
+    def _next_name(self, state: State) -> str:
+        """Choose a command, or the empty name for a wait."""
+        # Runs of one command fill a row, and then drain it.
+        is_fresh = len(state.tried) < 2 and state.move.arguments
+        if is_fresh and self._rng.random() < self._odds_of_a_run:
+            return state.move.name
+
+        # A command that always succeeds, as by adding a row, must not crowd out the others.
+        odds = {
+            name: weight * min(1, (3 + self._refused[name]) / (1 + self._accepted[name])) ** 2
+            for name, weight in self._weights.items()
+        }
+        has_time = self._rules.reads_time or self._due_in_ms(state) is not None
+        odds[""] = 0.4 * self._weights[""] * has_time
+        return self._rng.choices([*odds], [*odds.values()])[0]
+
+    def _call(self, name: str, state: State, is_stuck: bool) -> Move:
+        rng = self._rng
+        parts = self._rules.samples[name]
+        if name not in self._few:
+            # The order depends only on the values, so different commands get the same ones.
+            self._few[name] = [sorted(part, key=self._rank)[:_FEW_SAMPLES] for part in parts]
+        if rng.random() > (0.5 if is_stuck else 0.15):
+            parts = self._few[name]
+
+        drawn = dict(item for part in parts for item in rng.choice(part).items())
+        calls = [one.chosen for one in state.path[-rng.choice((1, 3, 6, 12)) :] if one.chosen]
+        stored = partial(self._values_in, state)
+        choose = self._pools.chooser(name, rng.choice(calls or [[]]), stored, is_stuck=is_stuck)
+        return Move(name, self._rules.replacers[name].replaced(drawn, choose))
+
+    def _rank(self, sample: Arguments) -> int:
+        text = ascii([*sample.values()])
+        return zlib.crc32(text.encode()) * (self._salt | 1) % (1 << 32)
+
+    def _values_in(self, state: State) -> Values:
+        """Return the values in a state, or often in an earlier one, since reading them is slow."""
+        known = [one.values for one in state.path[-4:] if one.values]
+        if known and self._rng.random() < 0.7:
+            return known[-1]
+
+        if state.values is None:
+            state.values = self._values.copy()
+            if state.path:
+                state.values.add(-2, self._scope(state).machine, state.result)
+        return state.values
+
+    def _repeated(self, state: State) -> State:
+        """Repeat the latest call until it is refused, or more often than a constant of the code."""
+        limits = (one for one in self._rules.constants if type(one) is int)
+        length = self._rng.choice([11, *(one for one in limits if 3 <= one <= _LONGEST_SERIES)])
+        chooser = self._pools.series()
+        name = state.move.name
+        refusals = 0
+
+        for count in range(1, length + _MOST_SERIES):
+            self._pools.chosen = [one for one in state.chosen if one[0]]
+            choose = chooser(count, state.result)
+            arguments = self._rules.replacers[name].replaced(state.move.arguments, choose)
+            if after := self._after(state, Move(name, arguments)):
+                state = after
+                self._pools.keep(state.result, replaces=False)
+            elif (refusals := refusals + 1) < _MOST_SERIES:
+                chooser = self._pools.series()
+            else:
+                break
+        return state
+
+    def _new_wait_ms(self) -> int:
+        """Return a usual wait, or a constant of the code in some unit of time."""
+        rng = self._rng
+        numbers = [one for one in self._rules.constants if type(one) is int]
+        wait_ms = rng.choice(numbers or [0]) * rng.choice(_UNITS_MS) // rng.choice((1, 1, 2))
+        return (
+            wait_ms if 0 < wait_ms < WAITS_MS[-1] and rng.random() < 0.5 else rng.choice(WAITS_MS)
+        )
+
+    def _wait(self, state: State) -> Move:
+        """Wait until the next timer, or half as long, so that a command can renew its cause."""
+        waits_ms = self._waits_ms
+        if due_ms := self._due_in_ms(state):
+            waits_ms = [due_ms, due_ms, due_ms, due_ms // 2, due_ms // 2, waits_ms[0]]
+        return Move("", wait_ms=min(max(self._rng.choice(waits_ms), 1), WAITS_MS[-1]))
+
+    def _due_in_ms(self, state: State) -> int | None:
+        time_ms, elapsed_ms = self._times_after(state.waited_ms)
+        due_ms = next_deadline(self._rows(state).get(NEXT_DUE), time_ms, elapsed_ms)
+        return None if due_ms is None else due_ms - elapsed_ms
+
+    def _times_after(self, waited_ms: int) -> Iterator[int]:
+        return (one + waited_ms for one in self._times)
+
+    def _rows(self, state: State) -> Patched:
+        return Patched(self._stored.rows, state.changes)
+
+    def _scope(self, state: State) -> Scope:
+        rows = Overlay(self._rows(state))
+        scope = Scope(self._stored.bind(rows), rows)
+        scope.set_times(*self._times_after(state.waited_ms))
+        return scope
+
+    def _after(self, state: State, move: Move) -> State | None:
+        """Return the state after a move; None if it changes nothing, or was tried there before."""
+        if (text := str(move)) in state.tried:
+            self.cost += 0.3
+            return None
+        state.tried.add(text)
+
+        after = State(move=move, text=text, waited_ms=state.waited_ms + move.wait_ms)
+        after.path = (*state.path, after)
+        self._history[self._opening_lines :] = [one.text for one in after.path]
+        self._rules.probes.take()
+        changes = self._changes_of(state, after)
+
+        counts = self._rules.probes.take()
+        self.cost += 1 + len(state.path) / _MOVES_IN_AN_ATTEMPT
+        self.cost += sum(counts.values()) / _STATEMENTS_IN_AN_ATTEMPT
+        after.changes = state.changes | changes
+        after.lines = move.name, *counts
+        if move.name and after.changes == state.changes:
+            return None
+
+        key = after.waited_ms, frozenset(after.changes.items())
+        if self._by_rows.setdefault(key, after) is after:
+            self._add(after, previous=state)
+        return self._by_rows[key]
+
+    def _add(self, state: State, previous: State) -> None:
+        rules = self._rules
+        rules.pairs[previous.lines, state.lines] += 1
+        state.rarity = rules.pairs[previous.lines, state.lines] ** -0.5
+        self.states.append(state)
+
+        if rules.is_sound and not rules.is_sound(self._scope(state).machine):
+            raise _SuspicionError(state)
+
+    def _changes_of(self, before: State, after: State) -> Changes:
+        """Make the move of `after`, and return the rows that it changes."""
+        try:
+            return (self._run_call if after.move.name else self._run_timers)(before, after)
+        except Rejected:
+            return {}
+        except (Exception, *UNSAFE_TO_RAISE):
+            if self._rules.is_sound:  # the search without invariants reports a crash
+                return {}
+            raise _SuspicionError(after) from None
+
+    def _run_call(self, before: State, after: State) -> Changes:
+        operation = self._operations[after.move.name]
+        try:
+            arguments = operation.received((), after.move.arguments)
+        except Exception:  # the annotations refuse a varied value
+            return {}
+
+        scope = self._scope(before)
+        scope.seed = (self._salt, len(self.states))
+        after.result = operation.invoke(scope, arguments)
+        after.chosen = [*self._pools.chosen, *[("", after.result)] * (after.result is not None)]
+        return scope.rows.changes
+
+    def _run_timers(self, before: State, after: State) -> Changes:
+        evaluation = Evaluation(self._stored.newest, self._stored.bind, Watchdog())
+        evaluation.rows.reset(self._rows(before))
+        evaluation.set_times(*self._times_after(after.waited_ms))
+        evaluation.timers.run_due(self._salt, len(self.states))
+
+        if evaluation.timers.failures and not self._rules.is_sound:
+            raise _SuspicionError(after)
+        return evaluation.rows.changes
