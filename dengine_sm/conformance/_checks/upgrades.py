@@ -8,7 +8,7 @@ are compared that the earlier version has shown too; see `counterparts.py`.
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from itertools import count
@@ -24,6 +24,7 @@ from dengine_sm.conformance._checks.counterparts import Answers, lost_answers
 from dengine_sm.conformance._harness.findings import Finding, differ, shown
 from dengine_sm.conformance._subject.case import Case, Chunks
 from dengine_sm.conformance._subject.driver import Driver
+from dengine_sm.conformance._subject.example_commands import at_once
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.contract import ApplyResult, Entry, StateMachine
 from dengine_sm.entries import EntryBlock
@@ -36,6 +37,7 @@ _REPLAYED, _INSTALLED, _OPENED = "a replay of its log", "its snapshot", "its sta
 _GIVE = "give its class or a snapshot of it in earlier_versions, or with --earlier"
 _FAR_MS = 1 << 42
 _MOST_NAMED = 5
+_MOST_EXAMPLES = 40
 
 
 def check_readable_formats(trial: Trial) -> None:
@@ -142,24 +144,42 @@ class _Sample:
     """
 
 
+def _histories(trial: Trial) -> Iterator[tuple[Chunks, Sequence[bytes]]]:
+    """Yield histories for an earlier version, each with the commands that follow the upgrade.
+
+    Random commands seldom take an item through a workflow, so its late stages would be in no old
+    snapshot. Hence the examples run in their order, with an upgrade after each one, and they also
+    precede a third of the random histories.
+    """
+    rng = trial.rng
+    examples = trial.given_examples[:_MOST_EXAMPLES]
+    openings = [at_once(examples[:end]) for end in range(1, len(examples) + 1)]
+    for end, opening in enumerate(openings, 1):
+        yield opening, examples[end:]
+
+    for number in range(trial.if_fast(trial.effort(100, 400, 4000))):
+        opening = openings[-number // 3 % len(openings)] if openings and number % 3 == 0 else []
+        yield [*opening, *trial.mixed(*rng.choices((1, 4, 16), k=rng.choice((1, 2, 4, 8))))], ()
+
+
 def _upgrade_from(trial: Trial, earlier: Create, format: str) -> None:
     accepted: set[bytes] = set()
     added: set[bytes] = set()
     histories = []
-    for _ in range(trial.if_fast(trial.effort(100, 400, 4000))):
-        chunks = trial.mixed(*trial.rng.choices((1, 4, 16), k=trial.rng.choice((1, 2, 4, 8))))
+    for chunks, following in _histories(trial):
         known = _accepted_part(trial, earlier, format, chunks)
         accepted.update(command for chunk in known for command, _ in chunk)
         if _has_same_commands(trial, format):
             known = _without_added(trial, earlier, format, chunks, added)
-        histories.append(known)
+        if known:
+            histories.append((known, following))
         trial.discard()
     _warn_of_added(trial, format, added)
     samples: list[_Sample] = []
     # The shortest histories run first, so that the first finding is short.
-    for chunks in sorted(filter(None, histories), key=lambda one: sum(map(len, one))):
+    for chunks, following in sorted(histories, key=lambda one: sum(map(len, one[0]))):
         # A command that only the new version accepts would make the states incomparable.
-        later = [*(command for command in _later(trial) if command in accepted), b""]
+        later = [*(one for one in (*following, *_later(trial)) if one in accepted), b""]
         with trial.case(chunks) as case:
             samples += _sample(case, earlier, format, later)
         trial.discard()

@@ -1,0 +1,161 @@
+"""Builds long chains from the examples, in which each item names the one before it.
+
+Code that follows such a chain by recursion raises `RecursionError` on every node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+from itertools import chain, compress, permutations
+
+import attrs
+
+from dengine_sm.conformance._commands.messages import values_of
+from dengine_sm.conformance._commands.variations import renamed, values_in, with_texts
+from dengine_sm.conformance._subject.case import Case
+from dengine_sm.conformance._subject.example_commands import at_once
+from dengine_sm.conformance._subject.shared_histories import are_accepted
+from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.contract import Entry
+
+LENGTH = 1100
+"""The number of links in a chain, which exceeds Python's usual limit on recursion."""
+_SHORT = 3
+_MOST_VALUES = 5
+_MOST_CANDIDATES = 60
+
+
+@attrs.frozen
+class Chain:
+    """The commands that build a chain, and the names of its items."""
+
+    commands: list[bytes]
+    names: list[str]
+    last_link: list[bytes]
+
+
+@attrs.frozen
+class Link:
+    """A way to add an item to a chain, by repeating an example with other names.
+
+    The example names the previous item as `old`. The new item's name is either `new` in the
+    commands, or the value at the position `new` in the answer.
+    """
+
+    earlier: Sequence[bytes]
+    """The accepted examples up to that one, which is the last."""
+    old: str
+    new: str | int
+
+    def build(self, trial: Trial, length: int) -> Chain:
+        """Return a chain of `length` links; a shorter one if the machine rejects a link."""
+        commands = [*self.earlier]
+        names = [self.old]
+        link = commands[-1:]
+
+        # If a link raises, it is the chain's last one, and the chain's test reports the error.
+        with Case(trial, trial.with_settings(at_once(commands))) as case:
+            driver = case.open(is_noted=False)
+            answer = driver.apply_all(case.chunks)[-1].value
+            last = case.log[-1]
+            name = self.new if isinstance(self.new, str) else _value_at(self.new, answer)
+
+            while name and name not in names[-2:]:
+                names.append(name)
+                if len(names) > length:
+                    break
+
+                name, link = self._next(names)
+                first_index = last.index + 1 + len(commands) - len(self.earlier)
+                commands += link
+                *_, result = driver.apply(
+                    [
+                        Entry(index, last.term, last.time_ms, last.elapsed_ms, command)
+                        for index, command in enumerate(link, first_index)
+                    ]
+                )
+                if not result.succeeded:
+                    break
+                if isinstance(self.new, int):
+                    name = _value_at(self.new, result.value)
+
+        trial.discard()
+        return Chain(commands, names, link)
+
+    def _next(self, names: Sequence[str]) -> tuple[str, list[bytes]]:
+        """Return the next item's name, unless the answer gives it, and the commands that add it."""
+        if isinstance(self.new, int):
+            return "", [renamed(self.earlier[-1], self.old, names[-1])]
+
+        name = _numbered(self.new, len(names))
+        # An earlier example may have to create the item that the last one links.
+        creating = [one for one in self.earlier[:-1] if self.new in values_in([one])][:1]
+        link = [renamed(one, self.new, name) for one in creating]
+        return name, [
+            *link,
+            with_texts(self.earlier[-1], {self.old: names[-1], self.new: name}.get),
+        ]
+
+
+def links_in(trial: Trial, examples: Sequence[bytes]) -> Iterator[Link]:
+    """Yield the ways to build a chain, first those whose command refuses an unknown item."""
+    accepted = [*compress(examples, are_accepted(trial, examples))]
+    lenient: list[Link] = []
+    seen: set[tuple[bytes, ...]] = set()
+
+    for link in [*_candidates(trial, accepted)][:_MOST_CANDIDATES]:
+        short = link.build(trial, _SHORT)
+        if len(short.names) <= _SHORT or (key := (*short.last_link,)) in seen:
+            continue
+
+        seen.add(key)
+        if not are_accepted(trial, [*link.earlier, *short.last_link])[-1]:
+            yield link
+        elif _may_be_alias(link, accepted):
+            lenient.append(link)
+    yield from lenient
+
+
+def _candidates(trial: Trial, examples: Sequence[bytes]) -> Iterator[Link]:
+    answers: list[bytes | None] = []
+    with Case(trial, trial.with_settings(at_once(examples))) as case:
+        answers = [one.value for one in case.open().apply_all(case.chunks)][-len(examples) :]
+
+    for place, (example, answer) in enumerate(zip(examples, answers, strict=False)):
+        link = partial(Link, examples[: place + 1])
+        values = values_in([example])[:_MOST_VALUES]
+        yield from (link(old, new) for old, new in permutations(values, 2))
+
+        # A value that an earlier answer has at the same position may be an id.
+        for at in range(len(values_of(bytes(answer or b""))[:_MOST_VALUES])):
+            ids = {_value_at(at, one) for one in answers[:place]}
+            yield from (link(old, at) for old in values if old in ids)
+
+
+def _may_be_alias(link: Link, examples: Sequence[bytes]) -> bool:
+    """Tell whether a link that accepts unknown items has two values that may be of one kind."""
+    is_shared = sum(link.old in values_in([one]) for one in examples) > 1
+    return is_shared and isinstance(link.new, str) and link.old.isdigit() == link.new.isdigit()
+
+
+def visits(examples: Sequence[bytes], link: Link, built: Chain, end: str) -> list[bytes]:
+    """Return the examples with one end of a chain in place of the items of its first link."""
+    rest = [one for one in examples if one not in link.earlier]
+    with_end = (
+        [renamed(one, name, end) for one in (*rest, *link.earlier)] for name in built.names[1::-1]
+    )
+    # The examples may use the item under any other name, too.
+    others = (renamed(one, value, end) for one in rest for value in values_in([one])[:2])
+    return [*dict.fromkeys(chain(*with_end, others))]
+
+
+def _value_at(position: int, answer: bytes | None) -> str:
+    values = [value for _, value in values_of(bytes(answer or b""))]
+    return next(
+        (str(one) for one in values[position : position + 1] if type(one) in (int, str)), ""
+    )
+
+
+def _numbered(name: str, number: int) -> str:
+    return str(int(name) + 1000 + number) if name.isdecimal() else f"{name}{number}"
