@@ -62,6 +62,7 @@ async def check_life(trial: BaseTrial, open_backup: Open, hide: Callable[[str], 
     counts |= {f"disturb {call} {one}": 1 for call in _FAULTS for one in _FAULTS[call].split()}
     # The large steps come last, because they would slow all others.
     history = [*draw_history(trial.rng, counts), *map(Step, ["outage", "large", "restore", "age"])]
+    trial.note_reach("steps", len(history))
     await run_life(trial, partial(TargetLife, trial, open_backup, hide), history)
 
 

@@ -57,6 +57,7 @@ async def nodes(trial: StoreTrial) -> None:
         remedy = "let create_store reach the same logs in a fork, without the parent's threads"
         trial.partly_tested("kills and rival processes", remedy)
     history = [*draw_history(trial.rng, counts), *map(Step, ["purge", "write", "join", "reboot"])]
+    trial.note_reach("steps", len(history))
     await run_life(trial, partial(StoreLife, trial, can_fork), history)
 
 

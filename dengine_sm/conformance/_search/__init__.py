@@ -1,6 +1,7 @@
 """The search that runs before any check, so that a finding names the cause of a mistake.
 
 histories.py       short histories of the workload's commands, with the inputs that real data has
+chains.py          long chains of items, each of which names the one before it
 diagnosis.py       tests one history against the clauses, each before those that depend on it
 first_pass.py      runs the diagnosis on all short histories, and on those of the guided search
 guided.py          keeps each history that reaches something new in the author's code, and varies it
@@ -9,4 +10,5 @@ runs.py            one history of the guided search, in which a value may refer 
 causes.py          lets one check report a cause, and lists the other checks as not tested
 counting_lines.py  runs each check with probes, and reports the statements that are left
 never_ran.py       the lines that no check has reached, for the summary and the reports
+reach.py           how far a run that has passed has gone, in three lines
 """

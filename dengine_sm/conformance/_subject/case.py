@@ -129,6 +129,7 @@ class Case:
             call = next((line for line in reversed(self.history) if line[0] != " "), "the machine")
             observed, name = described(error)
             self.add(f"{call.partition('(')[0]} fails", "no exception", observed, error=name)
+        self._note_reach()
         for driver in self._drivers:
             # A broken machine may fail to stop, which another check reports.
             with suppress(Exception):
@@ -138,6 +139,13 @@ class Case:
             self._engines.pop().abandon()
         self.trial.cases.remove(self)
         return isinstance(error, Exception)
+
+    def _note_reach(self) -> None:
+        for driver in self._drivers:
+            self.trial.note_reach("entries", driver.applied)
+        for engine in self._engines:
+            self.trial.note_reach("keys", len(engine.written))
+            self.trial.note_reach("key_bytes", max(map(len, engine.written), default=0))
 
     def open(
         self,
@@ -210,6 +218,7 @@ class Case:
 
     def close(self, driver: Driver) -> None:
         """Stop a machine for good, before the case ends."""
+        self._note_reach()
         self._drivers.remove(driver)
         driver.note("stop()")
         driver.close()

@@ -82,6 +82,8 @@ class Driver:
         finding.
         """
         self.has_four_methods = isinstance(machine, Adapter)
+        self.applied = 0
+        """The number of entries that the machine has got."""
         self._runner = asyncio.Runner()
 
     def run(self, call: Awaitable[Result]) -> Result:
@@ -120,6 +122,7 @@ class Driver:
 
     def apply_unnoted(self, entries: Sequence[Entry]) -> list[ApplyResult]:
         """Apply a chunk without adding a line to the history."""
+        self.applied += len(entries)
         method = self.machine.apply_chunk
         if getattr(method, "__func__", None) is Adapter.apply_chunk:
             runner = method.__self__.runner  # a turn of the event loop costs more than `apply`

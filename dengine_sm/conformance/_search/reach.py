@@ -1,0 +1,71 @@
+"""Says in three lines how far the checks of a plugin that has passed have gone.
+
+Each check measures its own figures in `BaseTrial.reach`, and a summary shows the largest of each.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+
+class _Figure(NamedTuple):
+    """The words for a count, for what lies beyond it, and for a count of zero."""
+
+    reached: str
+    beyond: str = ""
+    if_zero: str = ""
+
+
+_OF_A_MACHINE = {
+    "states": _Figure("{:,} states"),
+    "calls": _Figure("up to {:,} commands in a row", "a longer sequence"),
+    "calls_with_one_argument": _Figure("{:,} with one first argument"),
+    "text_length": _Figure("", "an accepted text of over {:,} characters"),
+}
+_OF_OTHERS = {
+    "entries": _Figure("logs of up to {:,} entries", "a longer log"),
+    "varied": _Figure(
+        "{:,} accepted commands in one varied history", "more varied commands in a row"
+    ),
+    "chain": _Figure(
+        "a chain of {:,} items", "a longer chain", "a chain in which each item names the previous"
+    ),
+    "keys": _Figure("{:,} keys in the engine", "more keys"),
+    "key_bytes": _Figure("keys of up to {:,} bytes", "a longer key"),
+    "steps": _Figure("{:,} steps and faults in one history of nodes", "a longer history"),
+}
+_NEXT_PROFILE = {"quick": "standard", "standard": "deep"}
+
+
+def merged(reports: Iterable[Mapping[str, int]]) -> dict[str, int]:
+    """Return the largest count of each figure in the reports of some checks."""
+    figures: dict[str, int] = {}
+    for report in reports:
+        figures |= {name: max(count, figures.get(name, 0)) for name, count in report.items()}
+    return figures
+
+
+def lines(figures: Mapping[str, int], profile: str, *, is_command: bool) -> list[str]:
+    """Return what the checks have reached, what they have not, and which option goes further.
+
+    `is_command` says whether `dengine-sm conformance` has run them, and not pytest itself.
+    """
+    # The library applies the log of a `Machine`, so only the search tests the author's code.
+    words = _OF_A_MACHINE if "calls" in figures else _OF_OTHERS
+    counts = [(one, figures[name]) for name, one in words.items() if name in figures]
+    reached = [one.reached.format(count) for one, count in counts if count]
+    missed = [one.beyond.format(count) if count else one.if_zero for one, count in counts]
+
+    if longer := _NEXT_PROFILE.get(profile):
+        further = f"--profile {longer}" if is_command else f"--dengine-sm-profile={longer}"
+    else:
+        further = "-- " * is_command + "--dengine-sm-seed=random, for other histories"
+
+    if not any(reached):
+        return []
+    return [
+        f"reached: {', '.join(filter(None, reached))}",
+        f"never reached: {', '.join(filter(None, missed))}",
+        f"to go further: {further}",
+    ]
