@@ -5,6 +5,8 @@ Each class is correct, and its subclass has the mistake.
 
 from __future__ import annotations
 
+from datetime import date, timedelta
+
 from dengine_sm import Machine, Rejected, command
 
 
@@ -136,28 +138,20 @@ class KeepsTwoBids(Auctions):
         return amounts[-2:]
 
 
-class Ranks(Machine):
-    names: list[str]
-    last: str = ""
+class Warranties(Machine):
+    ends: dict[date, date]
 
     @command
-    def add(self, name: str) -> None:
-        require(name and name not in self.names)
-        self.names.append(name)
-        self.last = self._last()
+    def sell(self, day: date) -> None:
+        self.ends[day] = self._a_year_after(day)
 
-    @command
-    def reset(self) -> None:
-        self.names = []
-        self.last = ""
-
-    def _last(self) -> str:
-        return max(self.names)
+    def _a_year_after(self, day: date) -> date:
+        return day + timedelta(days=365)
 
     def is_sound(self) -> bool:
-        return self.last == max(self.names, default="")
+        return all((end - day).days >= 365 for day, end in self.ends.items())
 
 
-class ReadsOnePage(Ranks):
-    def _last(self) -> str:
-        return max([*self.names][:50])
+class CutsLongMonths(Warranties):
+    def _a_year_after(self, day: date) -> date:
+        return date(day.year + 1, day.month, min(day.day, 28))

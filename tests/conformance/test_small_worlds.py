@@ -39,7 +39,13 @@ def search_of(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "calls"),
-    [("ClearsByPrefix", 2), ("JoinsInAnotherCase", 3), ("JoinsKeys", 2), ("KeepsTwoBids", 6)],
+    [
+        ("ClearsByPrefix", 2),
+        ("JoinsInAnotherCase", 3),
+        ("JoinsKeys", 2),
+        ("KeepsTwoBids", 6),
+        ("CutsLongMonths", 1),
+    ],
 )
 def test_a_deep_mistake_is_found_and_shrunk(name, calls, search_of):
     machine = getattr(deep_mistakes, name)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import string
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Sequence
-from datetime import date, datetime, timedelta
+from datetime import MAXYEAR, MINYEAR, date, datetime, timedelta
 from decimal import Decimal
 from functools import cache
 from random import Random
@@ -27,6 +27,13 @@ _SIZES = 2, 3, 3, 4, 6
 _KINDS_OF_LIKENESS = {"part": 6, "case": 5, "joined": 5, "space": 2, "digits": 1, "symbol": 1}
 """The odds of each way in which two texts resemble each other; see `resembling`."""
 _LONGEST_TEXT = 24
+_EDGES_OF_THE_CALENDAR = [
+    date.fromisoformat(one)
+    for one in ("2023-11-30", "2023-12-31", "2024-01-01", "2024-01-31", "2024-02-29", "2024-12-30")
+]
+"""Ends of months and years, a leap day, and a day in the first week of the next year."""
+_AMOUNTS = [Decimal(one) for one in ("0.01", "0.05", "1", "1.00", "9.99", "100")]
+"""Amounts that are divided with a remainder, or that are equal but written differently."""
 
 
 def separators_in(constants: Constants) -> list[str]:
@@ -53,11 +60,16 @@ def _is_scalar(value: Any, classes: Collection[Any]) -> bool:
     return type(value) in _SCALARS and type(value) in classes
 
 
-def _values_for(name: str, cls: type, call: Chosen) -> list[Any]:
+def _suits(name: str, value: Any, is_stuck: bool) -> bool:
+    """Tell whether a value is harmless as an argument; a sum that is fed back may not be."""
+    return suits(name, Known("", "" if type(value) is int else repr(value), value), is_stuck)
+
+
+def _values_for(name: str, cls: type, call: Chosen, is_stuck: bool) -> list[Any]:
     """Return the values of a call that have this name, or else those that may stand for it."""
     alike = [(other, value) for other, value in call if type(value) is cls]
     same = [value for other, value in alike if other == name]
-    return same or [value for _, value in alike if suits(name, Known("", repr(value), value), True)]
+    return same or [value for _, value in alike if _suits(name, value, is_stuck)]
 
 
 class Yields:
@@ -84,7 +96,7 @@ class Pools:
     - `call`: an earlier call that has led to the present state, so that both act on one row.
     - `pool`: the few values that accepted calls have had under that name.
     - `new`: another name's value, a text that resembles one, a number next to a stored one or to a
-      constant, or a stored value.
+      constant, an edge of the calendar, or a stored value.
     """
 
     def __init__(self, rng: Random, constants: Constants, yields: Yields) -> None:
@@ -121,14 +133,14 @@ class Pools:
         rng = self._rng
         self.chosen = []
         self._uses = []
-        from_state = cache(lambda: stored().chooser(rng, True))
+        from_state = cache(lambda: stored().chooser(rng, is_stuck))
 
         def choose(name: str, classes: Collection[Any], drawn: Any) -> Any:
             if not _is_scalar(drawn, classes):
                 return drawn
 
             pool = self._pools[name, type(drawn)]
-            of_call = _values_for(name, type(drawn), earlier)
+            of_call = _values_for(name, type(drawn), earlier, is_stuck)
             odds = {
                 "call": bool(of_call) * self._odds_of_calls[name],
                 "pool": bool(pool) * 1.0,
@@ -169,9 +181,22 @@ class Pools:
             in_state = [one.value for one in stored().latest if type(one.value) is int]
             numbers = rng.choice((in_state, in_state, self._numbers, used)) or [drawn]
             value = rng.choice(numbers) + rng.choice((-1, 0, 0, 1))
+        elif choice < 0.65 and type(drawn) in (date, datetime):
+            return self._awkward_day(rng.choice(used or [drawn]))
+        elif choice < 0.5 and type(drawn) is Decimal:
+            return rng.choice(_AMOUNTS)
         else:
             return None
-        return value if suits(name, Known("", repr(value), value), True) else None
+        return value if _suits(name, value, is_stuck) else None
+
+    def _awkward_day(self, used: date) -> date:
+        """Return a day at an edge of the calendar, or next to one in use, at the same time."""
+        rng = self._rng
+        if rng.random() < 0.4 and MINYEAR < used.year < MAXYEAR:
+            return used + timedelta(days=rng.choice((-1, 1, 1, 2, 7)))
+
+        day = rng.choice(_EDGES_OF_THE_CALENDAR)
+        return used.replace(day.year, day.month, day.day)
 
     def _resembling(self, text: str, other: str, is_stuck: bool) -> str | None:
         rng = self._rng
@@ -213,7 +238,7 @@ class Pools:
                 if roles[name] == "links":
                     alike = (one for one in (result, *counted) if type(one) is type(value))
                     linked = next(alike, value)
-                    value = linked if suits(name, Known("", "", linked), False) else value
+                    value = linked if _suits(name, linked, False) else value
                 elif roles[name] == "counts" and isinstance(value, str):
                     value = f"{value.rstrip(string.digits)}{count}"
                 elif roles[name] == "counts":

@@ -191,7 +191,7 @@ class SmallWorld:
     def _attempt(self, state: State) -> State | None:
         """Make a random move; return the state after it, or None if it is in vain."""
         name = self._next_name(state)
-        is_stuck = self._refused_lately[name] > 2
+        is_stuck = self._refused_lately[name] > 1
         move = self._call(name, state, is_stuck) if name else self._wait(state)
         after = self._after(state, move)
 
