@@ -153,3 +153,36 @@ def test_an_upgrade_meets_the_last_stage_of_a_workflow(cls, count, tmp_path):
         check_readable_formats(trial)
 
     assert ["after an upgrade" in what for what in trial.findings] == [True] * count
+
+
+class Pairs(Stored):
+    def apply(self, command):
+        match command.decode("latin-1").split(" "):
+            case ["set", group, name] if group.isalpha() and name.replace(".", "").isalpha():
+                self.items[group] = name
+                return b"%d" % len(self.items)
+        raise Rejected("expected a group and a name")
+
+
+class JoinedPairs(Pairs):
+    def save(self, path):
+        path.write_text(json.dumps([".".join(pair) for pair in self.items.items()]))
+
+    def load(self, path):
+        self.items = dict(one.split(".", 1) for one in json.loads(path.read_bytes()))
+
+
+class SplitsAtTheLastDot(JoinedPairs):
+    def load(self, path):
+        self.items = dict(one.rsplit(".", 1) for one in json.loads(path.read_bytes()))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("cls", "clauses"), [(JoinedPairs, []), (SplitsAtTheLastDot, ["SNAP-2"])])
+def test_a_name_with_a_separator_of_the_code_meets_a_reload(cls, clauses, tmp_path):
+    with closing(Trial(subject_of(cls, [b"set db host"]), "quick", tmp_path)) as trial:
+        first = FirstPass(trial)
+        histories = Histories(trial, first.tally).with_other_spellings()
+        findings = [*filter(None, map(first._test_spelling, histories))]
+
+    assert [one.clause for one in findings] == clauses

@@ -25,6 +25,7 @@ from dengine_sm.conformance._harness.findings import Finding, differ, shown
 from dengine_sm.conformance._subject.case import Case, Chunks
 from dengine_sm.conformance._subject.driver import Driver
 from dengine_sm.conformance._subject.example_commands import at_once
+from dengine_sm.conformance._subject.shared_histories import joined_names
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.contract import ApplyResult, Entry, StateMachine
 from dengine_sm.entries import EntryBlock
@@ -156,6 +157,8 @@ def _histories(trial: Trial) -> Iterator[tuple[Chunks, Sequence[bytes]]]:
     openings = [at_once(examples[:end]) for end in range(1, len(examples) + 1)]
     for end, opening in enumerate(openings, 1):
         yield opening, examples[end:]
+    for place, command, _ in joined_names(trial, examples):
+        yield at_once([*examples[:place], command]), examples[place:]
 
     for number in range(trial.if_fast(trial.effort(100, 400, 4000))):
         opening = openings[-number // 3 % len(openings)] if openings and number % 3 == 0 else []

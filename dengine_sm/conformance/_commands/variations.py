@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from random import Random
 from typing import Any
@@ -89,6 +89,30 @@ def other_spellings(field: Field) -> list[bytes]:
         as_other_types = [text, float(text)] if isinstance(field.value, int) else [int(text)]
         values = [*as_other_types, *values]
     return [*dict.fromkeys(map(field.holding, values))]
+
+
+def separators_in(constants: Iterable[object]) -> list[str]:
+    """Return the punctuation in the short texts of some code, which may join names with it."""
+    texts = (one for one in constants if isinstance(one, str) and len(one) <= 2)
+    return sorted({char for text in texts for char in text if not char.isalnum()})
+
+
+def with_separators(
+    examples: Sequence[bytes], separators: Sequence[str]
+) -> Iterator[tuple[int, bytes, str]]:
+    """Yield the examples with a separator within a name, each with its position and that name.
+
+    Code that joins names into one key may split such a key in the wrong place.
+    """
+    names: dict[str, tuple[int, Field]] = {}
+    for place, example in enumerate(examples):
+        for field in ordinary_fields(example):
+            if field.form != "raw" and isinstance(field.value, str | bytes):
+                names.setdefault(text_of(field), (place, field))
+
+    for name, (place, field) in names.items():
+        for separator in separators:
+            yield place, holding_text(field, f"{name}{separator}{name}"), name
 
 
 def shape_of(text: str) -> str:

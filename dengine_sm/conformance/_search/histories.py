@@ -22,7 +22,7 @@ from dengine_sm.conformance._commands.variations import (
 )
 from dengine_sm.conformance._harness.findings import Steps
 from dengine_sm.conformance._search.chains import LENGTH, links_in, visits
-from dengine_sm.conformance._subject.shared_histories import NamePool, are_accepted
+from dengine_sm.conformance._subject.shared_histories import NamePool, are_accepted, joined_names
 from dengine_sm.conformance._subject.tally import Tally
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.contract import Entry
@@ -154,7 +154,7 @@ class Histories:
             if are_accepted(trial, [*examples[: one.place], one.command])[-1]
         )
 
-        for place, command, value in islice(accepted, most):
+        for place, command, value in chain(islice(accepted, most), joined_names(trial, examples)):
             steps = self._steps([])
             steps += [*self._entries([*examples[:place], command], FIRST_TIME_MS), None]
 

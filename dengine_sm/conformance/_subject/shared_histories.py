@@ -15,8 +15,10 @@ from dengine_sm.conformance._commands.variations import (
     alike,
     holding_text,
     renamed,
+    separators_in,
     shape_of,
     values_in,
+    with_separators,
     with_texts,
 )
 from dengine_sm.conformance._subject.case import Case
@@ -36,6 +38,16 @@ def are_accepted(trial: Trial, commands: Sequence[bytes]) -> list[bool]:
     with Case(trial, trial.with_settings(at_once(commands))) as case:
         return [one.succeeded for one in case.open().apply_all(case.chunks)[-len(commands) :]]
     return [True] * len(commands)  # the caller's check meets the exception too, and reports it
+
+
+def joined_names(trial: Trial, examples: Sequence[bytes]) -> Iterator[tuple[int, bytes, str]]:
+    """Yield a few accepted results of `with_separators`, with the separators in the code."""
+    separators = [one for one in separators_in(trial.probes.code.constants()) if one != " "]
+    most = trial.if_fast(trial.effort(10, 50, 500))
+
+    variants = islice(with_separators(examples, separators), 4 * most)
+    accepted = (one for one in variants if are_accepted(trial, [*examples[: one[0]], one[1]])[-1])
+    return islice(accepted, most)
 
 
 def item_reads(trial: Trial, items: int, step: int = 1) -> Reads:

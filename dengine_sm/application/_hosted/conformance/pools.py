@@ -14,6 +14,7 @@ from uuid import UUID
 
 from dengine_sm.application._hosted.conformance.arguments import Choose
 from dengine_sm.application._hosted.conformance.reuse import Known, Values, suits
+from dengine_sm.conformance._commands.variations import separators_in
 
 Constants = Sequence[int | float | str]
 Chosen = list[tuple[str, Any]]
@@ -34,12 +35,6 @@ _EDGES_OF_THE_CALENDAR = [
 """Ends of months and years, a leap day, and a day in the first week of the next year."""
 _AMOUNTS = [Decimal(one) for one in ("0.01", "0.05", "1", "1.00", "9.99", "100")]
 """Amounts that are divided with a remainder, or that are equal but written differently."""
-
-
-def separators_in(constants: Constants) -> list[str]:
-    """Return the punctuation in the short texts of some code, which may join names with it."""
-    texts = (one for one in constants if isinstance(one, str) and len(one) <= 2)
-    return sorted({char for text in texts for char in text if not char.isalnum()})
 
 
 def resembling(text: str, other: str, kind: str, separator: str) -> list[str]:
