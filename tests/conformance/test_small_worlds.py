@@ -139,9 +139,9 @@ def test_the_lines_of_a_pass_show_the_largest_figures():
 
     assert reach.lines(figures, "standard", is_command=False) == [
         "reached: logs of up to 2,600 entries, 31 accepted commands in one varied history",
-        "never reached: a longer log, more varied commands in a row, "
+        "never reached: a longer log outside the tests of crashes, a longer varied history, "
         "a chain in which each item names the previous",
-        "to go further: --dengine-sm-profile=deep",
+        "to go further: --dengine-sm-profile=deep; for a chain, an example that links two items",
     ]
 
 
@@ -156,4 +156,4 @@ def test_a_pass_says_how_far_the_search_went(tmp_path):
     reached, missed, further = section[1].splitlines()
     assert f"{figures['states']:,} states, up to {figures['calls']} commands in a row" in reached
     assert missed.endswith(f"text of over {figures['text_length']} characters")
-    assert further == "to go further: --profile standard"
+    assert further.startswith("to go further: --profile standard; ")

@@ -20,18 +20,16 @@ class _Figure(NamedTuple):
 _OF_A_MACHINE = {
     "states": _Figure("{:,} states"),
     "calls": _Figure("up to {:,} commands in a row", "a longer sequence"),
-    "calls_with_one_argument": _Figure("{:,} with one first argument"),
+    "calls_with_one_argument": _Figure("{:,} with the same first argument"),
     "text_length": _Figure("", "an accepted text of over {:,} characters"),
 }
 _OF_OTHERS = {
-    "entries": _Figure("logs of up to {:,} entries", "a longer log"),
-    "varied": _Figure(
-        "{:,} accepted commands in one varied history", "more varied commands in a row"
-    ),
+    "entries": _Figure("logs of up to {:,} entries", "a longer log outside the tests of crashes"),
+    "varied": _Figure("{:,} accepted commands in one varied history", "a longer varied history"),
     "chain": _Figure(
         "a chain of {:,} items", "a longer chain", "a chain in which each item names the previous"
     ),
-    "keys": _Figure("{:,} keys in the engine", "more keys"),
+    "keys": _Figure("{:,} keys in the engine", "more keys in its direct tests"),
     "key_bytes": _Figure("keys of up to {:,} bytes", "a longer key"),
     "steps": _Figure("{:,} steps and faults in one history of nodes", "a longer history"),
 }
@@ -61,6 +59,11 @@ def lines(figures: Mapping[str, int], profile: str, *, is_command: bool) -> list
         further = f"--profile {longer}" if is_command else f"--dengine-sm-profile={longer}"
     else:
         further = "-- " * is_command + "--dengine-sm-seed=random, for other histories"
+
+    if words is _OF_A_MACHINE:
+        further += "; for other arguments, MachineTests.strategies"
+    elif figures.get("chain") == 0:
+        further += "; for a chain, an example that links two items"
 
     if not any(reached):
         return []

@@ -18,7 +18,7 @@ from typing import Any
 
 import attrs
 
-from dengine_sm.application import Application, Machine, Rejected
+from dengine_sm.application import Application, Rejected
 from dengine_sm.application._containers.containers import Changes
 from dengine_sm.application._containers.layout import NEXT_DUE
 from dengine_sm.application._hosted.conformance.arguments import Arguments, Replacer, shown_call
@@ -95,8 +95,8 @@ class Rules:
     replacers: Mapping[str, Replacer]
     probes: Probes
     constants: Constants
-    is_sound: Callable[[Machine], bool] | None
-    """Tells whether the invariants hold. If it is None, the search looks for crashes instead."""
+    is_sound: Callable[[Any], bool] | None
+    """Tells whether a machine keeps its invariants. With None, the search looks for crashes."""
     reads_time: bool
     yields: Yields = attrs.Factory(Yields)
     pairs: Counter[Hashable] = attrs.Factory(Counter)
