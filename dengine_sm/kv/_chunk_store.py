@@ -31,7 +31,9 @@ class ChunkStore:
         self.pack = engine.pack
         self.get = engine.get
         # The values in memory are not copied, so their size does not matter.
-        self.get_leading = engine.get_leading if type(engine) is StoredEngine else engine.get_many
+        self.get_leading = (
+            engine.get_leading if isinstance(engine, StoredEngine) else engine.get_many
+        )
 
         self._storage = storage
         self._engine = engine

@@ -274,7 +274,11 @@ class KeyValueStateMachine(MachineOnEngine):
     def _execute(self, chunk: Sequence[Entry], most_rows: int | None) -> Execution:
         store = ChunkStore(self._storage, most_rows)
         execution = Execution(store, self._applied, self._answers_bytes)
-        execution.run(EntryBlock.of(chunk))
+        if (server := self._storage.server) is None:
+            execution.run(EntryBlock.of(chunk))
+        else:
+            with server.confirmed_later():  # no result is given before the chunk's write
+                execution.run(EntryBlock.of(chunk))
         return execution
 
     async def apply_chunk(self, chunk: Sequence[Entry]) -> Sequence[ApplyResult]:

@@ -4,6 +4,7 @@ engine.py        what a storage plugin implements; `_memory.py` is the built-in 
 _optional.py     the optional members of an engine
 _model.py        compares an engine with a dict
 _store.py        an engine with checksums, a cache, and translated errors
+_server_store.py  the same on a server, which can go back in time; with `_write_numbers.py`
 _catalog.py      proves that a key is absent, with `_pages.py` and `_journal.py`
 _seal_and_scrub.py  finds lost rows: a seal over the files at a start, a scrub after it
 _shared.py       the same checks for a reader outside the node

@@ -30,6 +30,7 @@ from dengine_sm.storage._emptying import empty_directory
 from dengine_sm.storage._memory import MemoryEngine
 from dengine_sm.storage._rows import SNAPSHOT_FILE, STATE, WriteRows, blocks_of, install_rows
 from dengine_sm.storage._seal_and_scrub import CompleteRows
+from dengine_sm.storage._server_store import ServerStore
 from dengine_sm.storage._store import StoredEngine, engine_errors, refuse
 from dengine_sm.storage.engine import Engine, shared_reader_method
 
@@ -66,7 +67,14 @@ class Storage:
     def renew_store(self) -> None:
         """Wrap the closed engine anew; the previous wrapper refuses its readers for good."""
         engine = self.engine
-        self.store: Any = engine if isinstance(engine, MemoryEngine) else StoredEngine(engine)
+        self.server: ServerStore | None = None
+        """The store again, if the engine's rows are on a server, which can go back in time."""
+        if isinstance(engine, MemoryEngine):
+            self.store: Any = engine
+        elif destroy_method(engine):
+            self.store = self.server = ServerStore(self.directory, engine)
+        else:
+            self.store = StoredEngine(engine)
 
     @contextmanager
     def errors(self, action: str, rows: Mapping[bytes, Any] = {}) -> Iterator[None]:
@@ -375,7 +383,7 @@ class MachineOnEngine(BaseStateMachine):
 
 
 def damage_in(machine: object) -> CorruptionError | None:
-    """Return the damage that the background check has found in a machine's rows, or None.
+    """Return the damage that the background check has found, or a server's lost write; or None.
 
     The argument may be any state machine; one without a storage engine has no such check.
     """

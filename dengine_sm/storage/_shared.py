@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 from dengine_sm._base.library_errors import catchable, raise_catchable
+from dengine_sm.contract import destroy_method
 from dengine_sm.errors import StorageError
 from dengine_sm.storage._catalog import catalog_follower, has_catalog
 from dengine_sm.storage._descriptors import StateFiles
+from dengine_sm.storage._server_store import ConfirmedView
 from dengine_sm.storage._store import CheckedView, engine_errors
+from dengine_sm.storage._write_numbers import latest_write
 from dengine_sm.storage.engine import Engine, SharedReader, View, shared_reader_method
 
 
@@ -29,6 +33,8 @@ class CheckedReader:
         assert open_reader is not None
         self._directory = directory
         self._with_catalog = None if engine.has_checksums else catalog_follower(engine)
+        self._is_on_server = destroy_method(engine) is not None
+        self._seen_write = 0
         self._open: tuple[SharedReader, StateFiles] | None = None
         with engine_errors(directory, "open the state for reading"):
             # This comes before the engine takes its POSIX locks, so that no descriptor of these
@@ -50,17 +56,38 @@ class CheckedReader:
         because an exception may also come from a signal handler.
 
         Raises:
-            StorageError: the reader is closed.
+            StorageError: the reader is closed, or the engine's server has gone back.
         """
         if (opened := self._open) is None:
             raise StorageError(f"{self._directory}: the reader is closed", path=self._directory)
+        seen = self._seen_write  # read first, as another thread may open a newer view meanwhile
         try:
             view = opened[0].view()
         except BaseException as exc:
             raise_catchable(exc)
         if self._with_catalog is None:
-            return _SharedView(view, False, opened[1])
-        return _SharedView(self._with_catalog(view), True, opened[1])
+            checked = _SharedView(view, False, opened[1])
+        else:
+            checked = _SharedView(self._with_catalog(view), True, opened[1])
+        return self._confirmed(checked, view, seen) if self._is_on_server else checked
+
+    def _confirmed(self, checked: View, stored: View, seen: int) -> View:
+        """Refuse a view of a server that has gone back, and repeat the check when it is closed.
+
+        Args:
+            checked: the view that the caller will read.
+            stored: the engine's own view below it.
+            seen: the number of a write that an earlier view has shown.
+        """
+        try:
+            with catchable():
+                latest = latest_write(stored.get, seen)
+        except BaseException:
+            checked.close()
+            raise
+
+        self._seen_write = latest
+        return ConfirmedView(self._directory, checked, partial(latest_write, stored.get, latest))
 
     def close(self) -> None:
         """Release everything but what open views need; does not wait for them."""

@@ -182,8 +182,7 @@ class StoredEngine:
             if not (had_catalog := has_catalog(self._engine)):
                 self.check(directory, complete_rows)
                 build_catalog(self._engine)
-            cataloged = Cataloged(self._engine)
-            self._rows, self._get = cataloged, cataloged.get
+            self._use(Cataloged(self._engine))
             if had_catalog and not checks_later:
                 self.check(directory, complete_rows)
         except BaseException:
@@ -245,7 +244,11 @@ class StoredEngine:
         except BaseException:
             self._engine.close()
             raise
-        self._rows, self._get = self._engine, self._engine.get
+        self._use(self._engine)
+
+    def _use(self, rows: Engine | Cataloged) -> None:
+        """Let reads and writes go to the open engine, or to the catalog around it."""
+        self._rows, self._get = rows, rows.get
 
     def close(self) -> None:
         """Close the engine when nothing uses it any more."""
@@ -415,6 +418,10 @@ class CheckedView:
         except BaseException as exc:
             raise_catchable(exc)
         return _checked(key, stored) if stored is not None and self._has_added_checksums else stored
+
+    def get_unchecked(self, key: bytes) -> bytes | None:
+        """Return a row that is stored without a checksum, or None."""
+        return self._view.get(key)
 
     def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         """Yield the rows of a range, in key order."""

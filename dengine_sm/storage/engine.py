@@ -78,7 +78,8 @@ class Engine(Reader, Protocol):
     An engine on a server names its storage after `state_id(directory)`, and adds `destroy_state()`;
     see `dengine_sm.contract.SupportsDestroy`. No call may show or change another directory's rows:
     the loader refuses an engine that has rows in a new directory. The loader's check allows 20 s
-    for each call, and for each row of a scan.
+    for each call, and for each row of a scan. The node numbers the writes of such an engine in two
+    rows of its own, and rebuilds the state if the server loses one.
     """
 
     max_key_bytes: int | None = None

@@ -37,6 +37,7 @@ from dengine_sm._base.installation import target_distribution, target_packages
 from dengine_sm.conformance._faults.sqlite_functions import replace_functions
 from dengine_sm.conformance._harness.findings import is_stdlib
 from dengine_sm.entries import EntryBlock
+from dengine_sm.storage._server_store import ServerStore
 from dengine_sm.storage._store import StoredEngine
 
 # `dengine-sm record` imports this module, and must work without the packages that the kit needs.
@@ -45,9 +46,9 @@ if TYPE_CHECKING:
 
 _PACKAGE = Path(__file__).parents[2]
 _KIT = str(_PACKAGE / "conformance"), str(_PACKAGE / "application/_hosted/conformance")
-_ENGINE = StoredEngine.write.__code__.co_filename
-"""The path of the library's source file that calls storage engines. Nothing is reported as
-nondeterministic while this file is on the stack, because an engine may use clocks and files.
+_ENGINE = StoredEngine.write.__code__.co_filename, ServerStore.write.__code__.co_filename
+"""The paths of the library's source files that call storage engines. Nothing is reported as
+nondeterministic while such a file is on the stack, because an engine may use clocks and files.
 """
 _UNWATCHED = {"importlib._bootstrap", "_frozen_importlib", "logging", "logging.handlers"}
 """The modules whose callees are not reported. They run a module's body or a log handler, which is
@@ -254,7 +255,7 @@ def _blamed(frame: FrameType | None, excused: set[str], line: int = 0) -> str | 
     callbacks = [getattr(one, "__code__", None) for one in gc.callbacks]
     stack = []
     while frame is not None and not (code := frame.f_code).co_filename.startswith(_KIT):
-        if code in callbacks or code.co_filename == _ENGINE or module_of(frame) in _UNWATCHED:
+        if code in callbacks or code.co_filename in _ENGINE or module_of(frame) in _UNWATCHED:
             return None
         stack.append(frame)
         frame = frame.f_back

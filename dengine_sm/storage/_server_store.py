@@ -1,0 +1,146 @@
+"""An engine on a server as machines use it: no row counts before the server has confirmed it.
+
+The server can go back in time at any instant; see `_write_numbers.py`. One confirmation serves all
+reads before it. So a single read confirms at once, a view when it is closed, and a batch at its end
+or by its write. The cache of recent rows holds only what this process wrote, and needs none.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from functools import partial
+from pathlib import Path
+
+from dengine_sm.errors import CorruptionError, StorageError
+from dengine_sm.storage._catalog import Cataloged
+from dengine_sm.storage._store import CheckedView, StoredEngine, engine_errors
+from dengine_sm.storage._write_numbers import Get, NumberedEngine
+from dengine_sm.storage.engine import Engine, View
+
+
+class _Batch(threading.local):
+    is_open = False
+    """Whether this thread's reads are confirmed later, all at once."""
+
+
+class ServerStore(StoredEngine):
+    """The `StoredEngine` of an engine with `destroy_state`.
+
+    Once the server has lost a write, `damage` is set, and all reads of the server and all writes
+    raise `CorruptionError`. That includes `close` of a view, so a caller has to close its view
+    before it uses what it has read.
+    """
+
+    def __init__(self, directory: Path, engine: Engine) -> None:
+        self._directory = directory
+        self._numbered = NumberedEngine(engine)
+        self._batch = _Batch()
+        super().__init__(self._numbered)
+
+    @property
+    def damage(self) -> CorruptionError | None:
+        """The lost write or the damage that was found, or None."""
+        return self._numbered.loss or self._damage
+
+    @damage.setter
+    def damage(self, damage: CorruptionError | None) -> None:
+        self._damage = damage
+
+    def _use(self, rows: Engine | Cataloged) -> None:
+        self._rows = rows
+        self._get = partial(self._get_confirmed, rows.get)
+
+    def _get_confirmed(self, get: Get, key: bytes) -> bytes | None:
+        with self.confirmed_at_end():
+            return get(key)
+
+    def _read_into(self, rows: list[bytes | None], keys: Sequence[bytes], places: list[int]) -> int:
+        with self.confirmed_at_end():
+            return super()._read_into(rows, keys, places)
+
+    def view(self) -> View:
+        """Pin the present state; closing the view confirms its reads."""
+        is_in_batch = self._batch.is_open
+        written = self._numbered.written
+        with self.confirmed_later():
+            view = super().view()
+        if is_in_batch:
+            return view
+
+        assert isinstance(view, CheckedView)
+        confirm = partial(self._numbered.confirm_view, view.get_unchecked, written)
+        return ConfirmedView(self._directory, view, confirm)
+
+    def write(self, rows: Mapping[bytes, bytes | None]) -> None:
+        """Set rows, and confirm all reads so far."""
+        try:
+            super().write(rows)
+        except CorruptionError:
+            self._confirm()  # the catalog takes older rows for damaged ones; this names the cause
+            raise
+
+    @contextmanager
+    def confirmed_later(self) -> Iterator[None]:
+        """Leave this thread's reads in the block unconfirmed, because a write will confirm them.
+
+        If the block raises, they are confirmed at once, since older rows can cause any error.
+        """
+        if self._batch.is_open:
+            yield
+            return
+
+        self._batch.is_open = True
+        try:
+            yield
+        except Exception as exc:
+            is_outage = isinstance(exc, StorageError | OSError)
+            if isinstance(exc, CorruptionError) or not is_outage:
+                self._confirm()
+            raise
+        finally:
+            self._batch.is_open = False
+
+    @contextmanager
+    def confirmed_at_end(self) -> Iterator[None]:
+        """Confirm all of this thread's reads in the block at once, when the block ends."""
+        with self.confirmed_later():
+            yield
+        if not self._batch.is_open:
+            self._confirm()
+
+    def _confirm(self) -> None:
+        self._enter()
+        try:
+            with engine_errors(self._directory, "read"):
+                self._numbered.confirm()
+        finally:
+            self._users.pop()
+
+
+class ConfirmedView:
+    """Wraps a view of a server's rows, and calls `confirm` before it closes that view.
+
+    A view that is dropped without `close` confirms nothing, because nobody would get the error.
+    """
+
+    def __init__(self, directory: Path, view: View, confirm: Callable[[], object]) -> None:
+        self._directory = directory
+        self._view = view
+        self._confirm: Callable[[], object] | None = confirm
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of a key, or None when it is absent."""
+        return self._view.get(key)
+
+    def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows of a range, in key order."""
+        return self._view.scan(start, stop)
+
+    def close(self) -> None:
+        """Close the view; raise `CorruptionError` if its rows may have been too old."""
+        confirm, self._confirm = self._confirm, None
+        if confirm is not None:
+            with engine_errors(self._directory, "read"), closing(self._view):
+                confirm()

@@ -1,0 +1,186 @@
+"""Numbers the writes of an engine on a server, so that a lost write can be noticed.
+
+A server may restart from its last save, or fail over to a replica that lags, while its client
+library reconnects without an error. The older rows all have valid checksums, and the next write
+would put a new log id on top of them.
+
+So each write stores its number in one of two rows, in turn. Machines do not see these rows:
+
+    00 00 04 00         the number of the latest even write
+    00 00 04 01         the number of the latest odd write
+
+A write leaves the row of its predecessor alone. If that predecessor is lost, the two numbers are
+therefore not consecutive, and nothing is written after that. Every check comes after the calls that
+it covers, because the server may restart within a call, which its client library then repeats.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TypeAlias
+
+from dengine_sm.errors import CorruptionError
+from dengine_sm.storage.engine import Engine, View
+
+Get: TypeAlias = Callable[[bytes], bytes | None]
+
+_ROWS = b"\0\0\4\0", b"\0\0\4\1"
+
+
+def gone_back(evidence: str) -> CorruptionError:
+    """Return the error for a database that has lost writes."""
+    return CorruptionError(
+        f"the database has gone back in time: {evidence}. Its server may have restarted from an "
+        "earlier save, or failed over to a replica that lags"
+    )
+
+
+def _number_in(row: bytes | None) -> int:
+    return int.from_bytes(row or b"", "big")
+
+
+def latest_write(get: Get, at_least: int = 0) -> int:
+    """Return the number of the latest write in some rows; 0 if no write has a number.
+
+    Raises:
+        CorruptionError: the write before it is missing, or the number is below `at_least`.
+    """
+    earlier, latest = sorted(_number_in(get(key)) for key in _ROWS)
+    if latest and earlier != latest - 1:
+        raise gone_back(f"it has write {latest}, but not the one before")
+    if latest < at_least:
+        raise gone_back(f"write {at_least} is missing")
+    return latest
+
+
+class NumberedEngine(Engine):
+    """Wraps an engine, numbers its writes, and confirms after each that the previous one is there.
+
+    Reads confirm nothing by themselves; their caller uses `confirm` or `confirm_view` afterwards.
+    """
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self.max_key_bytes = engine.max_key_bytes
+        self.has_checksums = engine.has_checksums
+
+        self.written = 0
+        """The number of the latest write that is known to follow all earlier ones."""
+        self.loss: CorruptionError | None = None
+        """The error that has reported a lost write. It is repeated until the next `open`."""
+        self._is_in_doubt = False
+        """Whether the server may have a write after `written`, because a call has failed."""
+        self._writing = threading.RLock()
+
+    def __getattr__(self, name: str) -> object:
+        """Keep the engine's optional members visible."""
+        return getattr(self._engine, name)
+
+    def open(self) -> None:
+        """Open the engine; raise `CorruptionError` if rows were written on top of a lost write."""
+        self.written = 0
+        self.loss = None
+        self._is_in_doubt = True
+
+        self._engine.open()
+        try:
+            # An earlier release changes rows without a number. This write tells the present rows
+            # from all of its older ones.
+            self.write({})
+        except BaseException:
+            self._engine.close()
+            raise
+
+    def close(self) -> None:
+        """Close the engine."""
+        self._engine.close()
+
+    def flush(self) -> None:
+        """Flush the engine."""
+        self._engine.flush()
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of a key, or None when it is absent."""
+        return self._engine.get(key)
+
+    def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        """Return the values of several keys."""
+        return self._engine.get_many(keys)
+
+    def view(self) -> View:
+        """Pin the present state."""
+        return _WithoutNumbers(self._engine.view())
+
+    def write(self, rows: Mapping[bytes, bytes | None]) -> None:
+        """Set and delete rows; raise `CorruptionError` if the previous write is lost."""
+        with self._writing:
+            self._require_no_loss()
+            if self._is_in_doubt:
+                self._resolve_doubt()
+
+            number = self.written + 1
+            self._is_in_doubt = True
+            self._engine.write({**rows, _ROWS[number % 2]: number.to_bytes(8, "big")})
+            self._expect(self._engine.get, number - 1)
+
+            self.written = number
+            self._is_in_doubt = False
+
+    def _resolve_doubt(self) -> None:
+        """Ask the server for its latest write, so that no two writes share a number."""
+        try:
+            self.written = latest_write(self._engine.get, self.written)
+        except CorruptionError as exc:
+            self.loss = exc
+            raise
+
+    def confirm(self) -> None:
+        """Raise `CorruptionError` if any read so far may have returned rows that are too old."""
+        self._expect(self._engine.get, self._settled())
+
+    def confirm_view(self, get: Get, written_before: int) -> None:
+        """Do what `confirm` does, for the reads of a view.
+
+        Args:
+            get: reads a row from the view.
+            written_before: the value of `written` before the view was opened.
+        """
+        try:
+            self._expect(get, written_before)
+        except CorruptionError:
+            self.confirm()  # a catalog takes an empty table for a damaged one; this names the cause
+            raise
+
+        # After a write, a view may take the number from the old values that it keeps in this
+        # process, while it still reads the unchanged rows from the server.
+        if self._settled() != written_before:
+            self.confirm()
+
+    def _settled(self) -> int:
+        """Return `written` after the write that is under way, which a read may have seen."""
+        with self._writing:
+            self._require_no_loss()
+            return self.written
+
+    def _expect(self, get: Get, number: int) -> None:
+        if number and _number_in(get(_ROWS[number % 2])) < number:
+            self.loss = self.loss or gone_back(f"write {number} is missing")
+        self._require_no_loss()
+
+    def _require_no_loss(self) -> None:
+        if self.loss is not None:
+            raise CorruptionError(str(self.loss))
+
+
+class _WithoutNumbers:
+    """A view whose scans skip the two rows, so that a new catalog does not delete them."""
+
+    def __init__(self, view: View) -> None:
+        self._view = view
+        self.get = view.get
+        self.close = view.close
+
+    def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        rows = self._view.scan(start, stop)
+        return rows if start > _ROWS[1] else (row for row in rows if row[0] not in _ROWS)
