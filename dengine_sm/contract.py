@@ -577,6 +577,11 @@ class SupportsDestroy(Protocol):
     """A machine or engine that stores its state outside its directory, such as on a server.
 
     It names that storage after `dengine_sm.kv.state_id(directory)`.
+
+    If the server loses writes, the node rebuilds the state. An engine needs nothing for that. A
+    custom machine reads `last_applied()` from the server: the node calls it on its event loop
+    before each chunk, and after each read and snapshot. `apply_chunk` compares that id with its
+    chunk in its own transaction, and raises `CorruptionError` for a gap.
     """
 
     def destroy_state(self) -> None:

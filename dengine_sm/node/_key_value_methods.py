@@ -62,7 +62,8 @@ class KeyValueMethods:
         try:
             if get is not None:
                 return get(key)
-            return await self._core.reads.once(lambda can: can.get(key), self._core.running())
+            if self._core.manager.position is None:  # only `run` confirms a server's answer
+                return await self._core.reads.once(lambda can: can.get(key), self._core.running())
         except (CorruptionError, NotRunningError):
             pass  # `run` reads again, and rebuilds the state only if the damage is still there
         return await self._core.reads.run(_EVENTUAL, lambda can: can.get(key))

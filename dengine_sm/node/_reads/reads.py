@@ -154,6 +154,11 @@ class Reads:
         """
         self._answering: set[asyncio.Task[None]] = set()
 
+    @property
+    def are_confirmed(self) -> bool:
+        """Whether a read counts only once `run` has returned it; see `ServerPosition`."""
+        return self._manager.position is not None
+
     def close(self) -> None:
         """End the threads of reads and queries, without waiting for a query that still runs."""
         self._queries.close()
@@ -222,8 +227,13 @@ class Reads:
     def _has_gone_back(self) -> bool:
         return self._applier.applied.index < self._applier.reopened_before
 
-    async def catch_up(self, may_be_stale: bool) -> Capabilities:
-        """Wait as `run_queries` does before it reads, and return the machine for a local query."""
+    async def catch_up(self, may_be_stale: bool) -> Capabilities | None:
+        """Wait as `run_queries` does before it reads, and return the machine for a local query.
+
+        The result is None for a machine on a server, whose reads have to be confirmed.
+        """
+        if self._manager.position is not None:
+            return None
         if not may_be_stale or self._has_gone_back():
             await self.barrier()
         await self._reach_synced()
@@ -232,6 +242,8 @@ class Reads:
     def if_caught_up(self, may_be_stale: bool) -> Capabilities | None:
         """Return the machine for a local query that need not wait; any thread may call this."""
         can = self._running()
+        if self._manager.position is not None:
+            return None
         return can if (not self._has_gone_back() if may_be_stale else self.is_current()) else None
 
     def begin_query(self, asked: Asked) -> None:
@@ -267,6 +279,10 @@ class Reads:
             asked.reply(exc)
 
     def _hand_over(self, asked: Asked, can: Capabilities) -> None:
+        if self._manager.position is not None:
+            self._in_loop(self._answer_later, asked, can)
+            return
+
         def checked(outcome: object) -> None:
             if isinstance(outcome, CorruptionError):
                 self._in_loop(self._answer_later, asked, can, outcome)
@@ -305,20 +321,32 @@ class Reads:
         pauses_applying: bool = False,
         is_query: bool = False,
     ) -> T:
-        """Call `read` in a thread; if it meets damage, have the state rebuilt and call it again."""
+        """Call `read` in a thread; if it meets damage, have the state rebuilt and call it again.
+
+        All reads of a custom machine on a server take this way, because only it confirms them.
+        """
         if consistency is ReadConsistency.LINEARIZABLE:
             await self.barrier()
         if is_query:
             await self._reach_synced()
         damage: CorruptionError | None = None
         while True:
-            can = self._running()
+            can, position = self._running(), self._manager.position
             # Slow reads must not fill the loop's pool, which the node needs for its own files.
             other = asyncio.to_thread if can.has_fast_get else self.once
             in_thread = self._query if is_query else other
             try:
-                async with self._manager.applying if pauses_applying else nullcontext():
-                    return await in_thread(read, can)
+                try:
+                    async with self._manager.applying if pauses_applying else nullcontext():
+                        value = await in_thread(read, can)
+                except Exception:
+                    if position is not None:  # an error can come from older rows too
+                        await self._manager.confirm(position)
+                    raise
+
+                if position is not None:
+                    await self._manager.confirm(position)
+                return value
             except NotRunningError:
                 if self._manager.machine is can.machine:
                     raise  # otherwise a new state has taken its place
@@ -406,7 +434,7 @@ class Reads:
         If `is_short` says that the read is quick, it runs directly on the event loop. Otherwise it
         runs in a thread.
         """
-        if is_short and (can := self._manager.can):
+        if is_short and self._manager.position is None and (can := self._manager.can):
             # After these errors, `run` below repairs the state, or reads from its replacement.
             with suppress(CorruptionError, NotRunningError):
                 return read(can)

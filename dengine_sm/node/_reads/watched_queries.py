@@ -187,7 +187,9 @@ class WatchedQueries:
         while (query := self._take()) is not None:
             try:
                 # The query may have become due after a new state has replaced this one.
-                answer = _answer_or_text(query, can) if self._running() is can else None
+                # A batch delivers its answers before it ends, which is too early to confirm them.
+                may_ask = self._running() is can and not self._reads.are_confirmed
+                answer = _answer_or_text(query, can) if may_ask else None
             except BaseException:  # each watch of this query then asks the machine by itself
                 answer = None
             self._answered.append((query, answer))
