@@ -166,6 +166,17 @@ def test_a_read_skips_no_deleted_rows_that_it_does_not_need(aged, binding_module
         assert bytes_read(aged) > 5 * FEW_BLOCKS
 
 
+def test_a_page_does_not_pay_for_the_deleted_end_of_its_range(engine):
+    live = {b"k/%06d/title" % number: b"value" for number in range(100)}
+    engine.write(live | {b"k/9" + key: None for key in DELETED})
+    engine.flush()
+
+    with closing(engine.view()) as view:
+        assert first(20, view.scan(b"k/", b"k0")) == first(20, live.items())
+
+    assert bytes_read(engine) < FEW_BLOCKS
+
+
 def test_an_old_view_keeps_few_later_keys(tmp_path):
     key = bytes(range(50))
     references = sys.getrefcount(key)

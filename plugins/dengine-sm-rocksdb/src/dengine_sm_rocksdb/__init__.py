@@ -49,6 +49,8 @@ _Row = tuple[bytes, bytes]
 
 _MOST_LATER_KEYS = 32_768
 """A view of `rocksdict` keeps so many keys of later writes. After more, it scans unbounded."""
+_BYTES_AFTER_PREFIX = (2, 3, 5, 7, 9)
+"""The lengths by which the parts of a scan divide its range; each part costs a seek."""
 _FILES_AT_START = 6
 """How many descriptors have to be free before RocksDB starts."""
 
@@ -228,12 +230,17 @@ class _SeekingView(RocksDBView):
 def _ends_of_parts(first: bytes, stop: bytes | None) -> Iterator[bytes]:
     """Divide the range from its first key on into parts, and yield the end of each.
 
-    A seek backwards walks over the deleted rows at the end of its part. The first parts have only
-    the keys that differ from `first` in the last bytes, so a caller that wants a few numbered rows
-    does not pay for the end of the whole range.
+    A seek backwards walks over the deleted rows at the end of its part. Each part has the keys that
+    share a shorter prefix with `first`, so a caller that wants a few rows does not pay for the end
+    of the whole range. Keys tend to differ in their last bytes, or soon after the range's prefix.
     """
-    for length in (1, 2):
-        if prefix := first[:-length].rstrip(b"\xff"):
+    lengths = {len(first) - 1, len(first) - 2}
+    if stop is not None:
+        shared = len(os.path.commonprefix([first, stop]))  # noqa: RUF071 - keys are no paths
+        lengths.update(shared + more for more in _BYTES_AFTER_PREFIX)
+
+    for length in sorted(lengths, reverse=True):
+        if 0 < length < len(first) and (prefix := first[:length].rstrip(b"\xff")):
             end = prefix[:-1] + bytes([prefix[-1] + 1])
             if stop is None or end < stop:
                 yield end
