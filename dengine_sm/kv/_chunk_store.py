@@ -10,6 +10,9 @@ from dengine_sm.storage._memory import MemoryEngine
 from dengine_sm.storage._store import StoredEngine
 from dengine_sm.storage.engine import View
 
+_BYTES_OF_A_ROW = 16 << 10
+"""A scanned row counts once more for each this many bytes."""
+
 
 class LongChunkError(Exception):
     """A chunk would block the event loop for long, so it has to be executed in a thread."""
@@ -54,7 +57,7 @@ class ChunkStore:
 
     def _counted(self, rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
         for row in rows:
-            self._spend(1)
+            self._spend(1 + len(row[1]) // _BYTES_OF_A_ROW)
             yield row
 
     def _spend(self, rows: int) -> None:

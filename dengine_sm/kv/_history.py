@@ -148,28 +148,31 @@ class Place(NamedTuple):
 class PreviousRows:
     """Reads previous rows that a reader has left in the history, because they are too many.
 
-    It keeps only the history's row that it has read last, so places are best read in order.
+    For each revision, it keeps only the history's row that it has read last. So the places of one
+    revision are best read in order, but those of several revisions may alternate.
     """
 
     def __init__(self, rows: HistoryRows) -> None:
         self._rows = rows
-        self._read: dict[tuple[int, bytes], bytes] = {}
+        self._read: dict[int, dict[bytes, bytes]] = {}
 
     def get(self, place: Place) -> bytes:
         """Return the previous row of a record, which must have one."""
-        wanted = (place.revision, place.stored)
-        if wanted not in self._read:
-            self._read_row(place)
+        if place.stored not in self._read.get(place.revision, ()):
+            self._read[place.revision] = self._rows_near(place)
 
-        if wanted not in self._read:
+        before = self._read[place.revision].get(place.stored)
+        if before is None:
             raise CorruptionError(f"the history lacks a change of revision {place.revision}")
-        return self._read[wanted]
+        return before
 
-    def _read_row(self, place: Place) -> None:
-        self._read = {}
+    def _rows_near(self, place: Place) -> dict[bytes, bytes]:
+        """Return the previous rows of a revision that share a row of the history with a place."""
         found = self._rows.scan(history_key(place.revision, place.number), AFTER_HISTORY)
-        for _, row in islice(found, 1):
-            for revision, stored, before in _records_in(row, place.revision):
-                # A transaction can change a key twice, and the second record is no `Place`.
-                if before is not None and revision_in(before) < revision:
-                    self._read[revision, stored] = before
+        return {
+            stored: before
+            for _, row in islice(found, 1)
+            for revision, stored, before in _records_in(row, place.revision)
+            # A transaction can change a key twice, and the second record is no `Place`.
+            if revision == place.revision and before is not None and revision_in(before) < revision
+        }

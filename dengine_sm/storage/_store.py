@@ -48,8 +48,8 @@ _CRC_RESIDUE = 0x2144DF1C
 
 _LEADING_BYTES = 4 << 20
 """`get_leading` reads no further keys once their values exceed this size."""
-_FIRST_STEP = 16
-_LONGEST_STEP = 128
+_STEP_KEYS = 32
+"""How many keys it reads at a time; their sizes are known only afterwards."""
 
 _COLLECT_AFTER_MS = 500
 """How long `close` waits for open views before it collects garbage.
@@ -331,15 +331,12 @@ class StoredEngine:
             return rows
 
         missing = [at for at, row in enumerate(rows) if row is None]
-        done = size = 0
-        while done < len(missing):
+        size = 0
+        for first in range(0, len(missing), _STEP_KEYS):
             if size > _LEADING_BYTES:
-                return rows[: missing[done]]
+                return rows[: missing[first]]
+            size += self._read_into(rows, keys, missing[first : first + _STEP_KEYS])
 
-            # Sizes are known only after a read, so a step at most doubles the number of rows.
-            step = missing[done : done + min(max(done, _FIRST_STEP), _LONGEST_STEP)]
-            size += self._read_into(rows, keys, step)
-            done += len(step)
         return rows
 
     def _read_into(self, rows: list[bytes | None], keys: Sequence[bytes], places: list[int]) -> int:

@@ -23,12 +23,14 @@ from dengine_sm.kv import (
     Range,
     RevokeLease,
     Transaction,
+    _history,
     encode_command,
 )
 from dengine_sm.rpc import Channel, Limits
 from dengine_sm.server import NodeServer
 
 KEYS = [b"old/%03d" % number for number in range(400)]
+NEW_KEYS = [b"new/%03d" % number for number in range(200)]
 VALUE_BYTES = 20_000
 MOST_BYTES = len(KEYS) * VALUE_BYTES // 4
 DELETE = Delete(b"old/", b"old0")
@@ -88,6 +90,7 @@ async def filled(tmp_path, commands, step_ms=0):
         pytest.param([Put(b"late", b"")], 5000, 1, id="expired"),
         pytest.param([*map(Delete, KEYS)], 0, 0, id="single deletes"),
         pytest.param([Put(key, b"") for key in KEYS], 1, 400, id="overwritten"),
+        pytest.param([Put(key, b"") for key in NEW_KEYS + KEYS], 0, 600, id="after new keys"),
         pytest.param(
             [DELETE, Transaction((), (Range(b"old/", b"old0", 1, FILLED),))], 0, 0, id="read back"
         ),
@@ -122,6 +125,30 @@ async def test_reads_across_a_delete_hold_only_what_they_return(tmp_path):
     assert [one.value for one in page.entries] == [FILL[201].value]
     assert (few, event.previous.value) == (None, FILL[301].value)
     assert [one.entry.value for one in puts] == [one.value for one in FILL[1:reached]] != []
+    machine.stop()
+
+
+async def test_a_read_across_two_alternating_deletes_decodes_each_row_twice(tmp_path, monkeypatch):
+    deletes = [Transaction((), tuple(map(Delete, KEYS[first::2]))) for first in (0, 1)]
+    machine, chunk = await filled(tmp_path, deletes)
+    await machine.apply_chunk(chunk)
+    decoded, records_in = [], _history._records_in
+    monkeypatch.setattr(
+        _history, "_records_in", lambda *given: decoded.append(None) or records_in(*given)
+    )
+
+    answer = machine.range(Range(b"old/", b"old0", revision=FILLED))
+
+    assert [one.value for one in answer.entries] == [one.value for one in FILL[1:]]
+    assert len(decoded) <= 2 * (len(KEYS) // 3 + 2)  # a row has three values
+    machine.stop()
+
+
+async def test_a_chunk_that_scans_many_bytes_leaves_the_event_loop(tmp_path, monkeypatch):
+    monkeypatch.setattr("dengine_sm.kv._machine._SHORT_ROWS", 500)
+    machine, chunk = await filled(tmp_path, [Transaction((), (Range(b"old/", b"old0", 1),))])
+
+    assert machine.renewals_during(chunk) is not None
     machine.stop()
 
 
