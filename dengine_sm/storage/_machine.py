@@ -209,7 +209,11 @@ class MachineOnEngine(BaseStateMachine):
             self._storage.store.flush()
 
     async def reset(self) -> None:
-        """Stop, destroy the state, empty the machine's directory, and start again."""
+        """Stop, destroy the state, empty the machine's directory, and start again.
+
+        A kill may leave the old files beside the directory, as `.NAME.deleted`. The next reset
+        deletes them, and so may you.
+        """
         self.last_applied()
         await awaited(self.stop())  # type: ignore[func-returns-value]  # a subclass may be async
 
