@@ -515,3 +515,31 @@ def test_a_connection_to_a_machine_gets_no_older_answer(server, tmp_path):
         server.go_back()
 
         assert ring.query(Ring.all) == slots_after(5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "calls_before"),
+    [(KeyValueDriver, 4), (KeyValueDriver, 20), (MachineDriver, 30), (CustomDriver, 8)],
+)
+async def test_the_server_goes_back_again_during_the_rebuild(
+    server, tmp_path, caplog, kind, calls_before
+):
+    def plan_at_first_rebuild(record):
+        if record.getMessage().startswith("rebuilding the state") and not rebuilds(caplog):
+            server.plan(calls_before, lambda: server.go_back(1))
+        return True
+
+    driver = kind("overlaying", tmp_path / "data")
+    async with driver.new_node() as node:
+        await add(driver, node, 3)
+        await driver.snapshot(node)
+        await add(driver, node, 2)
+
+        with caplog.filtering(Mock(filter=plan_at_first_rebuild)):
+            server.go_back(2)
+            await driver.check(node)
+        await driver.add(node)
+        await driver.check(node)
+
+    assert len(rebuilds(caplog)) == 2
