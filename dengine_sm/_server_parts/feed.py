@@ -208,13 +208,17 @@ class Feed:
         self._stop(NotRunningError("the server stops"))
 
     def _pages(
-        self, revision: int, key: bytes, end: bytes, max_bytes: int
+        self, revision: int, key: bytes, end: bytes, *, is_live: bool
     ) -> AsyncGenerator[tuple[int, Sequence[Event]]]:
         """Do what `Node.events` does, but abridge the events of a large revision."""
+        max_bytes = _PAGE_BYTES if is_live else _UNREAD_BYTES
 
         def read(can: Capabilities, start: int) -> tuple[int, list[Event]]:
-            if isinstance(can.machine, KeyValueStateMachine):
-                return abridged_page(can.machine, start, key, end, max_bytes)
+            machine = can.machine
+            if isinstance(machine, KeyValueStateMachine) and not _overrides_events(machine):
+                return abridged_page(machine, start, key, end, max_bytes)
+            if is_live:
+                return can.events(start, key, end)
             return can.events_page(start, key, end, max_bytes)
 
         return follow_events(core_of(self._node), revision, key, end, read)
@@ -223,7 +227,7 @@ class Feed:
         try:
             while True:
                 with suppress(RevisionError):  # the history was compacted before the feed read it
-                    pages = self._pages(self.revision + 1, b"", b"\0", _PAGE_BYTES)
+                    pages = self._pages(self.revision + 1, b"", b"\0", is_live=True)
                     async with aclosing(pages) as changes:
                         async for revision, events in changes:
                             if len(events) > _MANY_EVENTS:
@@ -306,7 +310,7 @@ class Feed:
 
         start = watcher.revision
         try:
-            pages = self._pages(start, watcher.key, watcher.end, _UNREAD_BYTES)
+            pages = self._pages(start, watcher.key, watcher.end, is_live=False)
             async with aclosing(pages) as changes:
                 revision, events = await anext(changes)
         except RevisionError:
@@ -362,6 +366,12 @@ class Feed:
                     await woken.wait()
             except TimeoutError:
                 return
+
+
+def _overrides_events(machine: KeyValueStateMachine) -> bool:
+    """Tell whether a subclass has methods of its own for events, which must not be bypassed."""
+    methods = (getattr(one, "__func__", None) for one in (machine.events, machine.events_page))
+    return [*methods] != [KeyValueStateMachine.events, KeyValueStateMachine.events_page]
 
 
 def _sorted_by_key(events: Sequence[Event]) -> tuple[list[bytes], list[int]]:

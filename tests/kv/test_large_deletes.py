@@ -19,6 +19,7 @@ from dengine_sm.kv import (
     Compact,
     Delete,
     GrantLease,
+    KeyValueStateMachine,
     Put,
     Range,
     RevokeLease,
@@ -26,6 +27,7 @@ from dengine_sm.kv import (
     _history,
     encode_command,
 )
+from dengine_sm.node._internal import core_of, machine_of
 from dengine_sm.rpc import Channel, Limits
 from dengine_sm.server import NodeServer
 
@@ -281,3 +283,20 @@ async def test_a_client_of_d_engine_gets_the_previous_values(server):
             for put in FILL[1:]:
                 change = client_pb2.WatchResponse.FromString(await anext(call))
                 assert (change.key, change.prev_value) == (put.key, put.value)
+
+
+async def test_a_watch_uses_the_events_of_a_subclass(server, monkeypatch):
+    def without_first(machine, *arguments):
+        revision, events = events_page(machine, *arguments)
+        return revision, [one for one in events if one.key != KEYS[0]]
+
+    node, server = server
+    machine, events_page = machine_of(node), KeyValueStateMachine.events_page
+    subclass = type("Hiding", (KeyValueStateMachine,), {"events_page": without_first})
+    monkeypatch.setattr(machine, "__class__", subclass)
+    monkeypatch.setattr(core_of(node).manager.can, "events_page", machine.events_page)
+
+    async with Client(server.address) as client:
+        changes = client.watch(prefix=b"old/", start_revision=1)
+        assert (await anext(changes)).key == KEYS[1]
+        await changes.aclose()
