@@ -133,7 +133,7 @@ class KeyValueStateMachine(MachineOnEngine):
         self._options = options or KeyValueOptions()
         self._get: Callable[[bytes], bytes | None] = refuse
         self._value: Callable[[bytes, int], bytes | None] = refuse
-        self._applied = NOTHING_APPLIED
+        self.__applied = NOTHING_APPLIED
         self._has_expired_keys = False
         """Whether the stored state, or the one that is being written, may have expired keys."""
         self._prepared: tuple[Sequence[Entry], Execution | None] | None = None
@@ -162,13 +162,13 @@ class KeyValueStateMachine(MachineOnEngine):
         if self._external and not self._external.has_checksums:
             self._engine.check(self.directory, complete_rows)
         self._read_state()
-        self._delete_written_ahead()
+        self.__delete_written_ahead()
         self._get, self._value = self._engine.get, self._engine.value
 
-    def _delete_written_ahead(self) -> None:
+    def __delete_written_ahead(self) -> None:
         """Delete the history of a chunk that was interrupted; see `_chunk_history.py`."""
         with closing(self._engine.view()) as view:
-            keys = keys_written_ahead(view, self._applied.state)
+            keys = keys_written_ahead(view, self.__applied.state)
         if keys:
             self._engine.write(dict.fromkeys(keys))
 
@@ -204,8 +204,8 @@ class KeyValueStateMachine(MachineOnEngine):
 
     def _read_state(self) -> None:
         with closing(self._engine.view()) as view:
-            self._applied = Applied.read(view)
-        self._has_expired_keys = self._applied.has_expired_keys
+            self.__applied = Applied.read(view)
+        self._has_expired_keys = self.__applied.has_expired_keys
         self._prepared = None
 
     def _end(self) -> None:
@@ -252,7 +252,7 @@ class KeyValueStateMachine(MachineOnEngine):
             self.prepare(chunk)
         if self._prepared is None or self._prepared[1] is not None:
             return None
-        return Renewals(self._applied.state, self._engine.get)
+        return Renewals(self.__applied.state, self._engine.get)
 
     def _execute_short(self, chunk: Sequence[Entry]) -> Execution | None:
         try:
@@ -273,7 +273,7 @@ class KeyValueStateMachine(MachineOnEngine):
 
     def _execute(self, chunk: Sequence[Entry], most_rows: int | None) -> Execution:
         store = ChunkStore(self._storage, most_rows)
-        execution = Execution(store, self._applied, self._answers_bytes)
+        execution = Execution(store, self.__applied, self._answers_bytes)
         if (server := self._storage.server) is None:
             execution.run(EntryBlock.of(chunk))
         else:
@@ -307,23 +307,23 @@ class KeyValueStateMachine(MachineOnEngine):
         except BaseException as exc:
             self._storage.fail(exc, execution.rows)
 
-        self._applied = execution.applied
+        self.__applied = execution.applied
         self._has_expired_keys = has_expired_keys
         return execution.results
 
     def next_deadline(self) -> int | None:
         """Return the elapsed time at which something expires next."""
-        applied = self._applied
+        applied = self.__applied
         return applied.deadlines.next_due_ms if applied.state.leases else None
 
     def times(self) -> tuple[int, int]:
         """Return the log's clock time and elapsed time, in ms, as of the last entry applied."""
-        state = self._applied.state
+        state = self.__applied.state
         return state.time_ms, state.elapsed_ms
 
     def settings_command(self, node: str) -> bytes | None:
         """Return the command that puts this node's limits into the log, if they are not there."""
-        limits = self._applied.state.limits
+        limits = self.__applied.state.limits
         changes = {
             field.name: value
             for field in attrs.fields(Limits)
@@ -338,7 +338,7 @@ class KeyValueStateMachine(MachineOnEngine):
         longest = self._engine.max_key_bytes
         if longest is not None:
             longest -= _KEY_OVERHEAD_BYTES
-            if not self._applied.state.index:
+            if not self.__applied.state.index:
                 changes.setdefault("max_key_bytes", min(longest, limits.max_key_bytes))
             if changes.get("max_key_bytes", limits.max_key_bytes) > longest:
                 raise ConfigError(
@@ -422,7 +422,7 @@ class KeyValueStateMachine(MachineOnEngine):
     ) -> TransactionAnswer | None:
         """Answer a read-only transaction; see `Node.read_transaction`."""
         with self._view() as (view, state):
-            live = self._unexpired(view, state)
+            live = self.__unexpired(view, state)
             try:
                 return _reads.read_transaction(
                     lambda at: view if 0 < at < state.revision else live,
@@ -515,7 +515,7 @@ class KeyValueStateMachine(MachineOnEngine):
 
     def users(self) -> bytes:
         """Return the latest `SetUsers`, encoded. It is the same object until the users change."""
-        return self._applied.users
+        return self.__applied.users
 
     def revisions(self) -> tuple[int, int]:
         """Return the store's revision, and the oldest one that can be read."""
@@ -525,7 +525,7 @@ class KeyValueStateMachine(MachineOnEngine):
     def last_applied(self) -> LogId:
         """Return the applied id: a row of the engine, so that it changes with the data."""
         state = self._present()
-        applied = self._applied
+        applied = self.__applied
         return applied.last_id if state is applied.state else state.last_applied
 
     def _present(self) -> State:
@@ -536,7 +536,7 @@ class KeyValueStateMachine(MachineOnEngine):
                 raise
 
         # The rows differ from the end of a write until `apply_chunk` has noted it.
-        applied = self._applied
+        applied = self.__applied
         return applied.state if row == applied.state_row else State.unpack(row)
 
     @contextmanager
@@ -564,11 +564,11 @@ class KeyValueStateMachine(MachineOnEngine):
                 because the keys still existed then.
         """
         with self._view() as (view, state):
-            yield view if 0 < revision < state.revision else self._unexpired(view, state), state
+            yield view if 0 < revision < state.revision else self.__unexpired(view, state), state
 
-    def _unexpired(self, view: View, state: State) -> Rows:
+    def __unexpired(self, view: View, state: State) -> Rows:
         # Looking for the view's first deadline would pass the deleted rows of all earlier ones.
-        applied = self._applied
+        applied = self.__applied
         may_have_expired = applied.state.index != state.index or applied.has_expired_keys
         return Unexpired(view, state.elapsed_ms) if state.leases and may_have_expired else view
 

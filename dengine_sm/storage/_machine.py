@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
+from inspect import iscoroutinefunction
 from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn, TypeAlias
@@ -132,9 +133,9 @@ class MachineOnEngine(BaseStateMachine):
         second reader of the state in this process could otherwise release the engine's locks.
         """
         self._complete_rows, self._applied_in = complete_rows, applied_in
-        self._incoming: Snapshot | None = None
+        self.__incoming: Snapshot | None = None
         """The snapshot that replaces the state; `start` installs it before it allows reads."""
-        self._replacing = threading.RLock()
+        self.__replacing = threading.RLock()
         """Held while the state is replaced, so that another thread's start or stop waits."""
         # A node detects `SupportsDestroy` by the presence of `destroy_state`, so only an instance
         # whose engine can destroy its state gets that method.
@@ -143,11 +144,11 @@ class MachineOnEngine(BaseStateMachine):
 
     def start(self) -> None:
         """Open the engine, and check it if it does not notice damage itself."""
-        with self._replacing:
+        with self.__replacing:
             if self._storage.is_open:
                 return
         self._storage.failure = None
-        incoming, self._incoming = self._incoming, None
+        incoming, self.__incoming = self.__incoming, None
         if incoming is not None:
             # A read that began before the stop may still reach the old store.
             self._storage.renew_store()
@@ -156,7 +157,7 @@ class MachineOnEngine(BaseStateMachine):
             files = self._open()
             try:
                 if incoming is not None:
-                    self._fill(incoming)
+                    self.__fill(incoming)
                 self._begin()
             except BaseException:
                 self._storage.store.close()
@@ -190,7 +191,7 @@ class MachineOnEngine(BaseStateMachine):
 
     def stop(self) -> None:
         """Close the engine."""
-        with self._replacing:
+        with self.__replacing:
             was_open = self._storage.is_open
             self._storage.is_open = False
 
@@ -220,14 +221,14 @@ class MachineOnEngine(BaseStateMachine):
         with self._storage.errors("reset"):
             # If the directory is a copy, the data outside it belongs to the original.
             if (destroy := destroy_method(self)) and not is_copy(self.directory):
-                self._disown_rows()
+                self.__disown_rows()
                 destroy()
-            empty_directory(self.directory, keep=self._incoming and self._incoming.directory)
+            empty_directory(self.directory, keep=self.__incoming and self.__incoming.directory)
         self._newest_snapshot = None
 
         await awaited(self.start())  # type: ignore[func-returns-value]  # a subclass may be async
 
-    def _disown_rows(self) -> None:
+    def __disown_rows(self) -> None:
         """Delete the row `STATE`, so that a half-destroyed state reports `LogId.ZERO`.
 
         Without checksums of the engine's own, a start counts the rows, and refuses such a state.
@@ -283,7 +284,8 @@ class MachineOnEngine(BaseStateMachine):
         A machine that has rows verifies the whole snapshot first, so a damaged one changes nothing.
         Reads raise `NotRunningError` while the rows are replaced, and a call that is cancelled by
         then replaces them before it ends. After a kill or a failure, the machine reports
-        `LogId.ZERO` or its old state, or does not start.
+        `LogId.ZERO` or its old state, or does not start. Like `reset`, the replacement deletes all
+        files in the machine's directory, also those of a subclass.
 
         Raises:
             SnapshotError: the snapshot is damaged, or does not match `metadata`.
@@ -294,15 +296,19 @@ class MachineOnEngine(BaseStateMachine):
             self._read_state()  # in the thread, which goes on if the call is cancelled
 
         with self._storage.errors("install a snapshot"):
-            if not self._has_rows():
+            if not self.__has_rows():
                 await asyncio.to_thread(install)
                 return
 
             snapshot = Snapshot(metadata, await in_thread(snapshot_path.resolve))
-            await in_thread(self._verify, snapshot)
-            await in_thread(self._replace, snapshot)
+            await in_thread(self.__verify, snapshot)
+            is_async = iscoroutinefunction(self.start) or iscoroutinefunction(self.stop)
+            if is_async and not isinstance(self._storage.store, MemoryEngine):
+                await self.__reset_to(snapshot)  # a subclass's tasks belong to this event loop
+            else:
+                await in_thread(self.__replace, snapshot)
 
-    def _has_rows(self) -> bool:
+    def __has_rows(self) -> bool:
         """Tell whether the engine has any row; a partly installed state reports `LogId.ZERO`."""
         if self.last_applied() != LogId.ZERO:
             return True
@@ -311,7 +317,7 @@ class MachineOnEngine(BaseStateMachine):
         with closing(store.view()) as view:
             return any(view.scan(b"", None))
 
-    def _verify(self, snapshot: Snapshot) -> None:
+    def __verify(self, snapshot: Snapshot) -> None:
         directory = snapshot.directory
         if directory == self.directory.resolve():
             text = f"{directory}: is the machine's own directory, expected another one"
@@ -323,29 +329,31 @@ class MachineOnEngine(BaseStateMachine):
             raise SnapshotFormatError(text, path=directory)
 
         PublishedSnapshot(snapshot.metadata, directory, size_bytes=0).verify()
-        self._load(snapshot, self._refuse_long_keys)
+        self._pass_snapshot_rows(snapshot, self.__refuse_long_keys)
 
-    def _refuse_long_keys(self, rows: Mapping[bytes, bytes | None]) -> None:
+    def __refuse_long_keys(self, rows: Mapping[bytes, bytes | None]) -> None:
         if error := self._storage.blame(rows):
             raise error
 
-    def _replace(self, snapshot: Snapshot) -> None:
-        with self._replacing:
+    def __replace(self, snapshot: Snapshot) -> None:
+        with self.__replacing:
             self.last_applied()  # a stop may have come during the verification
             if isinstance(self._storage.store, MemoryEngine):
-                self._overwrite(snapshot)
-                return
+                self.__overwrite(snapshot)
+            else:
+                run_in_new_loop(self.__reset_to(snapshot))
 
-            self._incoming = snapshot
-            try:
-                run_in_new_loop(self.reset())
-                if self._incoming is not None:  # a subclass resets without a start
-                    self._fill(snapshot)
-                    self._read_state()
-            finally:
-                self._incoming = None
+    async def __reset_to(self, snapshot: Snapshot) -> None:
+        self.__incoming = snapshot
+        try:
+            await self.reset()
+            if self.__incoming is not None:  # a subclass resets without a start
+                self.__fill(snapshot)
+                self._read_state()
+        finally:
+            self.__incoming = None
 
-    def _overwrite(self, snapshot: Snapshot) -> None:
+    def __overwrite(self, snapshot: Snapshot) -> None:
         """Replace the rows in memory by one write.
 
         A reset would empty the engine under the reads that have begun, which nothing waits for.
@@ -356,7 +364,7 @@ class MachineOnEngine(BaseStateMachine):
         try:
             with closing(storage.store.view()) as view:
                 rows: dict[bytes, bytes | None] = {key: None for key, _ in view.scan(b"", None)}
-            self._load(snapshot, rows.update)
+            self._pass_snapshot_rows(snapshot, rows.update)
             storage.store.write(rows)
             storage.store.flush()
             storage.failure = self._newest_snapshot = None
@@ -366,21 +374,21 @@ class MachineOnEngine(BaseStateMachine):
 
     def _install(self, metadata: SnapshotMetadata, directory: Path) -> None:
         """Write the rows of a snapshot into the empty engine of a running machine."""
-        self._fill(Snapshot(metadata, directory))
+        self.__fill(Snapshot(metadata, directory))
 
-    def _fill(self, snapshot: Snapshot) -> None:
+    def __fill(self, snapshot: Snapshot) -> None:
         store = self._storage.store  # a cancelled install must not reach a later store
 
         def write(rows: Mapping[bytes, bytes | None]) -> None:
             with self._storage.errors("install a snapshot", rows):
                 store.write(rows)
 
-        self._load(snapshot, write)
+        self._pass_snapshot_rows(snapshot, write)
         # An engine may keep its last writes in memory. They include the row that marks the state as
         # complete, so without a flush, the start after a kill would install the snapshot again.
         store.flush()
 
-    def _load(self, snapshot: Snapshot, write: WriteRows) -> None:
+    def _pass_snapshot_rows(self, snapshot: Snapshot, write: WriteRows) -> None:
         """Pass the rows of a snapshot to `write` in blocks, and the row `STATE` last."""
         path = snapshot.directory / SNAPSHOT_FILE
         install_rows(path, write, self._applied_in, snapshot.metadata.last_included)

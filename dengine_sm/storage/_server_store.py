@@ -33,6 +33,9 @@ class ServerStore(StoredEngine):
     before it uses what it has read.
     """
 
+    step_keys = 256
+    """Each step is a round trip."""
+
     def __init__(self, directory: Path, engine: Engine) -> None:
         self._directory = directory
         self._numbered = NumberedEngine(engine)

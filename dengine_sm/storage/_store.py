@@ -48,8 +48,6 @@ _CRC_RESIDUE = 0x2144DF1C
 
 _LEADING_BYTES = 4 << 20
 """`get_leading` reads no further keys once their values exceed this size."""
-_STEP_KEYS = 32
-"""How many keys it reads at a time; their sizes are known only afterwards."""
 
 _COLLECT_AFTER_MS = 500
 """How long `close` waits for open views before it collects garbage.
@@ -126,6 +124,9 @@ class StoredEngine:
         _, keys, previous = changes
         size_bytes = sum(map(len, keys)) + sum(map(len, filter(None, previous or ())))
         return encode_large(changes, size_bytes)
+
+    step_keys = 32
+    """How many keys `get_leading` reads at a time; their sizes are known only afterwards."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -332,10 +333,10 @@ class StoredEngine:
 
         missing = [at for at, row in enumerate(rows) if row is None]
         size = 0
-        for first in range(0, len(missing), _STEP_KEYS):
+        for first in range(0, len(missing), self.step_keys):
             if size > _LEADING_BYTES:
                 return rows[: missing[first]]
-            size += self._read_into(rows, keys, missing[first : first + _STEP_KEYS])
+            size += self._read_into(rows, keys, missing[first : first + self.step_keys])
 
         return rows
 

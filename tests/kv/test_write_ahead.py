@@ -54,7 +54,7 @@ LOW_LIMITS = {
     "kv._deadline_queue._PAGE_ROWS": 2,
     "storage._store._RECENT_BYTES": 2000,
     "storage._store._LEADING_BYTES": 100,
-    "storage._store._STEP_KEYS": 2,
+    "storage._store.StoredEngine.step_keys": 2,
     "kv._execution._ANSWER_BYTES": 1500,
     "conformance._subject.key_value_model._ANSWER_BYTES": 1500,
 }

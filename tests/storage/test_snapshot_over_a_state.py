@@ -414,3 +414,36 @@ async def test_a_subclass_starts_on_the_whole_new_state(filled, snapshot):
     await machine.apply_snapshot_from_file(*snapshot)
 
     assert lengths == [0, len(NEW)]
+
+
+async def test_an_async_subclass_stays_on_its_event_loop(filled, snapshot):
+    class Async(KeyValueStateMachine):
+        async def start(self):
+            super().start()
+            loops.append(asyncio.get_running_loop())
+
+    loops = []
+    stored = await filled(lambda path: KeyValueStateMachine(path, JournalEngine(path)))
+    stored.stop()
+    machine = Async(stored.directory, JournalEngine(stored.directory))
+    await machine.start()
+
+    await machine.apply_snapshot_from_file(*snapshot)
+
+    assert (loops, machine.len()) == ([asyncio.get_running_loop()] * 2, len(NEW))
+    machine.stop()
+
+
+async def test_a_subclass_keeps_its_own_private_names(filled, snapshot):
+    class Own(KeyValueStateMachine):
+        _load = _verify = _fill = _replace = _has_rows = _overwrite = None
+
+        def start(self):
+            super().start()
+            self._applied = self._incoming = self._replacing = 0
+
+    machine = await filled(lambda path: Own(path, JournalEngine(path)))
+
+    await machine.apply_snapshot_from_file(*snapshot)
+
+    assert machine.len() == len(NEW)

@@ -262,10 +262,10 @@ class RocksDBEngine(Engine):
         """Open the database, or create it in an empty directory."""
         _require_free_descriptors()
         self._database = Database(self._directory, self._tuning)
-        self._views: WeakSet[RocksDBView] = WeakSet()
+        self.__views: WeakSet[RocksDBView] = WeakSet()
 
-        self._can_bound = hasattr(Cursor, "present_range")
-        self._writing = threading.Lock()
+        self.__can_bound = hasattr(Cursor, "present_range")
+        self.__writing = threading.Lock()
         """Keeps a write and its notes in the views together, if the binding can bound."""
 
         # Reads go straight to the binding, which saves one call for each.
@@ -274,7 +274,7 @@ class RocksDBEngine(Engine):
     def close(self) -> None:
         """Close the database."""
         # A view that outlived the database would crash the process, or keep the directory locked.
-        for view in list(self._views):
+        for view in list(self.__views):
             view.close()
 
         vars(self).pop("get", None)  # the binding's method would keep the caches alive
@@ -290,12 +290,12 @@ class RocksDBEngine(Engine):
 
     def write(self, rows: Mapping[bytes, bytes | None]) -> None:
         """Set and delete rows, in one atomic write batch."""
-        if not self._can_bound:
+        if not self.__can_bound:
             self._database.write(rows)
             return
 
-        with self._writing:
-            for view in self._views:
+        with self.__writing:
+            for view in self.__views:
                 cast("_BoundingView", view).note_write(rows)
             self._database.write(rows)
 
@@ -306,13 +306,13 @@ class RocksDBEngine(Engine):
     def view(self) -> RocksDBView:
         """Return a view of the present rows."""
         view: RocksDBView
-        if self._can_bound:
-            with self._writing:
-                view = _BoundingView(self._database.cursor(), self._writing)
-                self._views.add(view)
+        if self.__can_bound:
+            with self.__writing:
+                view = _BoundingView(self._database.cursor(), self.__writing)
+                self.__views.add(view)
         else:
             view = _SeekingView(self._database.cursor())
-            self._views.add(view)
+            self.__views.add(view)
 
         return view
 

@@ -253,7 +253,7 @@ class SQLiteEngine(Engine):
                 self._copied = copied if has_ended else -1
                 self._stamp.accept(self._copied)
                 self._copy_log()
-                self._guard = self._open_guard()
+                self.__guard = self.__open_guard()
             except BaseException as exc:
                 self._writer.close()
                 if isinstance(exc, OSError | MemoryError):
@@ -267,9 +267,9 @@ class SQLiteEngine(Engine):
             lambda: self._connect("ro", _WRITER_WAIT_S), self._setup, self._path
         )
 
-    def _open_guard(self) -> _Guard:
+    def __open_guard(self) -> _Guard:
         with _disk_errors(self._path), ExitStack() as on_failure:
-            guard = cast("_Guard", self._connect("ro", _WRITER_WAIT_S, _Guard))
+            guard = cast("_Guard", _connect(self._path, "ro", _WRITER_WAIT_S, _Guard))
             on_failure.callback(guard.close)
             _get(guard, _WRITES)  # the first read takes a lock, which lasts until `close`
             guard.writer = self._writer
@@ -305,19 +305,8 @@ class SQLiteEngine(Engine):
         if verdict != "ok":
             raise CorruptionError(f"{self._path}: is damaged: {verdict.splitlines()[-1]}")
 
-    def _connect(
-        self, mode: str, timeout_s: float, factory: type[sqlite3.Connection] = sqlite3.Connection
-    ) -> sqlite3.Connection:
-        uri = f"{self._path.absolute().as_uri()}?mode={mode}"
-        return sqlite3.connect(
-            uri,
-            timeout=timeout_s,
-            isolation_level=None,
-            check_same_thread=False,
-            factory=factory,
-            uri=True,
-            cached_statements=_CACHED_STATEMENTS,
-        )
+    def _connect(self, mode: str, timeout_s: float) -> sqlite3.Connection:
+        return _connect(self._path, mode, timeout_s, sqlite3.Connection)
 
     def _limit_log(self) -> None:
         """Start the log anew when it is large, which takes a moment when no view reads from it."""
@@ -364,13 +353,13 @@ class SQLiteEngine(Engine):
 
     def close(self) -> None:
         """Copy the log, and disconnect."""
-        with _disk_errors(self._path), self._notes, closing(self._guard), closing(self._writer):
+        with _disk_errors(self._path), self._notes, closing(self.__guard), closing(self._writer):
             self._reader.close()
             self._copy_log()
             # Without the guard, the writer deletes the log if it is the last to close. A checkpoint
             # that a shared reader's view has left unfinished still requires that log.
             if self._copied == self._writes:
-                self._guard.close()
+                self.__guard.close()
             self._stamp.look()
         self._stamp.renew(-1)
 
@@ -404,6 +393,20 @@ class SQLiteEngine(Engine):
                 self._writer.executemany(_PUT, changed)
                 self._writer.executemany("DELETE FROM rows WHERE key = ?", deleted)
         self._writes += 1
+
+
+def _connect(
+    path: Path, mode: str, timeout_s: float, factory: type[sqlite3.Connection]
+) -> sqlite3.Connection:
+    return sqlite3.connect(
+        f"{path.absolute().as_uri()}?mode={mode}",
+        timeout=timeout_s,
+        isolation_level=None,
+        check_same_thread=False,
+        factory=factory,
+        uri=True,
+        cached_statements=_CACHED_STATEMENTS,
+    )
 
 
 def _get(connection: sqlite3.Connection, key: bytes) -> bytes | None:
