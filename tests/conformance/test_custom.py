@@ -60,7 +60,7 @@ def test_a_sound_machine_passes_with_a_derived_large_state(name, tmp_path):
     for clause in ("APPLY-4", "APPLY-5", "SNAP-2") if name == "DurableBank" else ("APPLY-4",):
         CHECKS[clause](None, trial)
 
-    ((kind, (small, large)),) = trial.properties
+    ((kind, (small, large)),) = (one for one in trial.properties if one[0] != "reach")
     assert (kind, large["items"] - small["items"]) == ("apply_rates", 2300)
 
 

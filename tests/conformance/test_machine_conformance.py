@@ -28,7 +28,7 @@ class Tally(Machine):
 class Accounts(Machine):
     @command
     def sign_up(self, email: str) -> None:
-        if "@" in email:
+        if email.partition("@")[2].endswith(".org"):
             return
         raise Rejected("not an address") from Invalid(email=email)
 
