@@ -90,8 +90,15 @@ class ChunkHistory:
     def add_puts(
         self, state: State, revisions: list[int], keys: list[bytes], before: list[bytes | None]
     ) -> None:
-        """Record puts that each have a revision of their own, and apply the limit after each."""
-        data_bytes = len(b"".join(keys)) + sum(map(len, filter(None, before)))
+        """Record puts that each have a revision of their own, and apply the limit after each.
+
+        This also advances the revision of `state`, and counts its new keys.
+        """
+        existing = [*filter(None, before)]
+        state.revision = revisions[-1]
+        state.keys += len(keys) - len(existing)
+
+        data_bytes = len(b"".join(keys)) + sum(map(len, existing))
         size = RECORD_BYTES * len(keys) + data_bytes
         if size < HISTORY_ROW_BYTES and state.recent_bytes + size <= _half(state):
             state.recent_bytes += size

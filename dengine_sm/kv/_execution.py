@@ -313,8 +313,6 @@ class Execution:
         else:
             self._put_each(revisions, keys, values, before)
 
-        state.revision = revisions[-1]
-        state.keys += before.count(None)
         self.values.revisions.append((position, revisions))
         self._history.add_puts(state, revisions, keys, before)
         return len(keys)
