@@ -1,7 +1,7 @@
 """Adds the changes of one chunk to the history, and keeps the history within its limit.
 
 A delete copies the values of its keys into the history, which may be more than fits in memory. So
-once a chunk's history exceeds 16 MiB, its further rows are written ahead, one at a time. The keys
+once a chunk's history exceeds 16 MiB, its rows are written ahead, one at a time. The keys
 and `STATE` still change in one last write, and readers ignore the history above the revision of
 `STATE`, so the chunk stays atomic.
 
@@ -13,7 +13,7 @@ replay may divide the same records into other rows.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from itertools import islice
+from itertools import islice, takewhile
 from typing import NamedTuple, Protocol
 
 from dengine_sm.kv._history import HISTORY_ROW_BYTES, HistoryRow, Pack, history_key
@@ -48,7 +48,7 @@ class Savepoint(NamedTuple):
     """What `ChunkHistory.roll_back` restores."""
 
     row_count: int
-    held_bytes: int
+    chunk_bytes: int
     pending: HistoryRow
 
 
@@ -70,7 +70,7 @@ class ChunkHistory:
         self._base_revision = revision
         self._rows: dict[bytes, bytes | None] = {}
         """The chunk's rows, in key order; None for a row that was written ahead."""
-        self._held_bytes = 0
+        self._chunk_bytes = 0
         self._pending = HistoryRow(store.pack)
         """The records that are in no row yet."""
         self._number = -1
@@ -135,18 +135,24 @@ class ChunkHistory:
             return
 
         key, row = self._pending.take_row()
-        if self._held_bytes > _HELD_BYTES:
-            self._store.write_ahead({key: row})
-            self._rows[key] = None
-            return
-
+        is_large = self._chunk_bytes > _HELD_BYTES
         self._rows[key] = row
         if type(row) is bytes:  # the engine in memory keeps the columns, which copy no value
-            self._held_bytes += len(row)
+            self._chunk_bytes += len(row)
+
+        if is_large:
+            self._write_ahead()
+
+    def _write_ahead(self) -> None:
+        """Write the rows that are still held, one at a time. They are the chunk's last rows."""
+        held = takewhile(lambda one: one[1] is not None, reversed(self._rows.items()))
+        for key, row in [*held][::-1]:
+            self._store.write_ahead({key: row})
+            self._rows[key] = None
 
     def savepoint(self) -> Savepoint:
         """Note the present records, so that `roll_back` can drop all later ones."""
-        return Savepoint(len(self._rows), self._held_bytes, self._pending.copy())
+        return Savepoint(len(self._rows), self._chunk_bytes, self._pending.copy())
 
     def roll_back(self, savepoint: Savepoint) -> None:
         """Drop the records that were added after a savepoint, also from the store."""
@@ -156,7 +162,7 @@ class ChunkHistory:
             if row is None:
                 in_vain[key] = None
 
-        self._held_bytes = savepoint.held_bytes
+        self._chunk_bytes = savepoint.chunk_bytes
         self._pending = savepoint.pending
         if in_vain:
             self._store.write_ahead(in_vain)
