@@ -13,17 +13,24 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from itertools import chain, islice, takewhile
 from operator import itemgetter
+from typing import TYPE_CHECKING
 
+from dengine_sm._base.lazy import LazyModule
 from dengine_sm._capabilities import Capabilities
 from dengine_sm.contract import ReadConsistency
 from dengine_sm.errors import NotRunningError, RevisionError
 from dengine_sm.kv import Event, Range
 from dengine_sm.kv._commands import is_in_range
 from dengine_sm.kv._events import AbridgedEvent
-from dengine_sm.kv._machine import KeyValueStateMachine, abridged_page, completed_events
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._key_value_methods import follow_events
+
+# The server of a custom state machine does not load the key-value store.
+if TYPE_CHECKING:
+    from dengine_sm.kv import _machine as _kv
+else:
+    _kv = LazyModule("dengine_sm.kv._machine")
 
 _UNREAD_BYTES = 4 << 20
 """The size limit of the unread changes that are kept for one watcher.
@@ -214,9 +221,8 @@ class Feed:
         max_bytes = _PAGE_BYTES if is_live else _UNREAD_BYTES
 
         def read(can: Capabilities, start: int) -> tuple[int, list[Event]]:
-            machine = can.machine
-            if isinstance(machine, KeyValueStateMachine) and not _overrides_events(machine):
-                return abridged_page(machine, start, key, end, max_bytes)
+            if _kv.can_abridge(can.machine):
+                return _kv.abridged_page(can.machine, start, key, end, max_bytes)
             if is_live:
                 return can.events(start, key, end)
             return can.events_page(start, key, end, max_bytes)
@@ -337,8 +343,8 @@ class Feed:
         events = [*islice(watcher.incomplete, _MANY_EVENTS)]
 
         def read(can: Capabilities) -> list[tuple[int, bytes]]:
-            assert isinstance(can.machine, KeyValueStateMachine)
-            whole = completed_events(can.machine, events, _UNREAD_BYTES)
+            assert _kv.can_abridge(can.machine)
+            whole = _kv.completed_events(can.machine, events, _UNREAD_BYTES)
             return [(one.revision, watcher.encode(one)) for one in whole]
 
         changes = await core_of(self._node).reads.run(ReadConsistency.EVENTUAL, read)
@@ -366,12 +372,6 @@ class Feed:
                     await woken.wait()
             except TimeoutError:
                 return
-
-
-def _overrides_events(machine: KeyValueStateMachine) -> bool:
-    """Tell whether a subclass has methods of its own for events, which must not be bypassed."""
-    methods = (getattr(one, "__func__", None) for one in (machine.events, machine.events_page))
-    return [*methods] != [KeyValueStateMachine.events, KeyValueStateMachine.events_page]
 
 
 def _sorted_by_key(events: Sequence[Event]) -> tuple[list[bytes], list[int]]:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from itertools import islice
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TypeGuard
 
 import attrs
 
@@ -571,6 +571,15 @@ class KeyValueStateMachine(MachineOnEngine):
         applied = self.__applied
         may_have_expired = applied.state.index != state.index or applied.has_expired_keys
         return Unexpired(view, state.elapsed_ms) if state.leases and may_have_expired else view
+
+
+def can_abridge(machine: object) -> TypeGuard[KeyValueStateMachine]:
+    """Tell whether `abridged_page` suits a machine; it would bypass a subclass's own events."""
+    if not isinstance(machine, KeyValueStateMachine):
+        return False
+
+    methods = (getattr(one, "__func__", None) for one in (machine.events, machine.events_page))
+    return [*methods] == [KeyValueStateMachine.events, KeyValueStateMachine.events_page]
 
 
 def abridged_page(
