@@ -285,7 +285,8 @@ class MachineOnEngine(BaseStateMachine):
         Reads raise `NotRunningError` while the rows are replaced, and a call that is cancelled by
         then replaces them before it ends. After a kill or a failure, the machine reports
         `LogId.ZERO` or its old state, or does not start. Like `reset`, the replacement deletes all
-        files in the machine's directory, also those of a subclass.
+        files in the machine's directory, also those of a subclass. If a subclass's `start` or
+        `stop` is async, it runs on the event loop, and a cancellation counts as a failure.
 
         Raises:
             SnapshotError: the snapshot is damaged, or does not match `metadata`.

@@ -527,9 +527,14 @@ async def test_the_server_goes_back_again_during_the_rebuild(
 ):
     def plan_at_first_rebuild(record):
         if record.getMessage().startswith("rebuilding the state") and not rebuilds(caplog):
-            server.plan(calls_before, lambda: server.go_back(1))
+            server.plan(calls_before, go_back_again)
         return True
 
+    def go_back_again():
+        abandoned.append(core_of(node).manager._rebuild)
+        server.go_back(1)
+
+    abandoned = []
     driver = kind("overlaying", tmp_path / "data")
     async with driver.new_node() as node:
         await add(driver, node, 3)
@@ -543,3 +548,4 @@ async def test_the_server_goes_back_again_during_the_rebuild(
         await driver.check(node)
 
     assert len(rebuilds(caplog)) == 2
+    assert not any(one.machine.is_running() for one in abandoned if one)
