@@ -24,8 +24,9 @@ from dengine_sm.files import storage_errors
 from dengine_sm_etcd._peers import greeting, program
 from dengine_sm_etcd._peers.addresses import Port, family_of, joined, port_of
 from dengine_sm_etcd._peers.directory import is_open_as, lock
+from dengine_sm_etcd._peers.health import logger
 from dengine_sm_etcd._peers.host import on_this_host, where_listening, writable_directory
-from dengine_sm_etcd._peers.member import OwnMember, logger
+from dengine_sm_etcd._peers.member import OwnMember
 from dengine_sm_etcd._peers.options import PeersLogOptions
 from dengine_sm_etcd._peers.secret import warning_on_mode
 

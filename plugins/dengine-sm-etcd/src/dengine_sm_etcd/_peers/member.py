@@ -1,9 +1,8 @@
-"""Carries out the steps of `rules.py` for one host, and looks after its running member."""
+"""Carries out the steps of `rules.py` for one host: it starts and ends the member's process."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import signal
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -12,19 +11,19 @@ from typing import NoReturn
 import attrs
 
 from dengine_sm.errors import DEngineError, StorageError
-from dengine_sm.etcd.messages import pb
 from dengine_sm.files import remove_directory, sync_path, sync_tree
 from dengine_sm.rpc import RpcError
 from dengine_sm_etcd._peers import program
 from dengine_sm_etcd._peers.addresses import Port, joined, name_of, port_of, url_of
+from dengine_sm_etcd._peers.care import Care
 from dengine_sm_etcd._peers.cluster import Cluster, Quorum
 from dengine_sm_etcd._peers.counts import Counts
 from dengine_sm_etcd._peers.directory import Directory, Record, new_disk_id, wal_files
 from dengine_sm_etcd._peers.greeting import Greeting
+from dengine_sm_etcd._peers.health import Health, logger
 from dengine_sm_etcd._peers.host import checked_record, listening_ip
 from dengine_sm_etcd._peers.options import PeersLogOptions, route_to
 from dengine_sm_etcd._peers.program import Etcd, Launch
-from dengine_sm_etcd._peers.quota import RAISE_QUOTA, make_room
 from dengine_sm_etcd._peers.rules import (
     Answers,
     Step,
@@ -32,7 +31,6 @@ from dengine_sm_etcd._peers.rules import (
     View,
     Wait,
     decide,
-    difference,
     is_old_copy,
     warning_on_founders,
 )
@@ -44,10 +42,6 @@ _COUNT_S = 5.0
 _LONGEST_PAUSE_S = 5.0
 _PREPARE_POLL_S = 0.02
 _FIRST_ENTRIES_BYTES = 64 << 10
-_HANDOVER_S = 3.0
-_NO_MAJORITY = "its member runs, and waits for a majority"
-
-logger = logging.getLogger("dengine_sm.peers")
 
 
 class _StartError(DEngineError):
@@ -80,11 +74,9 @@ class OwnMember:
         self._read_record()
 
         self._cluster = Cluster(options, self.secret)
-        self._failures = 0
-        """How many starts have failed since the member last answered."""
+        self._health = Health(self._host)
+        self._care = Care(options, self._cluster, self._health)
         self._has_started_member = False
-        self._problem = "its keeper is starting"
-        self._warning = ""
         self._founders_warning = ""
 
     def _read_record(self) -> Record | None:
@@ -102,7 +94,7 @@ class OwnMember:
             record = Record(host=self._host, disk_id=new_disk_id())
 
         self._record = record
-        self._has_member = self._directory.has_wal()
+        self._health.has_member = self._directory.has_wal()
         self._store(attrs.evolve(record, authorities=self.secret.authorities))
 
     def read_counts(self) -> None:
@@ -124,19 +116,11 @@ class OwnMember:
             authorities=self.secret.authorities,
             etcd_version=self._program.version,
             may_found=self._record.may_found,
-            has_member=self._has_member,
-            problem=self._problem,
-            warning=self._founders_warning or self._warning,
+            has_member=self._health.has_member,
+            problem=self._health.problem,
+            warning=self._founders_warning or self._health.warning,
             counts=self._counts.known,
         )
-
-    def _report(self, problem: str, *, has_member: bool, warning: str = "") -> None:
-        if (problem, warning) != (self._problem, self._warning):
-            level = logging.INFO if has_member and not warning else logging.WARNING
-            logger.log(level, "%s: %s", self._host, problem or warning or "its member votes")
-        self._problem = problem
-        self._warning = warning
-        self._has_member = has_member
 
     async def run(self) -> None:
         """Start the member whenever it may run, until this is cancelled."""
@@ -146,12 +130,11 @@ class OwnMember:
                 try:
                     await self._step()
                 except _RefusedError as exc:
-                    self._report(str(exc), has_member=False)
+                    self._health.report(str(exc), has_member=False)
                     await asyncio.Future()  # the keeper stays, so that `status` shows the remedy
                 except (DEngineError, RpcError, OSError) as exc:
-                    self._failures += 1
-                    self._report(f"its member cannot run: {exc}", has_member=False)
-                    await asyncio.sleep(min(self._failures * _IDLE_S, _LONGEST_PAUSE_S))
+                    self._health.report_failure(exc)
+                    await asyncio.sleep(min(self._health.failures * _IDLE_S, _LONGEST_PAUSE_S))
 
     def _warn_of_program(self) -> None:
         """Log a known fault of etcd. It stays out of the greeting, where it would cause alerts."""
@@ -166,7 +149,7 @@ class OwnMember:
             case Store(record):
                 self._store(record)
             case Wait(reason):
-                self._report(reason, has_member=False)
+                self._health.report(reason, has_member=False)
                 await asyncio.sleep(_IDLE_S if view.record.founders else _LOOK_S)
             case Step.RENEW:
                 self._directory.set_member_aside()
@@ -243,8 +226,7 @@ class OwnMember:
 
     @asynccontextmanager
     async def _running(self, launch: Launch, secret: Secret) -> AsyncIterator[Etcd]:
-        if not self._failures:  # otherwise the cause stays visible until a start succeeds
-            self._report(_NO_MAJORITY, has_member=True)
+        self._health.report_no_majority()
         with secret.pem_files(self.names) as files:
             async with program.running(launch, files, self._lock) as etcd:
                 yield etcd
@@ -294,7 +276,7 @@ class OwnMember:
             except asyncio.CancelledError:
                 for duty in duties:
                     duty.cancel()
-                await self._hand_over()
+                await self._care.hand_over()
                 await etcd.terminate()
                 raise
 
@@ -347,52 +329,8 @@ class OwnMember:
     async def _tend(self) -> None:
         """Look after the running member; return if its WAL vanishes."""
         while self._directory.has_wal() or not self._record.has_run:
-            try:
-                await self._check()
-            except RpcError:
-                if not self._failures:
-                    self._report(_NO_MAJORITY, has_member=True)
-            await asyncio.sleep(_LOOK_S if self._problem else _IDLE_S)
+            await self._care.check(self._record_run)
+            await asyncio.sleep(_LOOK_S if self._health.problem else _IDLE_S)
 
-    async def _check(self) -> None:
-        if self._problem:
-            status = await self._cluster.call(self._host, pb.StatusRequest())
-            self._failures = 0
-            self._store(attrs.evolve(self._record, has_run=True, etcd_minor=self._program.minor))
-            if status.isLearner:
-                self._report("its member is catching up as a learner", has_member=True)
-                await self._promote(status.header.member_id)
-                return
-
-        warning = ""
-        members = await self._cluster.members(self._host)
-        # A removed host is missing from the members, which its own row of the status shows.
-        if not members.keys() <= set(self._options.hosts):
-            warning = (
-                f"{difference(members, self._options.hosts)}. Once all members vote, restart it "
-                "with a list that has them all; or, to shrink the cluster, then stop and remove "
-                "the other hosts, one at a time"
-            )
-        if not await make_room(self._cluster, self._host, self._options.quota_bytes):
-            warning = f"live data fills its quota; {RAISE_QUOTA}"
-        self._report("", has_member=True, warning=warning)
-
-    async def _promote(self, member_id: int) -> None:
-        for host in await self._cluster.voting(self._others):
-            with suppress(RpcError):  # the leader refuses until the learner has caught up
-                await self._cluster.call(host, pb.MemberPromoteRequest(ID=member_id))
-                return
-
-    async def _hand_over(self) -> None:
-        """Pass the leadership on; at SIGTERM, etcd would first wait for its clients to leave."""
-        cluster = self._cluster
-        with suppress(RpcError, TimeoutError):
-            async with asyncio.timeout(_HANDOVER_S):
-                if await cluster.role(self._host) != "leader":
-                    return
-                members = await cluster.members(self._host)
-                del members[self._host]
-                if voting := await cluster.voting(members, _HANDOVER_S / 3):
-                    request = pb.MoveLeaderRequest(targetID=members[voting[0]].id)
-                    await cluster.call(self._host, request)
-                    logger.info("%s has handed its leadership to %s", self._host, voting[0])
+    def _record_run(self) -> None:
+        self._store(attrs.evolve(self._record, has_run=True, etcd_minor=self._program.minor))

@@ -1,0 +1,85 @@
+"""Looks after a running member through etcd's API: its vote, its quota and its leadership."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+
+from dengine_sm.etcd.messages import pb
+from dengine_sm.rpc import RpcError
+from dengine_sm_etcd._peers.cluster import Cluster
+from dengine_sm_etcd._peers.health import Health, logger
+from dengine_sm_etcd._peers.options import PeersLogOptions
+from dengine_sm_etcd._peers.quota import RAISE_QUOTA, make_room
+from dengine_sm_etcd._peers.rules import difference
+
+_HANDOVER_S = 3.0
+
+
+class Care:
+    """The calls of a keeper to its own member.
+
+    Args:
+        options: with `me`.
+        cluster: carries the calls.
+        health: gets the results.
+    """
+
+    def __init__(self, options: PeersLogOptions, cluster: Cluster, health: Health) -> None:
+        self._options = options
+        self._cluster = cluster
+        self._health = health
+        self._host = options.me
+        self._others = [host for host in options.hosts if host != options.me]
+
+    async def check(self, on_answer: Callable[[], None]) -> None:
+        """Report the member's state; call `on_answer` first if it answers after a problem."""
+        try:
+            await self._check(on_answer)
+        except RpcError:
+            self._health.report_no_majority()
+
+    async def _check(self, on_answer: Callable[[], None]) -> None:
+        health = self._health
+        if health.problem:
+            status = await self._cluster.call(self._host, pb.StatusRequest())
+            health.failures = 0
+            on_answer()
+            if status.isLearner:
+                health.report("its member is catching up as a learner", has_member=True)
+                await self._promote(status.header.member_id)
+                return
+
+        warning = ""
+        members = await self._cluster.members(self._host)
+        # A removed host is missing from the members, which its own row of the status shows.
+        if not members.keys() <= set(self._options.hosts):
+            warning = (
+                f"{difference(members, self._options.hosts)}. Once all members vote, restart it "
+                "with a list that has them all; or, to shrink the cluster, then stop and remove "
+                "the other hosts, one at a time"
+            )
+        if not await make_room(self._cluster, self._host, self._options.quota_bytes):
+            warning = f"live data fills its quota; {RAISE_QUOTA}"
+        health.report("", has_member=True, warning=warning)
+
+    async def _promote(self, member_id: int) -> None:
+        for host in await self._cluster.voting(self._others):
+            with suppress(RpcError):  # the leader refuses until the learner has caught up
+                await self._cluster.call(host, pb.MemberPromoteRequest(ID=member_id))
+                return
+
+    async def hand_over(self) -> None:
+        """Pass the leadership on; at SIGTERM, etcd would first wait for its clients to leave."""
+        cluster = self._cluster
+        with suppress(RpcError, TimeoutError):
+            async with asyncio.timeout(_HANDOVER_S):
+                if await cluster.role(self._host) != "leader":
+                    return
+                members = await cluster.members(self._host)
+                del members[self._host]
+                if voting := await cluster.voting(members, _HANDOVER_S / 3):
+                    request = pb.MoveLeaderRequest(targetID=members[voting[0]].id)
+                    await cluster.call(self._host, request)
+                    logger.info("%s has handed its leadership to %s", self._host, voting[0])
