@@ -78,10 +78,14 @@ def family_of(ip: str) -> socket.AddressFamily:
     return socket.AF_INET6 if ":" in ip else socket.AF_INET
 
 
+def is_local(ip: str) -> bool:
+    """Tell whether this computer has an IP address."""
+    with suppress(OSError), socket.socket(family_of(ip)) as probe:
+        probe.bind((ip, 0))
+        return True
+    return False
+
+
 def local_ip(name: str) -> str:
     """Return the first IP address of a name that this computer has; empty if it has none."""
-    for ip in resolved(name):
-        with suppress(OSError), socket.socket(family_of(ip)) as probe:
-            probe.bind((ip, 0))
-            return ip
-    return ""
+    return next(filter(is_local, resolved(name)), "")

@@ -62,7 +62,12 @@ class Care:
             )
         if not await make_room(self._cluster, self._host, self._options.quota_bytes):
             warning = f"live data fills its quota; {RAISE_QUOTA}"
-        health.report("", has_member=True, warning=warning)
+
+        # The calls above need no majority, and succeed also while the member cannot send.
+        if await self._cluster.votes(self._host):
+            health.report("", has_member=True, warning=warning)
+        else:
+            health.report_no_majority()
 
     async def _promote(self, member_id: int) -> None:
         for host in await self._cluster.voting(self._others):

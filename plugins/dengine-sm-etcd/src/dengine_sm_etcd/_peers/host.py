@@ -89,6 +89,17 @@ def listening_ip(options: PeersLogOptions) -> str:
     return ip
 
 
+def next_ip(options: PeersLogOptions, old: str) -> str:
+    """Return the IP address that replaces one which this host has lost, or raise `ConfigError`."""
+    ip = listening_ip(options)
+
+    # While the other names do not resolve, `listening_ip` accepts a loopback address. A keeper
+    # would stay there for good, because that address never goes.
+    if ip_address(ip).is_loopback and not ip_address(old).is_loopback:
+        raise ConfigError(f"{name_of(options.me)} is now the loopback address {ip}")
+    return ip
+
+
 def where_listening(options: PeersLogOptions, ip: str) -> str:
     """Describe the address on which the host `me` listens, with advice if it had a choice."""
     text = f"its keeper listens on {joined(ip, port_of(options.me))} and the next two ports"

@@ -12,20 +12,18 @@ import logging
 import math
 import os
 import signal
-import socket
 import sys
 import time
-from contextlib import closing
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
 
 from dengine_sm.errors import ConfigError, DEngineError, StorageError
 from dengine_sm.files import storage_errors
-from dengine_sm_etcd._peers import greeting, program
-from dengine_sm_etcd._peers.addresses import Port, family_of, joined, port_of
+from dengine_sm_etcd._peers import program
 from dengine_sm_etcd._peers.directory import is_open_as, lock
 from dengine_sm_etcd._peers.health import logger
 from dengine_sm_etcd._peers.host import on_this_host, where_listening, writable_directory
+from dengine_sm_etcd._peers.listener import Listener
 from dengine_sm_etcd._peers.member import OwnMember
 from dengine_sm_etcd._peers.options import PeersLogOptions
 from dengine_sm_etcd._peers.secret import warning_on_mode
@@ -61,24 +59,9 @@ class _Keeper:
             return False
         self._lock = descriptor
 
-        self._listener = self._listen(Port.GREETING)
-        self._listen(Port.CLIENT).close()
-        self._listen(Port.RAFT).close()
+        self._listener = Listener(self._options, self._member)
         self._member.open(descriptor)
         return True
-
-    def _listen(self, port: Port) -> socket.socket:
-        ip = self._member.ip
-        number = port_of(self._options.me, port)
-        try:
-            return socket.create_server(
-                (ip, number), family=family_of(ip), dualstack_ipv6=ip == "::"
-            )
-        except OSError as exc:
-            raise ConfigError(
-                f"cannot listen on {joined(ip, number)}: {os.strerror(exc.errno or 0)}. All logs "
-                "of a cluster need the same data=, and another cluster needs other ports"
-            ) from None
 
     def run(self, handler: logging.Handler) -> None:
         """Run until it is time to stop, and log to `handler`."""
@@ -102,13 +85,15 @@ class _Keeper:
             if number == signal.SIGTERM or signal.getsignal(number) != signal.SIG_IGN:
                 asyncio.get_running_loop().add_signal_handler(number, signalled.set)
 
-        context = self._member.secret.server_context(self._member.names)
-        with closing(await greeting.serve(self._listener, context, self._member.greeting)):
-            tasks = [*map(asyncio.create_task, (self._member.run(), self._until_stop(signalled)))]
-            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            for task in tasks:
-                task.cancel()
-            await asyncio.wait(tasks)
+        greeter = asyncio.create_task(self._listener.serve())
+        tasks = [*map(asyncio.create_task, (self._member.run(), self._until_stop(signalled)))]
+        done, _ = await asyncio.wait([greeter, *tasks], return_when=asyncio.FIRST_COMPLETED)
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+
+        greeter.cancel()  # last, because `peers remove` must hear of a member until it has ended
+        await asyncio.wait([greeter])
         done.pop().result()
 
     async def _until_stop(self, signalled: asyncio.Event) -> None:

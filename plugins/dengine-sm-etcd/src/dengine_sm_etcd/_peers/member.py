@@ -35,6 +35,7 @@ from dengine_sm_etcd._peers.rules import (
     warning_on_founders,
 )
 from dengine_sm_etcd._peers.secret import Secret, new_line, read_secret
+from dengine_sm_etcd._peers.streams import StreamWatch
 
 _LOOK_S = 0.3
 _IDLE_S = 1.0
@@ -50,6 +51,10 @@ class _StartError(DEngineError):
 
 class _RefusedError(DEngineError):
     """The member's files must not be used again."""
+
+
+class _RestartError(DEngineError):
+    """The member needs a new process at once."""
 
 
 class OwnMember:
@@ -76,6 +81,8 @@ class OwnMember:
         self._cluster = Cluster(options, self.secret)
         self._health = Health(self._host)
         self._care = Care(options, self._cluster, self._health)
+        self._streams = StreamWatch(options, self._cluster, self._health)
+        self._has_moved = asyncio.Event()
         self._has_started_member = False
         self._founders_warning = ""
 
@@ -122,6 +129,11 @@ class OwnMember:
             counts=self._counts.known,
         )
 
+    def move_to(self, ip: str) -> None:
+        """Listen on another IP address from now on; a running member is restarted there."""
+        self.ip = ip
+        self._has_moved.set()
+
     async def run(self) -> None:
         """Start the member whenever it may run, until this is cancelled."""
         self._warn_of_program()
@@ -132,6 +144,10 @@ class OwnMember:
                 except _RefusedError as exc:
                     self._health.report(str(exc), has_member=False)
                     await asyncio.Future()  # the keeper stays, so that `status` shows the remedy
+                except _RestartError as exc:
+                    logger.warning(
+                        "%s: its keeper restarts its member, because %s", self._host, exc
+                    )
                 except (DEngineError, RpcError, OSError) as exc:
                     self._health.report_failure(exc)
                     await asyncio.sleep(min(self._health.failures * _IDLE_S, _LONGEST_PAUSE_S))
@@ -268,9 +284,11 @@ class OwnMember:
             self._warn_of_program()
             return
 
+        self._has_moved.clear()
         async with self._running(self._launch(origin), self.secret) as etcd:
             self._has_started_member = True
-            duties = [asyncio.create_task(self._tend()), asyncio.create_task(self._count())]
+            watches = self._tend(), self._count(), self._watch_streams(etcd), self._watch_address()
+            duties = [*map(asyncio.create_task, watches)]
             try:
                 await asyncio.wait([*duties, etcd.ended], return_when=asyncio.FIRST_COMPLETED)
             except asyncio.CancelledError:
@@ -331,6 +349,13 @@ class OwnMember:
         while self._directory.has_wal() or not self._record.has_run:
             await self._care.check(self._record_run)
             await asyncio.sleep(_LOOK_S if self._health.problem else _IDLE_S)
+
+    async def _watch_streams(self, etcd: Etcd) -> NoReturn:
+        raise _RestartError(await self._streams.until_stuck(etcd.pid, self._program.minor))
+
+    async def _watch_address(self) -> NoReturn:
+        await self._has_moved.wait()
+        raise _RestartError("the host has a new address")
 
     def _record_run(self) -> None:
         self._store(attrs.evolve(self._record, has_run=True, etcd_minor=self._program.minor))

@@ -231,6 +231,7 @@ class Etcd:
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self._process = process
+        self.pid = process.pid
         self._fatal = ""
         self._last = ""
         self._is_disk_full = False

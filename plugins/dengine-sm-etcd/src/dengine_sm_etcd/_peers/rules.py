@@ -9,6 +9,8 @@ Three facts make that so, wherever a keeper is killed and whichever files are lo
 3. Any other disk becomes a member only as a new learner, which a majority has accepted.
 
 An old copy of a disk has the id of its original. It is recognized by the counts of `counts.py`.
+
+A restart of a member is a kill like any other, so `reason_to_restart` cannot break any of that.
 """
 
 from __future__ import annotations
@@ -20,10 +22,16 @@ from typing import NamedTuple
 
 import attrs
 
+from dengine_sm_etcd._peers.addresses import Port, port_of
 from dengine_sm_etcd._peers.directory import Record
 from dengine_sm_etcd._peers.greeting import Greeting, Silence
 from dengine_sm_etcd._peers.options import SIZES
+from dengine_sm_etcd._peers.sockets import Connection
 
+_WAITS_FOR_TCP_FROM = 5
+"""The first minor release of etcd that does not replace a silent stream."""
+_FIRST_RESTART_WAIT_S = 30
+_LONGEST_RESTART_WAIT_S = 600
 _FIVE_AGAIN = (
     "If a disk was lost during a change of size, use the list of five again, with which every "
     "listed host can join"
@@ -59,6 +67,24 @@ class View:
     """The counts by disk id that the keeper knew before it asked the others."""
     codes: Collection[str]
     """What an operator has given to `dengine-sm peers found` on this host."""
+
+
+@attrs.frozen(kw_only=True)
+class StreamView:
+    """What a keeper knows about the connections of its running member."""
+
+    host: str
+    etcd_minor: int
+    votes: bool
+    stuck: Collection[Connection]
+    """Those of the member's process that TCP did not deliver, before the greetings and after."""
+    others: Answers
+    """The answer of each other listed host."""
+    addresses: Mapping[str, Collection[str]]
+    """The IP addresses of each host that has answered."""
+    restarts: int
+    """How often the keeper has restarted the member for this cause since it last voted."""
+    since_restart_s: float
 
 
 class Step(Enum):
@@ -291,6 +317,51 @@ def _wait_for_list(view: View, members: Mapping[str, Member]) -> Wait | None:
 
 def _with_list(hosts: tuple[str, ...], answers: Answers) -> set[str]:
     return {one.host for one in _greetings(answers) if one.hosts == hosts}
+
+
+def reason_to_restart(view: StreamView) -> str:
+    """Return why a keeper restarts its running member now; empty if it does not."""
+    if view.votes or view.since_restart_s < restart_wait_s(view.restarts):
+        return ""
+
+    minors = [view.etcd_minor, *(one.etcd_version[1] for one in _greetings(view.others))]
+    if max(minors) < _WAITS_FOR_TCP_FROM:
+        return ""
+
+    if receivers := _reachable_receivers(view):
+        return (
+            f"it does not vote, and its Raft connections to {' and '.join(sorted(receivers))} are "
+            "stuck, although new connections get through"
+        )
+    return ""
+
+
+def restart_wait_s(restarts: int) -> int:
+    """Return the wait after restarts that have not helped, as where large packets are lost."""
+    if not restarts:
+        return 0
+    return min(_FIRST_RESTART_WAIT_S << (restarts - 1), _LONGEST_RESTART_WAIT_S)
+
+
+def _reachable_receivers(view: StreamView) -> set[str]:
+    """Name the other ends of stuck Raft connections, unless they may all be hosts that are down."""
+    own_port = port_of(view.host, Port.RAFT)
+    streams = {one.remote_ip for one in view.stuck if one.local_port == own_port}
+    # A member sends on the streams that the others have dialled. After a restart it may have none
+    # for minutes, and then it sends on connections of its own.
+    dialled = {(one.remote_ip, one.remote_port) for one in view.stuck}
+
+    hosts = {
+        host
+        for host, ips in view.addresses.items()
+        if any(ip in streams or (ip, port_of(host, Port.RAFT)) in dialled for ip in ips)
+    }
+    if hosts:
+        return hosts
+
+    # Behind NAT or after a change of address, a stream's address is not that of its host's name.
+    silent = len(view.others) - len(_greetings(view.others))
+    return streams if len(streams) > silent else set()
 
 
 def voters_of(members: Mapping[str, Member]) -> set[str]:

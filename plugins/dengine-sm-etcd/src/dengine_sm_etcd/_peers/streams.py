@@ -1,0 +1,80 @@
+"""Notices when only a restart gives a member working Raft streams soon.
+
+From 3.5 on, etcd does not apply its read timeout to the streams that it has dialled. So no member
+replaces a silent stream, and the sender waits for TCP's next retransmission. That takes up to two
+minutes after a partition, and never succeeds after a change of address.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+from dengine_sm_etcd._peers.addresses import name_of, resolved
+from dengine_sm_etcd._peers.cluster import Cluster
+from dengine_sm_etcd._peers.greeting import Greeting
+from dengine_sm_etcd._peers.health import Health
+from dengine_sm_etcd._peers.options import PeersLogOptions
+from dengine_sm_etcd._peers.rules import StreamView, reason_to_restart
+from dengine_sm_etcd._peers.sockets import stuck_connections
+
+_LOOK_S = 0.5
+
+
+class StreamWatch:
+    """Applies `rules.reason_to_restart` to one process of a member after another.
+
+    Args:
+        options: with `me`.
+        cluster: carries the greetings.
+        health: tells whether the member has voted at the keeper's last check.
+    """
+
+    def __init__(self, options: PeersLogOptions, cluster: Cluster, health: Health) -> None:
+        self._cluster = cluster
+        self._health = health
+        self._host = options.me
+        self._others = [host for host in options.hosts if host != options.me]
+
+        self._restarts = 0
+        self._restarted_s = 0.0
+
+    async def until_stuck(self, pid: int, etcd_minor: int) -> str:
+        """Return the reason to restart the member's process, as soon as there is one."""
+        while True:
+            await asyncio.sleep(_LOOK_S)
+            if not self._health.problem:
+                self._restarts = 0
+                continue
+
+            view = await self._look(pid, etcd_minor)
+            if view and (reason := reason_to_restart(view)):
+                self._restarts += 1
+                self._restarted_s = time.monotonic()
+                return reason
+
+    async def _look(self, pid: int, etcd_minor: int) -> StreamView | None:
+        before = await asyncio.to_thread(stuck_connections, pid)
+        if not before:
+            return None
+
+        answers = await self._cluster.greet_all(self._others)
+        addresses = {
+            host: await asyncio.to_thread(resolved, name_of(host))
+            for host, answer in answers.items()
+            if isinstance(answer, Greeting)
+        }
+        votes = await self._cluster.votes(self._host)
+
+        # A fault may have begun after the greetings, or TCP may have recovered meanwhile.
+        after = await asyncio.to_thread(stuck_connections, pid)
+        return StreamView(
+            host=self._host,
+            etcd_minor=etcd_minor,
+            votes=votes,
+            stuck=before & after,
+            others=answers,
+            addresses=addresses,
+            restarts=self._restarts,
+            since_restart_s=time.monotonic() - self._restarted_s,
+        )
