@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -33,3 +34,11 @@ def peers(tmp_path):
     """Three hosts of the log `peers`, before their `init`."""
     with local_peers(tmp_path) as hosts:
         yield hosts
+
+
+@pytest.fixture
+def open_directory():
+    """A directory that all users may enter, which pytest's own are not."""
+    with tempfile.TemporaryDirectory(prefix="dengine-sm-", dir="/tmp") as path:
+        Path(path).chmod(0o755)
+        yield Path(path)

@@ -18,7 +18,7 @@ import ssl
 import stat
 import tempfile
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from ipaddress import ip_address
 from pathlib import Path
@@ -146,6 +146,11 @@ def warning_on_mode(path: Path | None) -> str:
     if not status.st_mode & stat.S_IROTH:
         return ""
 
+    # A container cannot see the directory of a file that is mounted alone, as Compose does it.
+    target = path.resolve()
+    if _is_mounted(target) or not all(one.stat().st_mode & stat.S_IXOTH for one in target.parents):
+        return ""
+
     if status.st_uid == os.geteuid():
         remedy = "run 'chmod 600' on it"
     elif status.st_gid in (os.getegid(), *os.getgroups()):
@@ -156,6 +161,15 @@ def warning_on_mode(path: Path | None) -> str:
             "and only then the mode 0440"
         )
     return f"all users may read {path}; {remedy}"
+
+
+def _is_mounted(path: Path) -> bool:
+    """Tell whether a file is a mount point; `os.path.ismount` misjudges files of an overlay."""
+    escaped = re.sub(rb"[ \t\n\\]", lambda found: b"\\%03o" % found[0][0], bytes(path))
+    with suppress(OSError):
+        mounts = Path("/proc/self/mountinfo").read_bytes().splitlines()
+        return any(one.split(b" ")[4] == escaped for one in mounts)
+    return False
 
 
 def _is_random(line: str) -> bool:
