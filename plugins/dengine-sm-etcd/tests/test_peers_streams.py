@@ -14,8 +14,13 @@ import pytest
 from dengine_sm_etcd._peers import addresses, host, sockets
 from dengine_sm_etcd._peers.directory import Record
 from dengine_sm_etcd._peers.greeting import Silence
-from dengine_sm_etcd._peers.rules import StreamView, reason_to_restart, restart_wait_s
-from dengine_sm_etcd._peers.sockets import Connection, stuck_connections, unanswered_attempts
+from dengine_sm_etcd._peers.rules import (
+    StreamView,
+    reason_to_restart,
+    restart_wait_s,
+    restarts_in_vain,
+)
+from dengine_sm_etcd._peers.sockets import Backlog, Connection, backlogs, stuck_connections
 from peers_model import greeting_of
 from support.polling import until
 
@@ -34,7 +39,7 @@ def stream_to(ip):
     return Connection(9380, ip, 50_000)
 
 
-def view_of(*stuck, silent=(), minor=5, **changes):
+def view_of(*stuck, silent=(), minor=5, size_bytes=100, **changes):
     others = {
         one: Silence("down")
         if one in silent
@@ -45,11 +50,12 @@ def view_of(*stuck, silent=(), minor=5, **changes):
         host=A,
         etcd_minor=minor,
         votes=False,
-        stuck=stuck,
+        stuck=dict.fromkeys(stuck, size_bytes),
         others=others,
         addresses={one: ips for one, ips in IPS.items() if one not in silent},
         restarts=0,
         since_restart_s=0,
+        has_voted_since=False,
     )
     return attrs.evolve(view, **changes)
 
@@ -104,6 +110,19 @@ def test_a_member_is_spared(view):
     assert reason_to_restart(view) == ""
 
 
+@pytest.mark.parametrize(
+    ("has_voted", "size_bytes", "since_s", "expected"),
+    [(False, 100, 5000, 3), (True, 100, 1, 0), (True, 1500, 700, 3), (True, 1500, 5000, 0)],
+)
+def test_a_vote_ends_the_waits_unless_only_large_messages_are_soon_stuck_again(
+    has_voted, size_bytes, since_s, expected
+):
+    view = view_of(stream_to("10.0.0.2"), size_bytes=size_bytes, restarts=3)
+    view = attrs.evolve(view, has_voted_since=has_voted, since_restart_s=since_s)
+
+    assert restarts_in_vain(view) == expected
+
+
 def test_each_further_restart_waits_twice_as_long_up_to_ten_minutes():
     waits_s = [*map(restart_wait_s, [*range(8), 100_000])]
 
@@ -126,6 +145,11 @@ def connected(ip, listening_on=None):
         yield sender, receiver, Connection(port, ip, receiver.getsockname()[1])
 
 
+def backlog_of(connection):
+    """A table that changes while it is read may lack a row."""
+    return until(lambda: backlogs(os.getpid()).get(connection))
+
+
 def drop_packets_to(receiver):
     """Attach a filter whose only instruction keeps no byte of a packet."""
     program = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0))
@@ -139,12 +163,13 @@ def drop_packets_to(receiver):
 )
 def test_the_tables_count_unanswered_attempts(ip, listening_on):
     with connected(ip, listening_on) as (sender, receiver, connection):
-        until(lambda: unanswered_attempts(os.getpid()).get(connection) == 0)
+        until(lambda: backlogs(os.getpid()).get(connection) == Backlog(0, 0))
 
         drop_packets_to(receiver)
-        sender.send(b"x")
+        sender.send(bytes(300))
 
-        until(lambda: unanswered_attempts(os.getpid()).get(connection))
+        until(lambda: backlog_of(connection).attempts)
+        assert backlog_of(connection).size_bytes == 300
 
 
 @needs_linux
@@ -165,8 +190,8 @@ def test_lost_packets_make_a_connection_stuck_and_a_receiver_that_never_reads_do
 
         until(lambda: lost in stuck_connections(os.getpid()), interval_s=0.2)
 
-        assert unanswered_attempts(os.getpid()).get(paused, 0) <= 1
-        assert stuck_connections(other_process.pid) == set()
+        assert backlog_of(paused).attempts <= 1
+        assert stuck_connections(other_process.pid) == {}
 
 
 @needs_linux
@@ -174,7 +199,7 @@ def test_nothing_is_stuck_in_a_process_that_has_ended():
     with subprocess.Popen(["true"]) as process:
         process.wait()
 
-    assert stuck_connections(process.pid) == set()
+    assert stuck_connections(process.pid) == {}
 
 
 @pytest.mark.parametrize("table", [None, "title\n0: 0100007F:24A4 01\n"])
@@ -187,7 +212,7 @@ def test_nothing_is_stuck_if_the_tables_are_hidden_or_have_other_columns(
     if table:
         Path(tmp_path, "net/tcp").write_text(table)
 
-    assert stuck_connections(1) == set()
+    assert stuck_connections(1) == {}
 
 
 @needs_linux

@@ -32,6 +32,8 @@ _WAITS_FOR_TCP_FROM = 5
 """The first minor release of etcd that does not replace a silent stream."""
 _FIRST_RESTART_WAIT_S = 30
 _LONGEST_RESTART_WAIT_S = 600
+_SMALL_BYTES = 1200
+"""So much fits into a packet of 1,280 bytes, which nearly every path carries."""
 _FIVE_AGAIN = (
     "If a disk was lost during a change of size, use the list of five again, with which every "
     "listed host can join"
@@ -76,15 +78,19 @@ class StreamView:
     host: str
     etcd_minor: int
     votes: bool
-    stuck: Collection[Connection]
-    """Those of the member's process that TCP did not deliver, before the greetings and after."""
+    stuck: Mapping[Connection, int]
+    """Those of the member's process that TCP did not deliver, before the greetings and after.
+
+    Each has the bytes that waited when the keeper first saw it stuck.
+    """
     others: Answers
     """The answer of each other listed host."""
     addresses: Mapping[str, Collection[str]]
     """The IP addresses of each host that has answered."""
     restarts: int
-    """How often the keeper has restarted the member for this cause since it last voted."""
+    """The `restarts_in_vain` before the last restart for this cause, and that one."""
     since_restart_s: float
+    has_voted_since: bool
 
 
 class Step(Enum):
@@ -321,7 +327,7 @@ def _with_list(hosts: tuple[str, ...], answers: Answers) -> set[str]:
 
 def reason_to_restart(view: StreamView) -> str:
     """Return why a keeper restarts its running member now; empty if it does not."""
-    if view.votes or view.since_restart_s < restart_wait_s(view.restarts):
+    if view.votes or view.since_restart_s < restart_wait_s(restarts_in_vain(view)):
         return ""
 
     minors = [view.etcd_minor, *(one.etcd_version[1] for one in _greetings(view.others))]
@@ -336,8 +342,20 @@ def reason_to_restart(view: StreamView) -> str:
     return ""
 
 
+def restarts_in_vain(view: StreamView) -> int:
+    """Return how many restarts in a row have not cured the fault that the member has now."""
+    if not view.has_voted_since:
+        return view.restarts
+
+    # Where only large packets are lost, a new process votes until its first large message.
+    loses_small_packets = any(size <= _SMALL_BYTES for size in view.stuck.values())
+    if loses_small_packets or view.since_restart_s > 2 * _LONGEST_RESTART_WAIT_S:
+        return 0
+    return view.restarts
+
+
 def restart_wait_s(restarts: int) -> int:
-    """Return the wait after restarts that have not helped, as where large packets are lost."""
+    """Return the least time between the last of some restarts in vain and the next."""
     if not restarts:
         return 0
     return min(_FIRST_RESTART_WAIT_S << (restarts - 1), _LONGEST_RESTART_WAIT_S)

@@ -22,20 +22,28 @@ class Connection(NamedTuple):
     remote_port: int
 
 
-def stuck_connections(pid: int) -> set[Connection]:
-    """Return the connections of a process that get no acknowledgements; none if that is unknown.
+class Backlog(NamedTuple):
+    """What the other end of a connection has not acknowledged."""
+
+    size_bytes: int
+    attempts: int
+    """How often in a row TCP has tried in vain."""
+
+
+def stuck_connections(pid: int) -> dict[Connection, int]:
+    """Return the waiting bytes of each stuck connection of a process; none if that is unknown.
 
     The kernel acknowledges for a slow or paused process too, so only a lost path or host counts.
     """
     try:
-        attempts = unanswered_attempts(pid)
+        found = backlogs(pid)
     except (OSError, ValueError):  # a sandbox may hide the tables, or show other columns
-        return set()
-    return {one for one, count in attempts.items() if count >= _STUCK_FROM}
+        return {}
+    return {key: one.size_bytes for key, one in found.items() if one.attempts >= _STUCK_FROM}
 
 
-def unanswered_attempts(pid: int) -> dict[Connection, int]:
-    """Return how often in a row TCP has tried each connection of a process in vain."""
+def backlogs(pid: int) -> dict[Connection, Backlog]:
+    """Return the backlog of each connection of a process."""
     process = Path(f"/proc/{pid}")
     rows = (process / "net/tcp").read_text().splitlines()[1:]
     with suppress(FileNotFoundError):  # a kernel without IPv6
@@ -43,14 +51,15 @@ def unanswered_attempts(pid: int) -> dict[Connection, int]:
 
     # The tables have the sockets of all processes, and those that an ended process has left.
     own = _open_files(process)
-    attempts = {}
+    found = {}
     for row in rows:
-        _, local, remote, state, _, _, retransmissions, _, probes, inode, *_ = row.split()
+        _, local, remote, state, queues, _, retransmissions, _, probes, inode, *_ = row.split()
         if state == _ESTABLISHED and f"socket:[{inode}]" in own:
             connection = Connection(_port_in(local), _ip_in(remote), _port_in(remote))
             # Data that has no route, as after a change of address, is probed for instead.
-            attempts[connection] = max(int(retransmissions, 16), int(probes))
-    return attempts
+            attempts = max(int(retransmissions, 16), int(probes))
+            found[connection] = Backlog(int(queues.partition(":")[0], 16), attempts)
+    return found
 
 
 def _open_files(process: Path) -> set[str]:

@@ -15,8 +15,8 @@ from dengine_sm_etcd._peers.cluster import Cluster
 from dengine_sm_etcd._peers.greeting import Greeting
 from dengine_sm_etcd._peers.health import Health
 from dengine_sm_etcd._peers.options import PeersLogOptions
-from dengine_sm_etcd._peers.rules import StreamView, reason_to_restart
-from dengine_sm_etcd._peers.sockets import stuck_connections
+from dengine_sm_etcd._peers.rules import StreamView, reason_to_restart, restarts_in_vain
+from dengine_sm_etcd._peers.sockets import Connection, stuck_connections
 
 _LOOK_S = 0.5
 
@@ -38,26 +38,30 @@ class StreamWatch:
 
         self._restarts = 0
         self._restarted_s = 0.0
+        self._has_voted_since = False
 
     async def until_stuck(self, pid: int, etcd_minor: int) -> str:
         """Return the reason to restart the member's process, as soon as there is one."""
+        stuck: dict[Connection, int] = {}
         while True:
             await asyncio.sleep(_LOOK_S)
             if not self._health.problem:
-                self._restarts = 0
+                self._has_voted_since = True
                 continue
 
-            view = await self._look(pid, etcd_minor)
-            if view and (reason := reason_to_restart(view)):
-                self._restarts += 1
+            found = await asyncio.to_thread(stuck_connections, pid)
+            stuck = {one: stuck.get(one, size) for one, size in found.items()}
+            if not stuck:
+                continue
+
+            view = await self._look(pid, etcd_minor, stuck)
+            if reason := reason_to_restart(view):
+                self._restarts = restarts_in_vain(view) + 1
                 self._restarted_s = time.monotonic()
+                self._has_voted_since = False
                 return reason
 
-    async def _look(self, pid: int, etcd_minor: int) -> StreamView | None:
-        before = await asyncio.to_thread(stuck_connections, pid)
-        if not before:
-            return None
-
+    async def _look(self, pid: int, etcd_minor: int, before: dict[Connection, int]) -> StreamView:
         answers = await self._cluster.greet_all(self._others)
         addresses = {
             host: await asyncio.to_thread(resolved, name_of(host))
@@ -72,9 +76,10 @@ class StreamWatch:
             host=self._host,
             etcd_minor=etcd_minor,
             votes=votes,
-            stuck=before & after,
+            stuck={one: size for one, size in before.items() if one in after},
             others=answers,
             addresses=addresses,
             restarts=self._restarts,
             since_restart_s=time.monotonic() - self._restarted_s,
+            has_voted_since=self._has_voted_since,
         )
