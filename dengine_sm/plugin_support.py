@@ -30,11 +30,13 @@ from dengine_sm.log.store import LogStore
 
 if TYPE_CHECKING:
     from dengine_sm import kv
+    from dengine_sm._base import lookups as lookups
     from dengine_sm._base import postgres_dsn as postgres_dsn
     from dengine_sm._loader.source import MachineSource
     from dengine_sm.snapshots import PublishedSnapshot
 else:
     kv = LazyModule("dengine_sm.kv")
+    lookups = LazyModule("dengine_sm._base.lookups")  # only for the bundled logs
     postgres_dsn = LazyModule("dengine_sm._base.postgres_dsn")  # only for the log `postgres`
 
 __all__ = [

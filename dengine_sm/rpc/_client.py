@@ -8,18 +8,21 @@ import functools
 import ssl
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from typing import Any, Self
+from typing import Self, TypeVar
 from urllib.parse import unquote
 from weakref import WeakSet
 
 import attrs
 
+from dengine_sm._base import lookups
 from dengine_sm.rpc import _frames, _unix
 from dengine_sm.rpc._connection import Connection
 from dengine_sm.rpc._frames import END_STREAM, MAX_FRAME, ErrorCode, FrameError
 from dengine_sm.rpc._limits import Limits, Total
 from dengine_sm.rpc._messages import LASTING_TRAILER, RpcError, Status, encode_timeout, pack
 from dengine_sm.rpc._stream import Stream
+
+P = TypeVar("P", bound=asyncio.Protocol)
 
 
 class NotSentError(RpcError):
@@ -422,20 +425,27 @@ class Channel:
         return self._connection
 
     async def _new_connection(self) -> ClientConnection:
-        host, _, port = self.address.rpartition(":")
-        place: dict[str, Any]
         if callable(context := self._ssl_context):
             (context := context()).set_alpn_protocols(["h2"])
-        if path := _unix.path_in(self.address):
-            name = "localhost" if self._ssl_context else None
-            place = {"sock": _unix.connect(path), "server_hostname": name}
-        else:
-            place = {"host": host.strip("[]"), "port": int(port)}
-        _, connection = await asyncio.get_running_loop().create_connection(
-            lambda: ClientConnection(self._limits, self._memory), ssl=context, **place
-        )
+
+        protocol = functools.partial(ClientConnection, self._limits, self._memory)
+        _, connection = await _dial(self.address, protocol, context)
         self._connections.add(connection)
         return connection
+
+
+async def _dial(
+    address: str, protocol: Callable[[], P], context: ssl.SSLContext | None
+) -> tuple[asyncio.Transport, P]:
+    create = functools.partial(asyncio.get_running_loop().create_connection, protocol, ssl=context)
+    if path := _unix.path_in(address):
+        name = "localhost" if context else None
+        return await create(sock=_unix.connect(path), server_hostname=name)
+
+    host, _, port = address.rpartition(":")
+    host = host.strip("[]")
+    name = host if context else None
+    return await lookups.connect(host, lambda ip: create(ip, int(port), server_hostname=name))
 
 
 @functools.lru_cache(1000)

@@ -1,6 +1,8 @@
-"""Dead connections that the kit's check of STORE-12 does not produce."""
+"""Faults of the network that the kit's check of STORE-12 does not produce."""
 
 from __future__ import annotations
+
+import asyncio
 
 import pytest
 import trustme
@@ -8,6 +10,7 @@ from dengine_sm_nats.options import NatsLogOptions
 from dengine_sm_nats.servers import Servers as Connection
 from nats_machinery import Servers
 from support.polling import until_async
+from support.slow_lookups import SlowName
 
 from dengine_sm.conformance._log_store.proxy import Direction, Proxy
 
@@ -39,3 +42,32 @@ async def test_a_dead_connection_with_unsent_bytes_is_left(tmp_path, has_tls):
         finally:
             await connection.close()
             await proxy.close()
+
+
+@pytest.mark.slow
+async def test_attempts_share_a_slow_lookup_and_tls_checks_the_name(tmp_path, monkeypatch):
+    servers = Servers(tmp_path, 1)
+    slow = SlowName(monkeypatch)
+
+    authority = trustme.CA()
+    authority.cert_pem.write_to_path(tmp_path / "ca.pem")
+    pem = tmp_path / "server.pem"
+    authority.issue_cert(slow.name).private_key_and_cert_chain_pem.write_to_path(pem)
+    with servers.configs[0].open("a") as config:
+        config.write(f'tls {{ cert_file: "{pem}", key_file: "{pem}" }}\n')
+
+    address = f"nats://{slow.name}:{servers.port + 10}"
+    options = servers.options(servers=[address], tls_ca=tmp_path / "ca.pem")
+    connection = Connection(NatsLogOptions(**options))
+
+    with servers:
+        opening = asyncio.create_task(connection.open())
+        try:
+            await until_async(lambda: isinstance(connection.client.last_error, TimeoutError))
+            await asyncio.sleep(0.2)  # the second attempt begins
+            slow.may_answer.set()
+            await opening
+        finally:
+            await connection.close()
+
+    assert slow.lookups == 1

@@ -12,6 +12,7 @@ import ssl
 import time
 from collections import Counter, defaultdict
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from itertools import count
 from typing import Any
@@ -22,7 +23,7 @@ from nats.errors import Error as NatsError
 from nats.errors import NoRespondersError
 from nats.protocol.parser import AWAITING_CONTROL_LINE
 
-from dengine_sm.plugin_support import LoginBackoff, TlsFiles
+from dengine_sm.plugin_support import LoginBackoff, TlsFiles, lookups
 
 PING_S = 1.0
 _QUEUED_S = 0.1
@@ -176,10 +177,28 @@ class Link(Client):
         self.abort()  # the previous attempt may have timed out in its handshake
         (logins := self._logins[s.uri.netloc]).check()
         try:
-            await super()._connect_to_server(s)
+            await self._connect_by_name(s)
         except OSError:
             logins.note(None)  # a server that is down is tried often, so that it is found soon
             raise
+
+    async def _connect_by_name(self, server: Srv) -> None:
+        """Give the library an IP address; its own lookup would begin anew with each attempt.
+
+        TLS starts later, and checks the name of `server`.
+        """
+        connect = super()._connect_to_server
+        if server.uri.scheme in ("ws", "wss"):  # their handshake needs the name
+            return await connect(server)
+
+        async def connect_to(ip: str) -> None:
+            host = f"[{ip}]" if ":" in ip else ip
+            uri = server.uri._replace(netloc=f"{host}:{server.uri.port}")
+            await connect(replace(server, uri=uri))
+
+        server.last_attempt = time.monotonic()
+        async with asyncio.timeout(self.options["connect_timeout"]):
+            return await lookups.connect(server.uri.hostname or "", connect_to)
 
     async def _close(self, status: int, do_cbs: bool = True) -> None:
         if status == Client.DISCONNECTED:  # an attempt at the first connection has failed

@@ -8,12 +8,10 @@ binding, and reads connection strings differently from `psql`.
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import os
 import re
-import socket
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -22,7 +20,7 @@ from psycopg import pq
 from psycopg.pq.abc import PGcancelConn, PGconn, PGresult
 
 from dengine_sm.errors import ConfigError
-from dengine_sm.plugin_support import postgres_dsn
+from dengine_sm.plugin_support import lookups, postgres_dsn
 
 _CONNECT_STATES = {
     "53300": "too many (clients|connections)|remaining connection slots|no more connections",
@@ -262,10 +260,7 @@ async def addresses_of(parameters: Mapping[str, str]) -> list[Address]:
     host = postgres_dsn.host_of(parameters)
     if parameters["hostaddr"] or host.startswith(("/", "@")):
         return [Address(host, parameters["hostaddr"])]
-    with suppress(ValueError):
-        return [Address(host, str(ipaddress.ip_address(host)))]
-    found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    return [*dict.fromkeys(Address(host, str(one[4][0])) for one in found)]
+    return [Address(host, ip) for ip in await lookups.addresses_of(host)]
 
 
 @contextmanager

@@ -1,0 +1,83 @@
+"""Lets each client give up on a name whose lookup fails later. Run it under `ISOLATED`.
+
+It fails if the event loop reports an error, as it does for an exception that nobody retrieved.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import sys
+import tempfile
+from contextlib import suppress
+from importlib.util import find_spec
+from pathlib import Path
+
+import uvloop
+from namespaces import Network
+from resolver import Resolver
+
+from dengine_sm import ClientError
+from dengine_sm.client import Client
+from dengine_sm.plugin_support import log_options
+from dengine_sm.plugins import LogBackend, find
+
+sys.path.append(str(Path(__file__).parents[1]))
+from support.polling import until_async
+
+URLS = {
+    "etcd": "etcd://etcd.test",
+    "nats": "nats://nats.test",
+    "postgres": "postgresql://postgres.test/shop",
+}
+
+
+async def call_node():
+    async with Client("node.test:9081") as client:
+        with suppress(ClientError):
+            await client.get(b"key")
+
+
+async def open_log(log, directory):
+    store = find(LogBackend, log).factory(directory / log, log_options(log, URLS[log])).store
+    try:
+        await store.open("")
+    finally:
+        await store.close()
+
+
+async def give_up_on_all(resolver, directory):
+    """Return what the event loop has reported."""
+    reports = []
+    loop = asyncio.get_running_loop()
+
+    clients = {"node.test": call_node}
+    for log in URLS:
+        if find_spec(f"dengine_sm_{log}"):
+            clients[f"{log}.test"] = lambda log=log: open_log(log, directory)
+
+    for name, client in clients.items():
+        loop.set_exception_handler(lambda _, report, name=name: reports.append((name, report)))
+        resolver.may_answer.clear()
+        task = asyncio.create_task(client())
+        await until_async(lambda name=name: name in resolver.asked, f"a lookup of {name}")
+        task.cancel()
+        await asyncio.wait([task])
+
+        resolver.may_answer.set()
+        await asyncio.sleep(0.3)  # nothing shows when the failure has reached the event loop
+        del task
+        gc.collect()
+    return reports
+
+
+def main():
+    Network()
+    with tempfile.TemporaryDirectory() as directory:
+        reports = uvloop.run(give_up_on_all(Resolver(), Path(directory)))
+    if reports:
+        sys.exit("\n".join(map(str, reports)))
+
+
+if __name__ == "__main__":
+    main()
