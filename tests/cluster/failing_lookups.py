@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import ssl
 import sys
 import tempfile
 from contextlib import suppress
@@ -38,6 +39,12 @@ async def call_node():
             await client.get(b"key")
 
 
+async def greet_keeper():
+    from dengine_sm_etcd._peers.greeting import ask
+
+    await ask("keeper.test:9379", ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), 60)
+
+
 async def open_log(log, directory):
     store = find(LogBackend, log).factory(directory / log, log_options(log, URLS[log])).store
     try:
@@ -55,6 +62,8 @@ async def give_up_on_all(resolver, directory):
     for log in URLS:
         if find_spec(f"dengine_sm_{log}"):
             clients[f"{log}.test"] = lambda log=log: open_log(log, directory)
+    if "etcd.test" in clients:
+        clients["keeper.test"] = greet_keeper
 
     for name, client in clients.items():
         loop.set_exception_handler(lambda _, report, name=name: reports.append((name, report)))

@@ -11,10 +11,12 @@ import os
 import socket
 import ssl
 from collections.abc import Callable
+from functools import partial
 
 import attrs
 import cattrs
 
+from dengine_sm.plugin_support import lookups
 from dengine_sm_etcd._peers.addresses import Port, name_of, port_of
 from dengine_sm_etcd._peers.directory import FORMAT
 
@@ -103,7 +105,10 @@ async def ask(address: str, context: ssl.SSLContext, timeout_s: float) -> Greeti
 
 
 async def _read_line(name: str, port: int, context: ssl.SSLContext) -> bytes:
-    reader, writer = await asyncio.open_connection(name, port, ssl=context, limit=MOST_BYTES)
+    connect = partial(
+        asyncio.open_connection, port=port, ssl=context, server_hostname=name, limit=MOST_BYTES
+    )
+    reader, writer = await lookups.connect(name, connect)
     try:
         return await reader.readline()
     except ConnectionResetError:
