@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import suppress
 
-from dengine_sm_etcd._peers.addresses import name_of, resolved
+from dengine_sm.plugin_support import lookups
+from dengine_sm_etcd._peers.addresses import name_of
 from dengine_sm_etcd._peers.cluster import Cluster
 from dengine_sm_etcd._peers.greeting import Greeting
 from dengine_sm_etcd._peers.health import Health
@@ -64,7 +66,7 @@ class StreamWatch:
     async def _look(self, pid: int, etcd_minor: int, before: dict[Connection, int]) -> StreamView:
         answers = await self._cluster.greet_all(self._others)
         addresses = {
-            host: await asyncio.to_thread(resolved, name_of(host))
+            host: await _addresses_of(host)
             for host, answer in answers.items()
             if isinstance(answer, Greeting)
         }
@@ -83,3 +85,10 @@ class StreamWatch:
             since_restart_s=time.monotonic() - self._restarted_s,
             has_voted_since=self._has_voted_since,
         )
+
+
+async def _addresses_of(host: str) -> list[str]:
+    """Look up a host that has just answered, which reuses the answer of a slow name server."""
+    with suppress(OSError):
+        return await lookups.addresses_of(name_of(host))
+    return []
