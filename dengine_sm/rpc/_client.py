@@ -8,21 +8,19 @@ import functools
 import ssl
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from typing import Self, TypeVar
+from typing import Self
 from urllib.parse import unquote
 from weakref import WeakSet
 
 import attrs
 
-from dengine_sm._base import lookups
 from dengine_sm.rpc import _frames, _unix
 from dengine_sm.rpc._connection import Connection
+from dengine_sm.rpc._dialling import dial, expects_tls
 from dengine_sm.rpc._frames import END_STREAM, MAX_FRAME, ErrorCode, FrameError
 from dengine_sm.rpc._limits import Limits, Total
 from dengine_sm.rpc._messages import LASTING_TRAILER, RpcError, Status, encode_timeout, pack
 from dengine_sm.rpc._stream import Stream
-
-P = TypeVar("P", bound=asyncio.Protocol)
 
 
 class NotSentError(RpcError):
@@ -58,6 +56,8 @@ as silent. A single check could come just after the last input.
 """
 _NAP_S = 10
 """The seconds for which an idle connection skips its ticks, since each tick wakes the process."""
+_TLS_DOUBT = "do both sides use TLS, and does the server accept your certificate?"
+_HUNG_UP = "closed before the server answered; it may be starting or stopping"
 
 
 def parse_response(headers: Sequence[tuple[bytes, bytes]]) -> Response:
@@ -155,17 +155,21 @@ class ClientConnection(Connection[Response]):
 
     preface = _frames.PREFACE
     _is_malformed = False  # whether the server has sent something that is no valid frame
+    _has_tls = False
 
-    def __init__(self, limits: Limits, total: Total) -> None:
+    def __init__(self, limits: Limits, total: Total, address: str) -> None:
         super().__init__(limits, total, parse_response)
+        self._address = address
         self._allowed = 100  # until the server says how many streams it takes
         self._waiting: deque[asyncio.Future[None]] = deque()
         self._is_greeted = False
         self._nap: asyncio.TimerHandle | None = None
+        self._asking: asyncio.Task[bool] | None = None  # whether the server expects TLS
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send the preface and the settings, and start the ticks."""
         super().connection_made(transport)
+        self._has_tls = self.about("ssl_object") is not None
         self.loop.call_later(1.0, self.tick)
 
     def tick(self) -> None:
@@ -246,16 +250,40 @@ class ClientConnection(Connection[Response]):
         self._wake_next()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Fail all calls."""
+        """Fail all calls. If the server has never answered, find out whether TLS is the cause."""
+        was_left = self.is_draining
         self.is_draining = True
-        if not self._is_greeted:
-            doubt = "do both sides use TLS, and does the server accept your certificate?"
-            cause = "the answer is not HTTP/2" if self._is_malformed else exc or "closed"
-            text = f"{cause}; {doubt}"
+
+        if self._is_greeted or was_left:
+            self._end_calls(exc)
+        elif self._is_malformed:
+            self._end_calls(ConnectionError(f"the answer is not HTTP/2; {_TLS_DOUBT}"))
+        elif self._has_tls:
+            text = f"{exc or 'closed'}; {_TLS_DOUBT}"
             if _is_tls_refusal(exc):  # with TLS 1.3, a refusal comes after the client's handshake
                 for call in [*self.streams.values()]:
                     call.refuse(NotSentError(Status.UNAVAILABLE, text, is_lasting=True))
-            exc = ConnectionError(text)
+            self._end_calls(ConnectionError(text))
+        elif self.streams:
+            # A server that expects TLS hangs up without a word. So does a proxy, such as Docker's
+            # for a published port, while its server is starting.
+            self.is_closing = True
+            self._asking = self.loop.create_task(expects_tls(self._address))
+            self._asking.add_done_callback(self._end_unanswered_calls)
+        else:
+            self._end_calls(exc)
+
+    def abort(self) -> None:
+        """Close the connection at once, and let no call wait for the question about TLS."""
+        super().abort()
+        if self._asking is not None:
+            self._asking.cancel()
+
+    def _end_unanswered_calls(self, asking: asyncio.Task[bool]) -> None:
+        is_tls = not (asking.cancelled() or asking.exception()) and asking.result()
+        self._end_calls(ConnectionError(f"closed; {_TLS_DOUBT}" if is_tls else _HUNG_UP))
+
+    def _end_calls(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
         for _ in range(len(self._waiting)):
             self._wake_next()
@@ -417,7 +445,8 @@ class Channel:
                 if self._is_closed:
                     await self.close()
         except OSError as exc:
-            text = f"cannot connect to {self.address!r}: {exc or 'it takes too long'}"
+            unnamed = "it takes too long" if isinstance(exc, TimeoutError) else _HUNG_UP
+            text = f"cannot connect to {self.address!r}: {str(exc) or unnamed}"
             raise NotSentError(Status.UNAVAILABLE, text, is_lasting=_is_tls_refusal(exc)) from exc
         if self._is_closed:
             raise NotSentError(Status.UNAVAILABLE, f"the channel to {self.address!r} is closed")
@@ -428,24 +457,10 @@ class Channel:
         if callable(context := self._ssl_context):
             (context := context()).set_alpn_protocols(["h2"])
 
-        protocol = functools.partial(ClientConnection, self._limits, self._memory)
-        _, connection = await _dial(self.address, protocol, context)
+        protocol = functools.partial(ClientConnection, self._limits, self._memory, self.address)
+        _, connection = await dial(self.address, protocol, context)
         self._connections.add(connection)
         return connection
-
-
-async def _dial(
-    address: str, protocol: Callable[[], P], context: ssl.SSLContext | None
-) -> tuple[asyncio.Transport, P]:
-    create = functools.partial(asyncio.get_running_loop().create_connection, protocol, ssl=context)
-    if path := _unix.path_in(address):
-        name = "localhost" if context else None
-        return await create(sock=_unix.connect(path), server_hostname=name)
-
-    host, _, port = address.rpartition(":")
-    host = host.strip("[]")
-    name = host if context else None
-    return await lookups.connect(host, lambda ip: create(ip, int(port), server_hostname=name))
 
 
 @functools.lru_cache(1000)
