@@ -61,10 +61,41 @@ class Network:
         settings = {"ip_forward": 1, "conf/all/rp_filter": 0, "conf/default/rp_filter": 0}
         self._router.run(*(f"echo {on} >/proc/sys/net/ipv4/{key}" for key, on in settings.items()))
         self._attach(servers)
+        self._servers = servers
+        self._spare_addresses = (f"198.51.100.{number}" for number in range(1, 255))
 
     def add_host(self):
         namespace = self._new_namespace()
         return Host(namespace, self._attach(namespace), self._router)
+
+    def move(self, host):
+        """Give a host a new address. Packets for its old one vanish."""
+        old = host.address
+        host.address = next(self._spare_addresses)
+
+        (route,) = json.loads(host.run("ip -json route show default"))
+        (link,) = json.loads(self._router.run(f"ip -json route get {old}"))
+        self._router.run(
+            f"ip route add {host.address} dev {link['dev']}",
+            f"ip route replace blackhole {old}",
+        )
+        host.run(
+            "ip -4 address flush dev eth0",
+            f"ip address add {host.address} dev eth0",
+            f"ip route replace default via {route['gateway']} dev eth0 onlink",
+        )
+
+    def add_server_address(self):
+        """Return a further address of the servers."""
+        address = next(self._spare_addresses)
+        self._servers.run(f"ip address add {address} dev lo")
+        self._router.run(f"ip route add {address} via {SERVERS}")
+        return address
+
+    def remove_server_address(self, address):
+        """Let the packets for one of those addresses vanish."""
+        self._router.run(f"ip route replace blackhole {address}")
+        self._servers.run(f"ip address delete {address}/32 dev lo")
 
     def _new_namespace(self):
         command = ["unshare", "--net", "sh", "-c", "echo; exec cat"]
@@ -97,14 +128,16 @@ class Host:
 
     def __init__(self, namespace, address, router):
         self.enter = namespace.enter
-        self._namespace, self._address, self._router = namespace, address, router
+        self.run = namespace.run
+        self.address = address
+        self._router = router
         self._cuts = []
         self._first_port = 20_000
         self._use_next_ports()
 
     def cut(self, *directions):
         """Drop the packets "from" the host, those "to" it, or both."""
-        self._cuts = [f"{direction} {self._address} blackhole" for direction in directions]
+        self._cuts = [f"{direction} {self.address} blackhole" for direction in directions]
         self._router.run(*(f"ip rule add {rule}" for rule in self._cuts))
 
     def heal(self):
@@ -112,16 +145,16 @@ class Host:
 
     def drop_connections(self):
         """Drop the packets of all present connections for good, as after a NAT restarts."""
-        assert self._namespace.run("ss -Htn state established"), "the host has no connection"
+        assert self.run("ss -Htn state established"), "the host has no connection"
         ports = f"{self._first_port}-{self._first_port + _PORTS - 1}"
         self._use_next_ports()
         self._router.run(
-            f"ip rule add from {self._address} ipproto tcp sport {ports} blackhole",
-            f"ip rule add to {self._address} ipproto tcp dport {ports} blackhole",
+            f"ip rule add from {self.address} ipproto tcp sport {ports} blackhole",
+            f"ip rule add to {self.address} ipproto tcp dport {ports} blackhole",
         )
 
     def _use_next_ports(self):
         """Give new connections a range of ports that tells them from all earlier ones."""
         self._first_port += _PORTS
         ports = f"{self._first_port} {self._first_port + _PORTS - 1}"
-        self._namespace.run(f"echo {ports} >/proc/sys/net/ipv4/ip_local_port_range")
+        self.run(f"echo {ports} >/proc/sys/net/ipv4/ip_local_port_range")

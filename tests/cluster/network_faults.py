@@ -11,16 +11,12 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import sys
 import time
 from pathlib import Path
 
-from journal import Second
 from namespaces import SERVERS, Network
-from services import Service, check, wait_for_writes
-
-from dengine_sm import connect
+from services import Service, stop_and_check, wait_for_writes
 
 sys.path.append(str(Path(__file__).parents[1]))
 from support.polling import until
@@ -124,13 +120,7 @@ def run(log, directory, cut_s):
     report["after_dead_connections_s"] = drop_connections(services)
     report["failed_in_deploy"] = deploy(services)
 
-    for service in services:
-        service.stop()
-    os.environ["DENGINE_SM_CACHE_DIR"] = str(directory / "cache")
-    with connect(Second, url, create=False) as journal:
-        lines, signed = journal.query(Second.everything)
-    check([one for service in services for one in service.attempts()], lines, signed)
-    return report | {"writes": len(lines)}
+    return report | {"writes": stop_and_check(services, url, directory)}
 
 
 def main():

@@ -12,6 +12,8 @@ from socketserver import BaseRequestHandler, ThreadingUDPServer
 
 from namespaces import SERVERS
 
+SLOW_S = 4.5
+"""Longer than a node's attempt to connect, but within the 5 s after which libc asks again."""
 _HEADER_BYTES = 12
 _IPV4 = 1
 _FOUND = 0x8580

@@ -9,17 +9,22 @@ import sys
 import time
 from pathlib import Path
 
+from journal import Second
+
+from dengine_sm import connect
+
 sys.path.append(str(Path(__file__).parents[1]))
 from support.polling import until
 
-_PATIENCE_S = 90
+PATIENCE_S = 90
 
 
 class Service:
     """`journal.py` on a host of its own."""
 
-    def __init__(self, name, host, url, directory):
+    def __init__(self, name, host, url, directory, python=sys.executable):
         self.name, self.host, self._url = name, host, url
+        self._python = python
         self._directory = directory / name
         self._directory.mkdir()
 
@@ -28,7 +33,7 @@ class Service:
         output, log = self._directory / "attempts", self._directory / "service.log"
         with output.open("a") as stdout, log.open("a") as stderr:
             self._process = subprocess.Popen(
-                [*self.host.enter, sys.executable, program, self._url, self.name, str(release)],
+                [*self.host.enter, self._python, program, self._url, self.name, str(release)],
                 env=os.environ | {"DENGINE_SM_CACHE_DIR": str(self._directory / "cache")},
                 stdin=subprocess.PIPE,
                 stdout=stdout,
@@ -37,7 +42,7 @@ class Service:
 
     def stop(self):
         self._process.stdin.close()
-        assert self._process.wait(_PATIENCE_S) == 0, f"{self.name} has failed"
+        assert self._process.wait(PATIENCE_S) == 0, f"{self.name} has failed"
 
     def attempts(self, since_s=0):
         lines = (self._directory / "attempts").read_text().split("\n")[:-1]
@@ -54,7 +59,7 @@ class Service:
             time.sleep(0.1)  # reading the file a hundred times a second would slow the services
             return self.writes(since_s)
 
-        first = until(writes, f"a write of {self.name}", timeout_s=_PATIENCE_S)[0]
+        first = until(writes, f"a write of {self.name}", timeout_s=PATIENCE_S)[0]
         return round(first["end_s"] - since_s, 2)
 
 
@@ -64,7 +69,20 @@ def wait_for_writes(services):
         service.wait_for_write(now_s)
 
 
-def check(attempts, lines, signed):
+def stop_and_check(services, url, directory):
+    """Stop the services, compare their attempts with the journal, and return its length."""
+    for service in services:
+        service.stop()
+
+    os.environ["DENGINE_SM_CACHE_DIR"] = str(directory / "cache")
+    with connect(Second, url, create=False) as journal:
+        lines, signed = journal.query(Second.everything)
+
+    _check([one for service in services for one in service.attempts()], lines, signed)
+    return len(lines)
+
+
+def _check(attempts, lines, signed):
     """Compare what the services were told with the journal."""
     numbers = {line.text: number for number, line in lines.items()}
     assert len(numbers) == len(lines), "a write was doubled"
