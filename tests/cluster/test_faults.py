@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from cluster import namespaces
 from cluster.linearizability import Operation, first_contradiction
 from cluster.small_disks import why_unavailable
 from support.effort import EFFORT
@@ -53,6 +55,30 @@ def test_a_full_disk_of_a_peer_loses_nothing_and_heals_when_it_has_space():
         pytest.skip(reason)
 
     run_faults("key", "peers", ["fill-disk"])
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_peers_recover_from_network_faults_without_waiting_for_tcp(tmp_path):
+    skip_without_servers("peers")
+    if reason := namespaces.why_unavailable():
+        pytest.skip(reason)
+    if re.match(r"etcd Version: 3\.4\.", subprocess.check_output(["etcd", "--version"], text=True)):
+        pytest.skip("needs etcd 3.5 or newer; 3.4 replaces its stuck streams by itself")
+
+    # After a cut of 60 s, TCP retransmits only 40 s later.
+    faults = ["new-address", "forgotten-connections", "cut-all-60"]
+    program = Path(__file__).with_name("peers_network_faults.py")
+    command = [*namespaces.ISOLATED, sys.executable, program, tmp_path / "run", "--faults", *faults]
+
+    finished = subprocess.run(command, capture_output=True, text=True, check=False)
+
+    logs = [f"--- {one}\n{one.read_text()[-3000:]}" for one in tmp_path.glob("run/*/keeper.log")]
+    assert finished.returncode == 0, "\n".join([finished.stdout, finished.stderr, *logs])
+    *recoveries, journal = map(json.loads, finished.stdout.splitlines())
+    assert faults == [one["fault"] for one in recoveries]
+    assert journal["writes"] > 0
+    print(finished.stdout)
 
 
 def write(value, call, *returned):
