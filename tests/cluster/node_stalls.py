@@ -77,8 +77,7 @@ def start_nats(directory):
 def start_peers(directory):
     from support.peers import Peers
 
-    peers = Peers(directory, _PORT, name=_NAME, options=f"&bind={_EVERYWHERE}")
-    return peers.found().url().removesuffix(peers.options)
+    return Peers(directory, _PORT, name=_NAME).found().url()
 
 
 LOGS = {"postgres": start_postgres, "etcd": start_etcd, "nats": start_nats, "peers": start_peers}
