@@ -21,8 +21,10 @@ spec:
       image: registry.example.com/dengine-sm:VERSION
       command: [sleep, infinity]
       env:
+        - name: HOSTS
+          valueFrom: {configMapKeyRef: {name: keeper, key: hosts}}
         - name: LOG
-          value: peers://keeper-0.keeper,keeper-1.keeper,keeper-2.keeper/shop?secret_file=/etc/peers/secret
+          value: peers://$(HOSTS)/shop?secret_file=/etc/peers/secret
       securityContext:
         allowPrivilegeEscalation: false
         readOnlyRootFilesystem: true

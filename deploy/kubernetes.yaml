@@ -1,6 +1,14 @@
 # Three keepers, and an hourly backup of the log `shop`. See docs/operate/containers.md.
 # Change the two images, the name of the log, and the sizes.
 apiVersion: v1
+kind: ConfigMap
+metadata: {name: keeper}
+data:
+  # A pod reads the list when it starts. A shorter list in the StatefulSet would begin a rollout
+  # with the last keeper, which refuses a list without itself, so that rollout would never end.
+  hosts: keeper-0.keeper,keeper-1.keeper,keeper-2.keeper
+---
+apiVersion: v1
 kind: Service
 metadata: {name: keeper}
 spec:
@@ -53,8 +61,10 @@ spec:
           env:
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: HOSTS
+              valueFrom: {configMapKeyRef: {name: keeper, key: hosts}}
             - name: LOG
-              value: peers://keeper-0.keeper,keeper-1.keeper,keeper-2.keeper/shop?secret_file=/etc/peers/secret&data=/data&me=$(POD).keeper&bind=0.0.0.0
+              value: peers://$(HOSTS)/shop?secret_file=/etc/peers/secret&data=/data&me=$(POD).keeper&bind=0.0.0.0
           # Do not use it as a liveness probe: it also fails while a sound keeper waits for others.
           readinessProbe:
             exec: {command: [dengine-sm, peers, status, $LOG, --me]}
@@ -112,8 +122,10 @@ spec:
                   if [ -e "$file" ]; then echo "$file exists" >&2; exit 1; fi
                   exec dengine-sm backup "$file" --target "$LOG"
               env:
+                - name: HOSTS
+                  valueFrom: {configMapKeyRef: {name: keeper, key: hosts}}
                 - name: LOG
-                  value: peers://keeper-0.keeper,keeper-1.keeper,keeper-2.keeper/shop?secret_file=/etc/peers/secret
+                  value: peers://$(HOSTS)/shop?secret_file=/etc/peers/secret
               resources: {requests: {cpu: 250m, memory: 1Gi}}
               securityContext:
                 allowPrivilegeEscalation: false

@@ -167,8 +167,9 @@ def test_no_write_fails_in_an_upgrade_a_rollback_and_a_second_upgrade(tmp_path):
         rollout = Rollout(peers, programs)
         rollout.found(old)
 
-        # The last host of the rollback knows the highest counts, and is the first to tell them.
-        for release, order in (new, [0, 1, 2]), (old, [2, 0, 1]), (new, [1, 2, 0]):
+        # The first order is that of Kubernetes. The last host of the rollback knows the highest
+        # counts, and is the first to tell them.
+        for release, order in (new, [2, 1, 0]), (old, [2, 0, 1]), (new, [1, 2, 0]):
             for number in order:
                 rollout.change(number, release)
 

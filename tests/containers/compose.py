@@ -88,17 +88,19 @@ class Compose:
         assert {*self.acknowledged} <= {*served}
 
     def start(self):
-        secret, up, status, found = commands("Start with Compose")
+        secret, up = commands("Start with Compose")
+        status, found = commands("Start with Compose", 1)
         self.reader.run(secret)
         self.reader.run(up)
         self.first_found = found.replace("CODE", self.reader.code(status))
         self.reader.run(self.first_found)
 
-        put, up = commands("Start with Compose", 1)
+        put, up = commands("Start with Compose", 2)
         self.reader.until_success(put)
         self.reader.expect("docker compose exec node dengine-sm status", "rocksdb")
         assert self.address == self.reader.run(f"docker port {self.container('node')} 9081")
         self.reader.run(up)
+        self.reader.expect("docker compose exec node dengine-sm get greeting", "^hello$")
 
     def run_shop(self):
         first = self.reader.renamed(commands("Run your application")[1])
@@ -122,7 +124,7 @@ class Compose:
 
         for line in commands(heading):
             self.reader.run(self.reader.renamed(line).replace("PROJECT", project.name))
-        self.reader.until_shown("docker compose exec node dengine-sm status", r"\bmine\b")
+        self.reader.expect("docker compose exec node dengine-sm status", r"\bmine\b")
 
     def go_down_and_up(self):
         self.reader.run("docker compose down")
@@ -185,7 +187,8 @@ class Compose:
         return "private/salvaged-kv.tar"
 
     def lose_all_and_restore(self, lost, file):
-        stop, start, status, found, seed, up = commands("Restore")
+        steps = [commands("Restore in Compose", number) for number in range(4)]
+        [stop, start], [status, found], [seed], [up] = steps
 
         self.wipe(*lost)
         self.reader.run(stop)
@@ -197,4 +200,4 @@ class Compose:
         self.reader.expect("docker compose run --rm node", NO_EMPTY_LOG, code=4)
         self.reader.run(seed.replace("FILE", str(file)))
         self.reader.run(up)
-        self.reader.until_success("docker compose exec node dengine-sm put restored yes")
+        self.reader.run("docker compose exec node dengine-sm put restored yes")

@@ -8,6 +8,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import textwrap
 from contextlib import contextmanager
 
 from containers.base_images import ROOT, make_etcd_image, make_python_image
@@ -33,7 +34,8 @@ def why_unavailable():
 
 def blocks(heading, language="sh"):
     section = GUIDE.split(f"# {heading}\n")[1].split("\n## ")[0]
-    return re.findall(rf"^```{language}\n(.*?)^```", section, re.S | re.M)
+    found = re.findall(rf"^ *```{language}\n(.*?)^ *```", section, re.S | re.M)
+    return [*map(textwrap.dedent, found)]
 
 
 def commands(heading, block=0):

@@ -5,7 +5,8 @@ import shlex
 
 import yaml
 from containers.base_images import ROOT
-from containers.engine import NO_EMPTY_LOG, commands
+from containers.engine import NO_EMPTY_LOG, commands, wait
+from containers.stateful_set import StatefulSet, environment, expanded
 
 MANIFESTS = [
     manifest
@@ -40,25 +41,13 @@ def security_flags(pod):
     return flags
 
 
-def environment(container, pod_name):
-    variables = {}
-    for one in container["env"]:
-        if "valueFrom" in one:
-            assert one["valueFrom"] == {"fieldRef": {"fieldPath": "metadata.name"}}
-        variables[one["name"]] = expanded(one.get("value", pod_name), variables)
-    return variables
-
-
-def expanded(text, variables):
-    """Kubernetes replaces `$(NAME)` if it knows the name, and `$$` with `$`."""
-    known = {f"$({name})": value for name, value in variables.items()} | {"$$": "$"}
-    return re.sub(r"\$\$|\$\(\w+\)", lambda match: known.get(match[0], match[0]), text)
-
-
 class Pods:
     def __init__(self, reader):
         self.reader = reader
         self.prefix = f"{reader.name}-"
+        self.keepers = StatefulSet(self)
+        self.volumes = set()
+        self.is_founded = False
         reader.run(f"docker network create --internal {self.prefix}pods")
 
     def typed(self, line):
@@ -83,6 +72,11 @@ class Pods:
         script = f"""for one in *; do rm -rf $one/*; mkdir -m 770 $one/lost+found; done
             chgrp -R {KEEPER["securityContext"]["fsGroup"]} *; chmod 2775 *"""
         self.reader.run(self.as_root(claims, script))
+        self.volumes.update(claims)
+
+    def delete_volumes(self, *claims):
+        self.reader.run("docker volume rm " + " ".join(self.prefix + one for one in claims))
+        self.volumes.difference_update(claims)
 
     def mount_flags(self, pod, name):
         volumes = {one["name"]: one for one in pod["volumes"]}
@@ -104,7 +98,7 @@ class Pods:
 
     def run(self, pod, name, *flags, code=0, **changes):
         container = pod["containers"][0] | {"image": self.reader.image} | changes
-        variables = environment(container, name)
+        variables = environment(container, name, self.keepers.config)
         command = [expanded(one, variables) for one in container.get("command", ())]
         arguments = [expanded(one, variables) for one in container.get("args", ())]
 
@@ -118,9 +112,36 @@ class Pods:
             words += ["--entrypoint", command.pop(0)]
         return self.reader.run(shlex.join([*words, container["image"], *command, *arguments]), code)
 
-    def start_keepers(self, *names):
+    def start_keeper(self, name, pod):
+        if name not in self.volumes:
+            self.format(name)
+        self.run(pod, name, "-d", f"--network-alias={name}.{STATEFUL_SET['serviceName']}")
+
+    def stop_keeper(self, name):
+        """The keeper is PID 1, and has to obey SIGTERM by itself."""
+        container = self.prefix + name
+        self.reader.run(f"docker stop -t {KEEPER['terminationGracePeriodSeconds']} {container}")
+        assert not self.is_founded or self.state(name)["ExitCode"] == 0
+        self.delete(name)
+
+    def crash(self, *names):
+        self.delete(*names)
         for name in names:
-            self.run(KEEPER, name, "-d", f"--network-alias={name}.{STATEFUL_SET['serviceName']}")
+            del self.keepers.templates[name]
+
+    def state(self, name):
+        return self.reader.inspect(self.prefix + name)["State"]
+
+    def becomes_ready(self, name):
+        def is_settled():
+            is_ready = self.reader.attempt(self.probe(name)).returncode == 0
+            return is_ready or not self.state(name)["Running"]
+
+        return self.is_founded and wait(is_settled, name) and self.state(name)["Running"]
+
+    def execute(self, command, repeats):
+        run = self.reader.until_success if repeats else self.reader.run
+        run(self.typed(command))
 
     def delete(self, *names):
         self.reader.run("docker rm -fv " + " ".join(self.prefix + one for one in names))
@@ -141,38 +162,26 @@ class Pods:
 
         self.create_secret(secret)
         self.format(*KEEPERS, "cache", KINDS["PersistentVolumeClaim"]["metadata"]["name"])
+        self.keepers.start_with_a_mistake_and_correct_it()
         self.found()
         assert "2" in self.sell("--env=FIRST_START=true").splitlines()
 
     def found(self):
         status, found = map(self.typed, commands("Start on Kubernetes")[2:])
-        self.start_keepers(*KEEPERS)
         code = self.reader.code(status)
         assert self.reader.attempt(self.probe(KEEPERS[0])).returncode != 0
 
         self.reader.run(found.replace("CODE", code))
-        self.reader.until_success(self.probe(KEEPERS[0]))
+        self.is_founded = True
+        assert self.becomes_ready(KEEPERS[0])
 
     def back_up(self, code=0):
         self.run(JOB, "backup", "--rm", code=code)
 
-    def stop(self, name):
-        """The keeper is PID 1, and has to obey SIGTERM by itself."""
-        container = self.prefix + name
-        self.reader.run(f"docker stop -t {KEEPER['terminationGracePeriodSeconds']} {container}")
-        assert self.reader.inspect(container)["State"]["ExitCode"] == 0
-        self.delete(name)
-
-    def roll(self):
-        for name in reversed(KEEPERS):
-            self.stop(name)
-            self.start_keepers(name)
-            self.reader.until_success(self.probe(name))
-
     def lose_a_volume(self):
-        self.delete("keeper-2")
-        self.format("keeper-2")
-        self.start_keepers("keeper-2")
+        self.crash("keeper-2")
+        self.delete_volumes("keeper-2")
+        self.keepers.reconcile()
         self.reader.until_shown(self.probe("keeper-2"), "peers remove")
 
         remove = "kubectl exec keeper-0 -- dengine-sm peers remove '$LOG' keeper-2.keeper"
@@ -183,8 +192,8 @@ class Pods:
         survivor, *lost = KEEPERS
         not_private = "find /data -mindepth 1 -maxdepth 1 ! -name lost+found -perm /077"
         assert self.reader.run(f"docker exec {self.prefix}{survivor} {not_private}") == ""
-        self.delete(*lost)
-        self.stop(survivor)
+        self.crash(*lost)
+        self.keepers.stop(survivor)
 
         script = """dengine-sm peers salvage "$LOG" /tmp/shop.tar
             dengine-sm dump --target /tmp/shop.tar"""
@@ -192,9 +201,10 @@ class Pods:
         assert re.search(r'"sold".*\b2\b', output), output
 
     def seed(self, log="shop"):
-        apply, listing, seed, _ = map(self.typed, commands("Restore", 1))
+        apply, listing, seed, _ = map(self.typed, commands("Restore on Kubernetes", 2))
         assert apply == "kubectl apply -f kubernetes-restore.yaml"
-        url = environment(RESTORE["containers"][0], "restore")["LOG"].replace("/shop", f"/{log}")
+        variables = environment(RESTORE["containers"][0], "restore", self.keepers.config)
+        url = variables["LOG"].replace("/shop", f"/{log}")
 
         self.run(RESTORE, "restore", "-d", env=[{"name": "LOG", "value": url}])
         [file] = re.findall(r"shop-\S+", self.reader.run(listing))
@@ -202,7 +212,10 @@ class Pods:
         self.delete("restore")
 
     def lose_all_and_restore(self):
+        self.is_founded = False
+        self.keepers.follow("Restore on Kubernetes", 0)
         self.format(*KEEPERS, "cache")
+        self.keepers.follow("Restore on Kubernetes", 1)
         self.found()
         assert NO_EMPTY_LOG in self.sell(code=1)
         self.back_up(code=3)

@@ -78,7 +78,9 @@ def run_as_pods(reader):
     pods.back_up()
     pods.seed("rehearsal")
     if EFFORT > 1:
-        pods.roll()
+        pods.keepers.upgrade()
+        pods.keepers.grow()
+        pods.keepers.shrink()
         pods.lose_a_volume()
 
     pods.lose_the_majority_and_salvage()

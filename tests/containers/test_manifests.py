@@ -9,7 +9,8 @@ from pathlib import Path
 import kubernetes_validate
 import pytest
 from containers.base_images import ROOT
-from containers.pods import JOB, KEEPER, KINDS, MANIFESTS, STATEFUL_SET, expanded
+from containers.pods import JOB, KEEPER, KINDS, MANIFESTS, STATEFUL_SET
+from containers.stateful_set import expanded
 from kubernetes_validate.utils import all_versions
 from support.shell import Shell
 
