@@ -407,7 +407,7 @@ def test_the_custom_state_machine(tmp_path, monkeypatch, postgres_dsn):  # noqa:
     first, second, third = wallet_releases()
     release("wallet", first)
     with Service(guide.line("gunicorn")) as service:
-        service.start(FIRST_START="1")
+        service.start(FIRST_START="true")
         service.wait_for_workers(2)
         assert re.search(r"(?mi)^ready +true", guide.run("status"))
         metrics = {*re.findall(r"(?m)^\w+", service.ask("/metrics"))}
