@@ -22,6 +22,7 @@ def python(code):
 
 def test_importing_the_package_loads_nothing_heavy():
     heavy = {"google.protobuf", "rich", "click", "pytest", "hypothesis", "jinja2", "cattrs"}
+    heavy |= {"asyncio", "attrs", "inspect"}  # each probe of a container imports the package
 
     assert python(f"import sys, dengine_sm; print(sorted({heavy!r} & set(sys.modules)))") == "[]"
 

@@ -8,12 +8,18 @@ from __future__ import annotations
 
 import functools
 import importlib.util
-import inspect
 import pkgutil
 import sys
 import warnings
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+from dengine_sm._base.lazy import LazyModule
+
+if TYPE_CHECKING:
+    import inspect
+else:
+    inspect = LazyModule("inspect")  # `import dengine_sm` does not need it
 
 T = TypeVar("T")
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
-import inspect
 import sys
 from collections.abc import Callable
 from functools import cache
-from typing import Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+from dengine_sm._base.lazy import LazyModule
+
+if TYPE_CHECKING:
+    import inspect
+else:
+    inspect = LazyModule("inspect")  # `import dengine_sm` does not need it
 
 T = TypeVar("T")
 Method = Callable[..., Any]
