@@ -17,6 +17,7 @@ from dengine_sm._base import deprecation
 from dengine_sm._base.installation import install_command
 from dengine_sm._base.lazy import LazyModule
 from dengine_sm._base.platform import signal_at_parent_death
+from dengine_sm._base.probes import answering_probes
 from dengine_sm._base.retired_settings import Retired, retired
 from dengine_sm.contract import LogId, StateMachine
 from dengine_sm.entries import EntryBlock
@@ -46,6 +47,7 @@ __all__ = [
     "Retired",
     "RetryPolicy",
     "TlsFiles",
+    "answering_probes",
     "check_record",
     "install_command",
     "log_options",

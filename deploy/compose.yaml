@@ -17,6 +17,7 @@ x-keeper: &keeper
   <<: *common
   # With $$, Compose leaves the variable for dengine-sm to read.
   command: [peers, member, $$LOG]
+  # The keeper answers a probe that repeats its URL, which spares the probe most of its CPU time.
   healthcheck:
     test: [CMD, dengine-sm, peers, status, $$LOG, --me]
     interval: 20s

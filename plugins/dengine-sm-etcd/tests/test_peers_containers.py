@@ -11,6 +11,7 @@ from dengine_sm_etcd._peers.secret import Secret, new_line, warning_on_mode
 from peers_shop import record_of, sell
 from support.cli import cli
 from support.polling import until
+from support.probes import probe
 
 from dengine_sm import ConfigError
 from dengine_sm.plugin_support import log_options
@@ -65,6 +66,39 @@ def test_a_code_founds_one_cluster_on_exactly_its_disks(peers):
     peers.start(2)
     peers.until_printed(0, f"other founders on {peers.host(2)}")
     assert not peers.until_problem(2, "two clusters have this secret")["votes"]
+
+
+def probe_beside(peers, number):
+    variables = os.environ | {"LOG": peers.url(number)}
+    return probe("peers", "status", "$LOG", "--me", cwd=peers.root, env=variables)
+
+
+def until_probed_cheaply(peers, number, code):
+    """An election may change the role between the two, and a busy keeper may answer too late."""
+
+    def is_cheap_and_right():
+        usual = cli("peers", "status", peers.url(number), "--me", code=None)
+        return probe_beside(peers, number) == (usual.stdout, code, True)
+
+    until(is_cheap_and_right, "a cheap probe", interval_s=0.5)
+
+
+@pytest.mark.slow
+def test_the_keeper_spares_the_probe_its_imports_and_answers_as_the_command_does(peers):
+    peers.init()
+    peers.start(0)
+    until_probed_cheaply(peers, 0, code=1)
+
+    peers.start(1, 2)
+    peers.until_voting()
+    until_probed_cheaply(peers, 0, code=0)
+
+    peers.kill(1, 2)
+    assert probe_beside(peers, 0).exit_code == 1
+    assert "no keeper runs there" in probe_beside(peers, 1).output
+
+    peers.secret.unlink()
+    assert probe_beside(peers, 0) == ("", 3, False)
 
 
 URL = "peers://a,b,c/shop?secret_file=/secret"

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import signal
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from subprocess import CalledProcessError
 from typing import TYPE_CHECKING
 
 import attrs
 import click
 
-from dengine_sm.plugin_support import log_options
+from dengine_sm.plugin_support import answering_probes, log_options
 from dengine_sm_etcd._peers.addresses import name_of, normalized
 from dengine_sm_etcd._peers.options import PeersLogOptions
 
@@ -132,8 +134,8 @@ def found(options: PeersLogOptions, code: str, as_json: bool) -> None:
 
 
 @peers.command(epilog=_example('dengine-sm peers member "$LOG"'))
-@_url_argument
-def member(options: PeersLogOptions) -> None:
+@click.argument("url")
+def member(url: str) -> None:
     """Run this host's keeper until SIGTERM or Ctrl-C.
 
     The keeper founds or joins the cluster, and restarts this host's member. It takes over from a
@@ -143,9 +145,24 @@ def member(options: PeersLogOptions) -> None:
     It ends with an error if the settings or the directory's file PEERS are wrong. If the member has
     to wait or its data is damaged, the keeper logs the remedy, and stays to show it.
     """
+    options = log_options("peers", url)
+
     from dengine_sm_etcd._peers.keeper import run_supervised
 
-    run_supervised(options)
+    with _answering_the_probe(url, options):
+        run_supervised(options)
+
+
+def _answering_the_probe(url: str, options: PeersLogOptions) -> AbstractContextManager[None]:
+    if "://" not in os.path.expandvars(url):  # a .toml file may change while the keeper runs
+        return nullcontext()
+    return answering_probes(["peers", "status", url, "--me"], lambda: _probe(options))
+
+
+def _probe(options: PeersLogOptions) -> tuple[str, int]:
+    """Do the work of `status --me`, which reads the secret anew, and asks through the ports."""
+    hosts = asyncio.run(_survey(options, only_me=True))
+    return f"{_table(hosts)}\n", _exit_code(_all_vote(hosts))
 
 
 @peers.command(
@@ -179,7 +196,7 @@ def status(options: PeersLogOptions, only_me: bool, verifies: bool, as_json: boo
         raise click.UsageError("--me needs the URL of this host's keeper, which has data=")
 
     hosts = asyncio.run(_survey(options, only_me))
-    passes = all(one.votes for one in hosts)
+    passes = _all_vote(hosts)
     facts: dict[str, object] = {"all_vote": passes, "hosts": [*map(attrs.asdict, hosts)]}
     text = _table(hosts)
 
@@ -193,7 +210,15 @@ def status(options: PeersLogOptions, only_me: bool, verifies: bool, as_json: boo
         text += f"\n{_agreement(comparison)}"
 
     _print(as_json, facts, text)
-    sys.exit(0 if passes else 1)
+    sys.exit(_exit_code(passes))
+
+
+def _all_vote(hosts: Sequence[HostStatus]) -> bool:
+    return all(one.votes for one in hosts)
+
+
+def _exit_code(passes: bool) -> int:
+    return 0 if passes else 1
 
 
 async def _survey(options: PeersLogOptions, only_me: bool) -> list[HostStatus]:
