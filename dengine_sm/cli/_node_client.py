@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+DEFAULT_TARGET = "127.0.0.1:9081"
 _MACHINE_OPTION = "dengine_sm.machine_option"
 
 
@@ -164,7 +165,7 @@ def node_options(
         @target_option(
             f"The data: {takes}, or HOST:PORT. Of several servers, the first that answers.",
             *earlier,
-            default="127.0.0.1:9081",
+            default=DEFAULT_TARGET,
             has_variable=True,
             may_override=may_override,
         )

@@ -26,6 +26,7 @@ from dengine_sm._loader.start_timeout import start_timeout_of
 from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import command, run_async
 from dengine_sm.cli._exit_codes import OK
+from dengine_sm.cli._health_check import answering_health_checks
 from dengine_sm.cli._import_class import import_machine, machine_of_stopped
 from dengine_sm.cli._output import print_json, print_result
 from dengine_sm.cli._running import noting_address
@@ -185,7 +186,7 @@ def run(
         raise ConfigError("--client-cert-auth: expected --trusted-ca-file as well")
     sys.setswitchinterval(_SWITCH_S)
     raise_descriptor_limit()  # each connection takes a descriptor
-    with sharing_the_interpreter():
+    with sharing_the_interpreter(), answering_health_checks(config.server):
         run_async(_serve(config, machine, as_json))
 
 

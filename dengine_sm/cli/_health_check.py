@@ -1,0 +1,46 @@
+"""Lets a node answer `status --json` for its own address, which is the image's health check."""
+
+from __future__ import annotations
+
+import os
+from contextlib import AbstractContextManager, nullcontext
+from importlib import import_module
+
+import click
+
+from dengine_sm._base.json_text import dumps
+from dengine_sm._base.probes import answering_probes
+from dengine_sm._locations.parsing import Kind
+from dengine_sm.cli._exit_codes import OK
+from dengine_sm.cli._node_client import DEFAULT_TARGET, Ask, node_options
+from dengine_sm.cli._target import Use
+from dengine_sm.config import ServerSection
+
+
+def answering_health_checks(server: ServerSection) -> AbstractContextManager[None]:
+    """Answer during the block, if `status` without `--target` asks the port of this server."""
+    target = os.environ.get("DENGINE_SM_TARGET") or DEFAULT_TARGET
+    if not server.enabled or _port_of(target) != _port_of(server.listen):
+        return nullcontext()
+
+    import_module("dengine_sm.client._client")  # now, or two threads would import at the same time
+    return answering_probes(["status", "--json"], _status)
+
+
+def _port_of(address: str) -> str:
+    return address.rpartition(":")[2]
+
+
+def _status() -> tuple[str, int]:
+    """Ask through the port as the command does, with its variables for the token and for TLS."""
+    lines = []
+
+    @click.command()
+    @node_options(Use.READ)
+    def status(ask: Ask) -> None:
+        ask.target.require(Kind.SERVERS)
+        lines.append(dumps(ask(lambda client: client.status()), default=str))
+
+    with status.make_context("status", []) as context:
+        status.invoke(context)
+    return f"{lines[0]}\n", OK
