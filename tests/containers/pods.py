@@ -118,10 +118,11 @@ class Pods:
         self.run(pod, name, "-d", f"--network-alias={name}.{STATEFUL_SET['serviceName']}")
 
     def stop_keeper(self, name):
-        """The keeper is PID 1, and has to obey SIGTERM by itself."""
-        container = self.prefix + name
-        self.reader.run(f"docker stop -t {KEEPER['terminationGracePeriodSeconds']} {container}")
-        assert not self.is_founded or self.state(name)["ExitCode"] == 0
+        """The keeper is PID 1, and has to obey SIGTERM by itself, unless it is still starting."""
+        if self.is_founded:
+            grace_s = KEEPER["terminationGracePeriodSeconds"]
+            self.reader.run(f"docker stop -t {grace_s} {self.prefix}{name}")
+            assert self.state(name)["ExitCode"] == 0
         self.delete(name)
 
     def crash(self, *names):
