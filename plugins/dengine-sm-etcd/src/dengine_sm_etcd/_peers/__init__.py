@@ -5,10 +5,12 @@ Raft is etcd's job. This package adds one rule, that an empty disk never inherit
 
     addresses, options            the URL
     secret, directory, greeting   the format `peers/1`
-    counts                        what tells an old copy of a disk from its original
-    rules                         whether a host founds, joins, resumes or waits
+    counts, sockets               what tells an old copy of a disk; the kernel's stuck connections
+    rules                         whether a host founds, joins, resumes, waits or restarts
     program, cluster              running etcd; asking the keepers and members
-    host, quota, member           one host's checked settings, and its member
+    host, quota, health           one host's checked settings, its space, and its reported state
+    care, streams                 looking after a running member, and after its Raft streams
+    member, listener              the member's process; the keeper's port, and a new address
     keeper, launcher              the keeper's process, and how an application starts it
     founding, salvage, verify     the work of three commands
     store, commands               the `LogStore`, and `dengine-sm peers`
