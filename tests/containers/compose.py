@@ -101,6 +101,7 @@ class Compose:
         assert self.address == self.reader.run(f"docker port {self.container('node')} 9081")
         self.reader.run(up)
         self.reader.expect("docker compose exec node dengine-sm get greeting", "^hello$")
+        assert "all users may read" not in self.reader.run("docker compose logs")
 
     def run_shop(self):
         first = self.reader.renamed(commands("Run your application")[1])
