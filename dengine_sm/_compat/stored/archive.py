@@ -14,7 +14,8 @@ from dengine_sm._base.codec import decode
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import SnapshotCorruptionError, SnapshotError, SnapshotFormatError
 from dengine_sm.files import storage_errors
-from dengine_sm.snapshots import ByteStream, _read_archive, read_exactly
+from dengine_sm.snapshots import ByteStream, read_exactly
+from dengine_sm.snapshots._archive import _read_archive
 
 if sys.version_info >= (3, 14):
     from compression import zstd

@@ -10,7 +10,7 @@ STATES         the state directories that a node created; it deletes no others
 .answer-checksums  for a custom machine; see `_versions/replayed_answers.py`
 state-<n>/     private to the state machine
 log/           private to the commit log
-snapshots/     see `snapshots.py`
+snapshots/     see `snapshots/__init__.py`
 
 The directory, `log/` and `snapshots/` may each be a mount point or a symbolic link. A node ignores
 files that it did not create, such as `lost+found`, and does not delete them. When it deletes an old

@@ -463,7 +463,7 @@ async def test_a_start_computes_the_checksum_of_its_snapshot_once(start, tmp_pat
     await node.propose(b"add 1")
     await node.stop()
     files = []
-    for module in ("snapshots", "_simple.runner"):
+    for module in ("snapshots._checksums", "snapshots._published", "_simple.runner"):
         monkeypatch.setattr(
             f"dengine_sm.{module}.digest_of",
             lambda *args: files.append(args[0]) or digest_of(*args),

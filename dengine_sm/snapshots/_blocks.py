@@ -1,0 +1,98 @@
+"""Writes and reads a snapshot that is one file of blocks, each with its length before it."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import tarfile
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import IO, cast
+
+from dengine_sm._base.platform import sync_data
+from dengine_sm.errors import SnapshotError
+from dengine_sm.files import require_room, storage_errors
+from dengine_sm.snapshots._archive import verify_archive
+from dengine_sm.snapshots._checksums import FileDigest, combined_checksum
+
+_SYNC_BYTES = 4 << 20
+"""How many bytes of a snapshot are written between two syncs. A larger sync would delay the syncs
+of the commit log.
+"""
+
+
+async def write_blocks(
+    path: Path, blocks: Iterable[bytes], release: Callable[[], None] = lambda: None
+) -> bytes:
+    """Write a snapshot of one file, in a thread that a cancelled caller ends; return its checksum.
+
+    Args:
+        path: of the new file.
+        blocks: the content.
+        release: called in the thread at the end, whatever happens.
+
+    Raises:
+        StorageError: the disk refused.
+    """
+    begun, cancelled = threading.Event(), threading.Event()
+
+    def write() -> bytes:
+        begun.set()
+        try:
+            return write_block_stream(path, blocks, cancelled)
+        finally:
+            release()
+
+    writing = asyncio.ensure_future(asyncio.to_thread(write))
+    try:
+        return await asyncio.shield(writing)
+    except asyncio.CancelledError:
+        cancelled.set()
+        await asyncio.wait([writing])
+        writing.exception()
+        raise
+    finally:
+        # The thread has not run if the process is exiting, so `release` is called here instead.
+        if writing.done() and not begun.is_set():
+            release()
+
+
+def write_block_stream(path: Path, blocks: Iterable[bytes], cancelled: threading.Event) -> bytes:
+    """Write a snapshot of one file in the calling thread, and return the snapshot's checksum."""
+    digest, size, synced = hashlib.sha256(), 0, 0
+    with storage_errors(path, "write the snapshot"), open(path, "xb") as file:
+        for data in blocks:
+            if cancelled.is_set():
+                raise SnapshotError("cancelled", path=path)
+            require_room(path.parent)
+            block = len(data).to_bytes(4, "big") + data
+            digest.update(block)
+            size += file.write(block)
+            if size - synced >= _SYNC_BYTES:
+                file.flush()
+                sync_data(file.fileno())
+                synced = size
+    return combined_checksum([FileDigest(path.name, size, digest.digest())])
+
+
+def read_blocks(path: Path) -> Iterator[bytes]:
+    """Yield the blocks that `write_blocks` wrote."""
+    with open(path, "rb") as file:
+        yield from _blocks_in(file)
+
+
+def read_archived_blocks(archive: IO[bytes], name: str) -> Iterator[bytes]:
+    """Verify an archive of `send_files`, and yield the blocks of one of its files."""
+    archive.seek(0)
+    verify_archive(archive)
+    archive.seek(0)
+    with tarfile.TarFile(fileobj=archive) as tar:
+        if name not in tar.getnames():
+            raise SnapshotError(f"the snapshot has no file {name!r}; take a new snapshot")
+        yield from _blocks_in(cast("IO[bytes]", tar.extractfile(name)))
+
+
+def _blocks_in(file: IO[bytes]) -> Iterator[bytes]:
+    while size := int.from_bytes(file.read(4), "big"):
+        yield file.read(size)
