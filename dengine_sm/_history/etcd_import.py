@@ -12,7 +12,6 @@ from __future__ import annotations
 import heapq
 import mmap
 import struct
-import threading
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
@@ -33,8 +32,8 @@ from dengine_sm.kv._state import (
     lease_bytes,
     stored_key,
 )
-from dengine_sm.snapshots import write_block_stream
-from dengine_sm.storage._rows import SNAPSHOT_FILE, STATE, blocks_of, read_rows
+from dengine_sm.storage._rows import STATE
+from dengine_sm.storage._snapshot_file import read_rows, write_rows
 from dengine_sm.users import UNUSABLE_PASSWORD, Permission, User, Users
 
 _NO_KEY = b"\0"
@@ -47,8 +46,7 @@ _MAX_REVISION = 1 << 62
 
 def _write(directory: Path, state: State, rows: Iterable[tuple[bytes, bytes]]) -> SnapshotMetadata:
     """Write a key-value snapshot of the row `STATE` and the other `rows`, given in key order."""
-    blocks = map(encode, blocks_of(heapq.merge([(STATE, state.pack())], rows)))
-    checksum = write_block_stream(directory / SNAPSHOT_FILE, blocks, threading.Event())
+    checksum = write_rows(directory, iter(heapq.merge([(STATE, state.pack())], rows)))
     return SnapshotMetadata(state.last_applied, checksum, KEY_VALUE_FORMAT)
 
 
@@ -83,7 +81,7 @@ def bump(
         raise ConfigError(text)
 
     def rows() -> Iterator[tuple[bytes, bytes]]:
-        for keys, values in read_rows(source / SNAPSHOT_FILE):
+        for keys, values in read_rows(source):
             yield from zip(keys, values, strict=True)
 
     state = State.unpack(next((row for key, row in rows() if key == STATE), None))

@@ -26,7 +26,8 @@ from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError
 from dengine_sm.plugins import Backend
-from dengine_sm.storage._rows import SNAPSHOT_FILE, Rows
+from dengine_sm.storage._rows import Rows
+from dengine_sm.storage._snapshot_file import has_rows
 from dengine_sm.storage.engine import Engine
 
 _ADVICE = "needs the application's code; add --machine MODULE:CLASS"
@@ -60,7 +61,7 @@ class _Application(Application):
         return super()._apply_calls(block, applying)
 
     def _install(self, metadata: SnapshotMetadata, directory: Path) -> None:
-        if not (directory / SNAPSHOT_FILE).exists():
+        if not has_rows(directory):
             raise ConfigError(_OLD_DATA)
         super()._install(metadata, directory)
 

@@ -58,7 +58,8 @@ from dengine_sm.plugins import Backend
 from dengine_sm.storage._deadlines import NEVER
 from dengine_sm.storage._machine import MachineOnEngine, Storage
 from dengine_sm.storage._optional import SupportsWriteInSteps
-from dengine_sm.storage._rows import SNAPSHOT_FILE, STATE, Rows, read_rows
+from dengine_sm.storage._rows import STATE, Rows
+from dengine_sm.storage._snapshot_file import read_rows
 from dengine_sm.storage._store import refuse
 from dengine_sm.storage.engine import Engine, ExternalEngine, View
 
@@ -618,7 +619,7 @@ def read_snapshot(directory: Path) -> Iterator[tuple[bytes, bytes, int | None]]:
         SnapshotError: it is damaged.
     """
     state, deadlines = State(), {}
-    for rows in read_rows(directory / SNAPSHOT_FILE):
+    for rows in read_rows(directory):
         for stored, row in zip(*rows, strict=True):
             if stored == STATE:
                 state = State.unpack(row)

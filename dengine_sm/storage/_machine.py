@@ -7,11 +7,9 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from inspect import iscoroutinefunction
-from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn, TypeAlias
 
-from dengine_sm._base.codec import encode_large
 from dengine_sm._base.library_errors import is_error
 from dengine_sm._base.loop_thread import run_in_new_loop
 from dengine_sm._base.shortage import is_shortage
@@ -25,19 +23,24 @@ from dengine_sm.errors import (
     SnapshotFormatError,
     StorageError,
 )
-from dengine_sm.snapshots import PublishedSnapshot, write_blocks
+from dengine_sm.snapshots import PublishedSnapshot
 from dengine_sm.storage._descriptors import StateFiles
 from dengine_sm.storage._emptying import empty_directory
 from dengine_sm.storage._memory import MemoryEngine
-from dengine_sm.storage._rows import SNAPSHOT_FILE, STATE, WriteRows, blocks_of, install_rows
+from dengine_sm.storage._rows import STATE
 from dengine_sm.storage._seal_and_scrub import CompleteRows
 from dengine_sm.storage._server_store import ServerStore
+from dengine_sm.storage._snapshot_file import (
+    AppliedIn,
+    WriteRows,
+    encoded_blocks,
+    install_rows,
+    write_snapshot,
+)
 from dengine_sm.storage._store import StoredEngine, engine_errors, refuse
 from dengine_sm.storage.engine import Engine, shared_reader_method
 
 Blame: TypeAlias = Callable[[Mapping[bytes, Any]], DEngineError | None]
-AppliedIn: TypeAlias = Callable[[bytes | None], LogId]
-"""A function that returns the last applied log id from the row `STATE`, or raises ValueError."""
 
 _SCRUB_POLL_S = 0.05
 
@@ -257,15 +260,14 @@ class MachineOnEngine(BaseStateMachine):
 
         def blocks() -> Iterator[bytes]:
             with self._storage.errors("write a snapshot"):
-                for block in blocks_of(self._complete_rows(view)):
+                for block in encoded_blocks(self._complete_rows(view)):
                     if not self._storage.is_open:
                         raise SnapshotError(f"{self.directory}: stopped; no snapshot was written")
-                    yield encode_large(block, sum(map(len, chain(*block))))
+                    yield block
 
         # `stop` waits until the view is closed, and may block the event loop meanwhile. So the
         # thread that writes the snapshot has to close the view.
-        path = new_snapshot_dir / SNAPSHOT_FILE
-        checksum = await write_blocks(path, blocks(), release=view.close)
+        checksum = await write_snapshot(new_snapshot_dir, blocks(), release=view.close)
         # The log will be purged up to this snapshot, so the state has to pass the whole background
         # check first.
         if isinstance(store := self._storage.store, StoredEngine):
@@ -391,8 +393,7 @@ class MachineOnEngine(BaseStateMachine):
 
     def _pass_snapshot_rows(self, snapshot: Snapshot, write: WriteRows) -> None:
         """Pass the rows of a snapshot to `write` in blocks, and the row `STATE` last."""
-        path = snapshot.directory / SNAPSHOT_FILE
-        install_rows(path, write, self._applied_in, snapshot.metadata.last_included)
+        install_rows(snapshot.directory, write, self._applied_in, snapshot.metadata.last_included)
 
 
 def damage_in(machine: object) -> CorruptionError | None:

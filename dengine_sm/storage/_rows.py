@@ -1,4 +1,4 @@
-"""The key space that machines share, and snapshots as blocks of rows.
+"""The key space that machines share, and passes over all rows in blocks.
 
 The keys before `DATA` are bookkeeping. Applying a chunk may scan them, so the memory engine always
 keeps them sorted.
@@ -8,22 +8,16 @@ from __future__ import annotations
 
 import logging
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
-from dengine_sm._base.codec import decode
 from dengine_sm._base.progress import ProgressLog
-from dengine_sm.contract import LogId
-from dengine_sm.errors import CorruptionError, SnapshotCorruptionError
-from dengine_sm.snapshots import read_blocks
+from dengine_sm.errors import CorruptionError
 
 STATE = b"\x00S"
 """The key of the row with the last applied log id, which is written with every chunk."""
 DATA = b"\x01"
-SNAPSHOT_FILE = "rows.cbor"
-
-WriteRows: TypeAlias = Callable[[Mapping[bytes, bytes | None]], None]
 
 _BLOCK_ROWS = 1024
 _BLOCK_BYTES = 1 << 20
@@ -60,72 +54,6 @@ def blocks_of(rows: Iterator[tuple[bytes, bytes]]) -> Iterator[list[list[bytes]]
             keys, values, size = [], [], 0
     if keys:
         yield [keys, values]
-
-
-def read_rows(path: Path) -> Iterator[tuple[list[bytes], list[bytes]]]:
-    """Yield keys and values of each block of a snapshot."""
-    return rows_in(read_blocks(path), path)
-
-
-def rows_in(blocks: Iterable[bytes], path: Path) -> Iterator[tuple[list[bytes], list[bytes]]]:
-    """Yield keys and values of each block; errors name the file `path`."""
-    for data in blocks:
-        try:
-            match decode(data):
-                case [list(keys), list(values)] if len(keys) == len(values) and {
-                    *map(type, keys),
-                    *map(type, values),
-                } == {bytes}:
-                    yield keys, values
-                    continue
-        except ValueError as exc:
-            raise SnapshotCorruptionError(f"{path}: {exc}", path=path) from exc
-        raise SnapshotCorruptionError(f"{path}: not a block of rows", path=path)
-
-
-def install_rows(
-    path: Path,
-    write: WriteRows,
-    applied_in: Callable[[bytes | None], LogId],
-    expected: LogId,
-) -> None:
-    """Write the rows of a snapshot into an empty engine.
-
-    Args:
-        path: the snapshot's file.
-        write: writes rows into the engine.
-        applied_in: reads the last applied log id from the row `STATE`, or raises ValueError.
-        expected: the log id at which the snapshot must end.
-    """
-    write_in_order(read_rows(path), path, write, applied_in, expected)
-
-
-def write_in_order(
-    blocks: Iterable[Sequence[list[bytes]]],
-    path: Path,
-    write: WriteRows,
-    applied_in: Callable[[bytes | None], LogId],
-    expected: LogId,
-) -> None:
-    """Do what `install_rows` does, with blocks of keys and values that come from `path`."""
-    last: dict[bytes, bytes | None] = {}
-    progress, done = ProgressLog(logger), 0
-    for keys, values in blocks:
-        rows = dict(zip(keys, values, strict=True))
-        # `STATE` is written last, so that a partly filled state reports that it is empty.
-        if STATE in rows:
-            last[STATE] = rows.pop(STATE)
-        write(rows)
-        done += len(keys)
-        progress.info("%s: installing the snapshot, %d rows so far", path.parent, done)
-    try:
-        observed = applied_in(last.get(STATE))
-    except ValueError as exc:
-        raise SnapshotCorruptionError(f"{path}: {exc}", path=path) from exc
-    if observed != expected:
-        text = f"{path}: holds the state at {observed}, expected {expected}"
-        raise SnapshotCorruptionError(text, path=path)
-    write(last)
 
 
 def look_up_all(

@@ -15,12 +15,12 @@ from support.applications import Inventory, node_of
 from support.nodes import BACKENDS, JournalEngine, node_on
 from support.polling import until_async
 
-from dengine_sm import snapshots
 from dengine_sm._admin.verify import check_backup
 from dengine_sm.errors import NotRunningError, SnapshotError, StorageError
 from dengine_sm.kv import Compact, CompareAndSwap, Delete, Put, encode_command
 from dengine_sm.node import Node
 from dengine_sm.node._state.defragment import Defragmenter
+from dengine_sm.storage._snapshot_file import write_snapshot
 
 
 async def write_numbers(node: Node, written: list[bytes]) -> None:
@@ -118,20 +118,20 @@ async def test_a_backup_that_overlaps_the_switch_of_states_succeeds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     is_pinned, may_write = asyncio.Event(), asyncio.Event()
-    replace, write_blocks = Defragmenter._replace, snapshots.write_blocks
+    replace = Defragmenter._replace
     backups: list[asyncio.Task[bytes]] = []
 
     async def write_later(*arguments: Any, **keywords: Any) -> bytes:
         is_pinned.set()
         await may_write.wait()
-        return await write_blocks(*arguments, **keywords)
+        return await write_snapshot(*arguments, **keywords)
 
     async def back_up() -> bytes:
         return b"".join([piece async for piece in node.backup()])
 
     async def replace_during_a_backup(defragmenter: Defragmenter, *arguments: Any) -> None:
         await node.propose(encode_command(Put(b"key", b"1")))
-        monkeypatch.setattr("dengine_sm.storage._machine.write_blocks", write_later)
+        monkeypatch.setattr("dengine_sm.storage._machine.write_snapshot", write_later)
         backups.append(asyncio.create_task(back_up()))
         await is_pinned.wait()
         await replace(defragmenter, *arguments)

@@ -27,8 +27,8 @@ from dengine_sm.errors import (
 )
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine, Put, encode_command
 from dengine_sm.snapshots import checksum_of, describe
-from dengine_sm.storage import _machine, _rows
-from dengine_sm.storage._rows import SNAPSHOT_FILE
+from dengine_sm.storage import _machine, _rows, _snapshot_file
+from dengine_sm.storage._snapshot_file import SNAPSHOT_FILE
 
 OLD = {b"both": b"old", b"old": b"old"}
 NEW = {b"both": b"new", **{b"new/%d" % number: b"new" for number in range(6)}}
@@ -95,7 +95,7 @@ def after_each_block(monkeypatch):
     def call(callback):
         def install_rows(path, write, *others):
             number = next(passes)
-            _rows.install_rows(path, lambda rows: (write(rows), callback(number)), *others)
+            _snapshot_file.install_rows(path, lambda rows: (write(rows), callback(number)), *others)
 
         passes = count(1)
         monkeypatch.setattr(_machine, "install_rows", install_rows)

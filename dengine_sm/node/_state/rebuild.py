@@ -26,7 +26,7 @@ from dengine_sm.node._state.data_directory import DataDirectory, stored_by
 from dengine_sm.node._state.session_table import SessionTable
 from dengine_sm.node._versions.versions import Versions
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore, sessions_in
-from dengine_sm.storage._rows import SNAPSHOT_FILE
+from dengine_sm.storage._snapshot_file import has_rows
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -70,7 +70,7 @@ async def begin_state(
         readable = formats_of(machine)
         check_kind(readable, source, directory.path, directory.format)
         check_kind(readable, source, directory.path, snapshot.metadata.format if snapshot else "")
-        if snapshot is not None and (snapshot.directory / SNAPSHOT_FILE).exists():
+        if snapshot is not None and has_rows(snapshot.directory):
             refuse_namesake(readable, source, directory.path, snapshot.metadata.format)
         try:
             await in_thread(machine.start)

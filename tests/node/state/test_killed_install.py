@@ -13,7 +13,7 @@ from support.nodes import ENGINES, node_on, put
 from support.variants import usually
 
 from dengine_sm.log._embedded import FileLog
-from dengine_sm.storage import _machine, _rows
+from dengine_sm.storage import _machine, _rows, _snapshot_file
 
 KEYS = [b"%d" % number for number in range(40)]
 MOMENTS = "half", "written", "started"
@@ -36,7 +36,7 @@ async def start_and_die(directory, backend, moment):
                 reach("half")
 
         blocks = count(1)
-        _rows.install_rows(path, write_and_count, *others)
+        _snapshot_file.install_rows(path, write_and_count, *others)
         reach("written")
 
     def note_and_install(machine, *arguments):

@@ -22,7 +22,8 @@ from dengine_sm.contract import Entry
 from dengine_sm.errors import StorageError
 from dengine_sm.storage._memory import estimated_bytes
 from dengine_sm.storage._overlay import Overlay
-from dengine_sm.storage._rows import DATA, SNAPSHOT_FILE, STATE, read_rows
+from dengine_sm.storage._rows import DATA, STATE
+from dengine_sm.storage._snapshot_file import has_rows, read_rows
 
 T = TypeVar("T")
 
@@ -155,9 +156,9 @@ def excerpt_of(log_range: LogRange, report: Callable[[int], object]) -> Excerpt 
     if log_range.data_name is None:
         return None
     if snapshot is not None:
-        if not (path := snapshot.directory / SNAPSHOT_FILE).exists():
+        if not has_rows(snapshot.directory):
             return None
-        for keys, values in read_rows(path):
+        for keys, values in read_rows(snapshot.directory):
             excerpt.write(dict(zip(keys, values, strict=True)))
             report(sum(map(len, values)))
     for block in log_range.blocks():

@@ -23,7 +23,8 @@ from dengine_sm.application._tasks import admin
 from dengine_sm.contract import Entry, SnapshotMetadata
 from dengine_sm.errors import ConfigError, SnapshotError, StorageError
 from dengine_sm.storage._overlay import Overlay
-from dengine_sm.storage._rows import SNAPSHOT_FILE, STATE, Rows, read_rows
+from dengine_sm.storage._rows import STATE, Rows
+from dengine_sm.storage._snapshot_file import has_rows, read_rows
 
 
 class NeedsCodeError(ConfigError):
@@ -67,9 +68,9 @@ class PastRows:
 
     async def apply_snapshot_from_file(self, metadata: SnapshotMetadata, path: Path) -> None:
         """Copy the rows of a snapshot."""
-        if not (path / SNAPSHOT_FILE).exists():
+        if not has_rows(path):
             raise NeedsCodeError(_OLD_CALLS)
-        for keys, values in read_rows(path / SNAPSHOT_FILE):
+        for keys, values in read_rows(path):
             self.write(dict(zip(keys, values, strict=True)))
             self._report(sum(map(len, keys + values)))
             await asyncio.sleep(0)  # Ctrl-C takes effect here

@@ -41,7 +41,7 @@ from dengine_sm.node._state.data_directory import DataDirectory, is_only_restore
 from dengine_sm.node._state.formats import stored_formats
 from dengine_sm.snapshots import PublishedSnapshot
 from dengine_sm.storage._memory import MemoryEngine, estimated_bytes
-from dengine_sm.storage._rows import SNAPSHOT_FILE, read_rows
+from dengine_sm.storage._snapshot_file import has_rows, read_rows
 
 _LOADS = 3
 """How often a load is tried, because the node may delete a snapshot or purge the log meanwhile."""
@@ -87,8 +87,8 @@ def _require_room(snapshot: PublishedSnapshot, max_bytes: float) -> None:
     The rows are measured, because the file's size includes the idempotency keys, which a read cache
     omits.
     """
-    path, keys, size_bytes = snapshot.directory / SNAPSHOT_FILE, KeyRows(), 0
-    if snapshot.size_bytes > max_bytes * _MEASURED_SHARE and path.exists():
+    path, keys, size_bytes = snapshot.directory, KeyRows(), 0
+    if snapshot.size_bytes > max_bytes * _MEASURED_SHARE and has_rows(path):
         with storage_errors(path, "read"):
             for block in read_rows(path):
                 size_bytes += estimated_bytes(keys.values_beside(*block))

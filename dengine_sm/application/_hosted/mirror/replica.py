@@ -15,8 +15,7 @@ from dengine_sm.application._hosted.mirror.database import logger
 from dengine_sm.contract import Entry, LogId
 from dengine_sm.errors import StorageError
 from dengine_sm.files import storage_errors
-from dengine_sm.snapshots import read_archived_blocks, read_blocks
-from dengine_sm.storage._rows import SNAPSHOT_FILE, rows_in
+from dengine_sm.storage._snapshot_file import SNAPSHOT_FILE, read_archived_rows, read_rows
 
 Source = InDirectory | OnServers
 
@@ -42,10 +41,10 @@ def _install(source: Source, start: LogId, rows: PastRows) -> None:
     with storage_errors(path, "read the snapshot"), ExitStack() as stack:
         if isinstance(source, OnServers):
             source.download(start, archive := stack.enter_context(tempfile.TemporaryFile()))
-            blocks = read_archived_blocks(archive, SNAPSHOT_FILE)
+            blocks = read_archived_rows(archive)
         elif snapshot := source.snapshot(start):
-            blocks = read_blocks(path := snapshot.directory / SNAPSHOT_FILE)
-        for keys, values in rows_in(blocks, path):
+            blocks = read_rows(snapshot.directory)
+        for keys, values in blocks:
             rows.write(dict(zip(keys, values, strict=True)))
             progress.info("reading the snapshot: %d stored rows so far", done := done + len(keys))
 

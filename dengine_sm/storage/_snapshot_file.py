@@ -1,0 +1,126 @@
+"""Writes, recognizes and reads `rows.cbor`, the only file in a snapshot of a built-in machine.
+
+The file has all rows in key order, in blocks. A block is its length in four bytes, and then the
+CBOR array `[keys, values]`. Hosts of different releases compare these bytes, so they are frozen.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import chain
+from pathlib import Path
+from typing import IO, TypeAlias
+
+from dengine_sm._base.codec import decode, encode_large
+from dengine_sm._base.progress import ProgressLog
+from dengine_sm.contract import LogId
+from dengine_sm.errors import SnapshotCorruptionError
+from dengine_sm.snapshots import read_archived_blocks, read_blocks, write_block_stream, write_blocks
+from dengine_sm.storage._rows import STATE, blocks_of
+
+SNAPSHOT_FILE = "rows.cbor"
+
+Block: TypeAlias = tuple[list[bytes], list[bytes]]
+"""The keys and the values of neighbouring rows."""
+WriteRows: TypeAlias = Callable[[Mapping[bytes, bytes | None]], None]
+AppliedIn: TypeAlias = Callable[[bytes | None], LogId]
+"""A function that returns the last applied log id from the row `STATE`, or raises ValueError."""
+
+logger = logging.getLogger("dengine_sm.storage")
+
+
+def has_rows(directory: Path) -> bool:
+    """Tell whether a snapshot consists of rows; those of custom machines and old formats do not."""
+    return (directory / SNAPSHOT_FILE).exists()
+
+
+def encoded_blocks(rows: Iterator[tuple[bytes, bytes]]) -> Iterator[bytes]:
+    """Yield the blocks of the file for rows in key order."""
+    for block in blocks_of(rows):
+        yield encode_large(block, sum(map(len, chain(*block))))
+
+
+async def write_snapshot(
+    directory: Path, blocks: Iterable[bytes], release: Callable[[], None] = lambda: None
+) -> bytes:
+    """Write `encoded_blocks` as `write_blocks` does, and return the snapshot's checksum."""
+    return await write_blocks(directory / SNAPSHOT_FILE, blocks, release)
+
+
+def write_rows(directory: Path, rows: Iterator[tuple[bytes, bytes]]) -> bytes:
+    """Write a snapshot of rows in key order, in the calling thread; return its checksum."""
+    return write_block_stream(directory / SNAPSHOT_FILE, encoded_blocks(rows), threading.Event())
+
+
+def read_rows(directory: Path) -> Iterator[Block]:
+    """Yield keys and values of each block of a snapshot."""
+    path = directory / SNAPSHOT_FILE
+    return _rows_in(read_blocks(path), path)
+
+
+def read_archived_rows(archive: IO[bytes]) -> Iterator[Block]:
+    """Verify a snapshot's archive, and yield keys and values of each block."""
+    return _rows_in(read_archived_blocks(archive, SNAPSHOT_FILE), Path(SNAPSHOT_FILE))
+
+
+def _rows_in(blocks: Iterable[bytes], path: Path) -> Iterator[Block]:
+    """Yield keys and values of each block; errors name the file `path`."""
+    for data in blocks:
+        try:
+            match decode(data):
+                case [list(keys), list(values)] if len(keys) == len(values) and {
+                    *map(type, keys),
+                    *map(type, values),
+                } == {bytes}:
+                    yield keys, values
+                    continue
+        except ValueError as exc:
+            raise SnapshotCorruptionError(f"{path}: {exc}", path=path) from exc
+        raise SnapshotCorruptionError(f"{path}: not a block of rows", path=path)
+
+
+def install_rows(
+    directory: Path,
+    write: WriteRows,
+    applied_in: AppliedIn,
+    expected: LogId,
+) -> None:
+    """Write the rows of a snapshot into an empty engine.
+
+    Args:
+        directory: has the snapshot.
+        write: writes rows into the engine.
+        applied_in: reads the last applied log id from the row `STATE`, or raises ValueError.
+        expected: the log id at which the snapshot must end.
+    """
+    write_in_order(read_rows(directory), directory / SNAPSHOT_FILE, write, applied_in, expected)
+
+
+def write_in_order(
+    blocks: Iterable[Sequence[list[bytes]]],
+    path: Path,
+    write: WriteRows,
+    applied_in: AppliedIn,
+    expected: LogId,
+) -> None:
+    """Do what `install_rows` does, with blocks of keys and values that come from `path`."""
+    last: dict[bytes, bytes | None] = {}
+    progress, done = ProgressLog(logger), 0
+    for keys, values in blocks:
+        rows = dict(zip(keys, values, strict=True))
+        # `STATE` is written last, so that a partly filled state reports that it is empty.
+        if STATE in rows:
+            last[STATE] = rows.pop(STATE)
+        write(rows)
+        done += len(keys)
+        progress.info("%s: installing the snapshot, %d rows so far", path.parent, done)
+    try:
+        observed = applied_in(last.get(STATE))
+    except ValueError as exc:
+        raise SnapshotCorruptionError(f"{path}: {exc}", path=path) from exc
+    if observed != expected:
+        text = f"{path}: holds the state at {observed}, expected {expected}"
+        raise SnapshotCorruptionError(text, path=path)
+    write(last)
