@@ -3,35 +3,32 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
-from inspect import iscoroutinefunction
 from pathlib import Path
-from typing import Any, NamedTuple, NoReturn, TypeAlias
+from typing import Any, NoReturn, TypeAlias
 
 from dengine_sm._base.library_errors import is_error
-from dengine_sm._base.loop_thread import run_in_new_loop
 from dengine_sm._base.shortage import is_shortage
-from dengine_sm._base.threads import awaited, in_thread
+from dengine_sm._base.threads import awaited
 from dengine_sm._identity import is_copy
 from dengine_sm.contract import BaseStateMachine, LogId, SnapshotMetadata, destroy_method
 from dengine_sm.errors import (
     CorruptionError,
     DEngineError,
     SnapshotError,
-    SnapshotFormatError,
     StorageError,
 )
-from dengine_sm.snapshots import PublishedSnapshot
 from dengine_sm.storage._descriptors import StateFiles
 from dengine_sm.storage._emptying import empty_directory
 from dengine_sm.storage._memory import MemoryEngine
+from dengine_sm.storage._replacement import Replacement
 from dengine_sm.storage._rows import STATE
 from dengine_sm.storage._seal_and_scrub import CompleteRows
 from dengine_sm.storage._server_store import ServerStore
 from dengine_sm.storage._snapshot_file import (
     AppliedIn,
+    Snapshot,
     WriteRows,
     encoded_blocks,
     install_rows,
@@ -43,13 +40,6 @@ from dengine_sm.storage.engine import Engine, shared_reader_method
 Blame: TypeAlias = Callable[[Mapping[bytes, Any]], DEngineError | None]
 
 _SCRUB_POLL_S = 0.05
-
-
-class Snapshot(NamedTuple):
-    """A snapshot that a machine was asked to install."""
-
-    metadata: SnapshotMetadata
-    directory: Path
 
 
 class Storage:
@@ -136,10 +126,7 @@ class MachineOnEngine(BaseStateMachine):
         second reader of the state in this process could otherwise release the engine's locks.
         """
         self._complete_rows, self._applied_in = complete_rows, applied_in
-        self.__incoming: Snapshot | None = None
-        """The snapshot that replaces the state; `start` installs it before it allows reads."""
-        self.__replacing = threading.RLock()
-        """Held while the state is replaced, so that another thread's start or stop waits."""
+        self.__replacement = Replacement(self, self.__fill)
         # A node detects `SupportsDestroy` by the presence of `destroy_state`, so only an instance
         # whose engine can destroy its state gets that method.
         if (destroy := destroy_method(engine)) and not hasattr(self, "destroy_state"):
@@ -147,11 +134,11 @@ class MachineOnEngine(BaseStateMachine):
 
     def start(self) -> None:
         """Open the engine, and check it if it does not notice damage itself."""
-        with self.__replacing:
+        with self.__replacement.lock:
             if self._storage.is_open:
                 return
         self._storage.failure = None
-        incoming, self.__incoming = self.__incoming, None
+        incoming = self.__replacement.take_incoming()
         if incoming is not None:
             # A read that began before the stop may still reach the old store.
             self._storage.renew_store()
@@ -194,7 +181,7 @@ class MachineOnEngine(BaseStateMachine):
 
     def stop(self) -> None:
         """Close the engine."""
-        with self.__replacing:
+        with self.__replacement.lock:
             was_open = self._storage.is_open
             self._storage.is_open = False
 
@@ -226,7 +213,8 @@ class MachineOnEngine(BaseStateMachine):
             if (destroy := destroy_method(self)) and not is_copy(self.directory):
                 self.__disown_rows()
                 destroy()
-            empty_directory(self.directory, keep=self.__incoming and self.__incoming.directory)
+            incoming = self.__replacement.incoming
+            empty_directory(self.directory, keep=incoming and incoming.directory)
         self._newest_snapshot = None
 
         await awaited(self.start())  # type: ignore[func-returns-value]  # a subclass may be async
@@ -299,81 +287,10 @@ class MachineOnEngine(BaseStateMachine):
             self._read_state()  # in the thread, which goes on if the call is cancelled
 
         with self._storage.errors("install a snapshot"):
-            if not self.__has_rows():
+            if self.__replacement.is_needed():
+                await self.__replacement.run(metadata, snapshot_path)
+            else:
                 await asyncio.to_thread(install)
-                return
-
-            snapshot = Snapshot(metadata, await in_thread(snapshot_path.resolve))
-            await in_thread(self.__verify, snapshot)
-            is_async = iscoroutinefunction(self.start) or iscoroutinefunction(self.stop)
-            if is_async and not isinstance(self._storage.store, MemoryEngine):
-                await self.__reset_to(snapshot)  # a subclass's tasks belong to this event loop
-            else:
-                await in_thread(self.__replace, snapshot)
-
-    def __has_rows(self) -> bool:
-        """Tell whether the engine has any row; a partly installed state reports `LogId.ZERO`."""
-        if self.last_applied() != LogId.ZERO:
-            return True
-        if isinstance(store := self._storage.store, MemoryEngine):
-            return store.size_bytes > 0  # after a scan, each write would keep the keys sorted
-        with closing(store.view()) as view:
-            return any(view.scan(b"", None))
-
-    def __verify(self, snapshot: Snapshot) -> None:
-        directory = snapshot.directory
-        if directory == self.directory.resolve():
-            text = f"{directory}: is the machine's own directory, expected another one"
-            raise SnapshotError(text, path=directory)
-
-        format = snapshot.metadata.format
-        if format not in ("", self.snapshot_format, *self.readable_formats):
-            text = f"{directory}: has format {format!r}, expected {self.snapshot_format!r}"
-            raise SnapshotFormatError(text, path=directory)
-
-        PublishedSnapshot(snapshot.metadata, directory, size_bytes=0).verify()
-        self._pass_snapshot_rows(snapshot, self.__refuse_long_keys)
-
-    def __refuse_long_keys(self, rows: Mapping[bytes, bytes | None]) -> None:
-        if error := self._storage.blame(rows):
-            raise error
-
-    def __replace(self, snapshot: Snapshot) -> None:
-        with self.__replacing:
-            self.last_applied()  # a stop may have come during the verification
-            if isinstance(self._storage.store, MemoryEngine):
-                self.__overwrite(snapshot)
-            else:
-                run_in_new_loop(self.__reset_to(snapshot))
-
-    async def __reset_to(self, snapshot: Snapshot) -> None:
-        self.__incoming = snapshot
-        try:
-            await self.reset()
-            if self.__incoming is not None:  # a subclass resets without a start
-                self.__fill(snapshot)
-                self._read_state()
-        finally:
-            self.__incoming = None
-
-    def __overwrite(self, snapshot: Snapshot) -> None:
-        """Replace the rows in memory by one write.
-
-        A reset would empty the engine under the reads that have begun, which nothing waits for.
-        """
-        storage = self._storage
-        storage.is_open = False
-        self._end()
-        try:
-            with closing(storage.store.view()) as view:
-                rows: dict[bytes, bytes | None] = {key: None for key, _ in view.scan(b"", None)}
-            self._pass_snapshot_rows(snapshot, rows.update)
-            storage.store.write(rows)
-            storage.store.flush()
-            storage.failure = self._newest_snapshot = None
-        finally:
-            self._begin()
-            storage.is_open = True
 
     def _install(self, metadata: SnapshotMetadata, directory: Path) -> None:
         """Write the rows of a snapshot into the empty engine of a running machine."""

@@ -11,11 +11,11 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from pathlib import Path
-from typing import IO, TypeAlias
+from typing import IO, NamedTuple, TypeAlias
 
 from dengine_sm._base.codec import decode, encode_large
 from dengine_sm._base.progress import ProgressLog
-from dengine_sm.contract import LogId
+from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import SnapshotCorruptionError
 from dengine_sm.snapshots import read_archived_blocks, read_blocks, write_block_stream, write_blocks
 from dengine_sm.storage._rows import STATE, blocks_of
@@ -29,6 +29,13 @@ AppliedIn: TypeAlias = Callable[[bytes | None], LogId]
 """A function that returns the last applied log id from the row `STATE`, or raises ValueError."""
 
 logger = logging.getLogger("dengine_sm.storage")
+
+
+class Snapshot(NamedTuple):
+    """A snapshot that a machine was asked to install."""
+
+    metadata: SnapshotMetadata
+    directory: Path
 
 
 def has_rows(directory: Path) -> bool:

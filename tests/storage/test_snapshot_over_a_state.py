@@ -27,7 +27,7 @@ from dengine_sm.errors import (
 )
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine, Put, encode_command
 from dengine_sm.snapshots import checksum_of, describe
-from dengine_sm.storage import _machine, _rows, _snapshot_file
+from dengine_sm.storage import _machine, _replacement, _rows, _snapshot_file
 from dengine_sm.storage._snapshot_file import SNAPSHOT_FILE
 
 OLD = {b"both": b"old", b"old": b"old"}
@@ -259,7 +259,7 @@ async def test_an_empty_machine_reads_the_snapshot_once(
     machine, passes = await filled(CREATE[backend]), set()
     await machine.reset()
     after_each_block(passes.add)
-    monkeypatch.delattr(_machine, "PublishedSnapshot")
+    monkeypatch.delattr(_replacement, "PublishedSnapshot")
     monkeypatch.setattr(machine, "reset", None)
 
     await machine.apply_snapshot_from_file(*snapshot)

@@ -1,0 +1,122 @@
+"""Installs a snapshot over a machine that has rows: verifies it, resets the machine, and fills it.
+
+Only direct callers get here, because a node installs into a new machine.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Mapping
+from contextlib import closing
+from inspect import iscoroutinefunction
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from dengine_sm._base.loop_thread import run_in_new_loop
+from dengine_sm._base.threads import in_thread
+from dengine_sm.contract import LogId, SnapshotMetadata
+from dengine_sm.errors import SnapshotError, SnapshotFormatError
+from dengine_sm.snapshots import PublishedSnapshot
+from dengine_sm.storage._memory import MemoryEngine
+from dengine_sm.storage._snapshot_file import Snapshot
+
+if TYPE_CHECKING:
+    from dengine_sm.storage._machine import MachineOnEngine
+
+
+class Replacement:
+    """Replaces the state of one machine; `fill` writes a snapshot into its empty engine."""
+
+    def __init__(self, machine: MachineOnEngine, fill: Callable[[Snapshot], None]) -> None:
+        self._machine = machine
+        self._storage = machine._storage
+        self._fill = fill
+        self.incoming: Snapshot | None = None
+        """The snapshot that replaces the state; `start` installs it before it allows reads."""
+        self.lock = threading.RLock()
+        """Held while the state is replaced, so that another thread's start or stop waits."""
+
+    def take_incoming(self) -> Snapshot | None:
+        """Return the snapshot that a start has to install, and forget it."""
+        incoming = self.incoming
+        self.incoming = None
+        return incoming
+
+    def is_needed(self) -> bool:
+        """Tell whether the engine has any row; a partly installed state reports `LogId.ZERO`."""
+        if self._machine.last_applied() != LogId.ZERO:
+            return True
+        if isinstance(store := self._storage.store, MemoryEngine):
+            return store.size_bytes > 0  # after a scan, each write would keep the keys sorted
+        with closing(store.view()) as view:
+            return any(view.scan(b"", None))
+
+    async def run(self, metadata: SnapshotMetadata, directory: Path) -> None:
+        """Verify the whole snapshot, and then replace the state by it."""
+        snapshot = Snapshot(metadata, await in_thread(directory.resolve))
+        await in_thread(self._verify, snapshot)
+
+        machine = self._machine
+        is_async = iscoroutinefunction(machine.start) or iscoroutinefunction(machine.stop)
+        if is_async and not isinstance(self._storage.store, MemoryEngine):
+            await self._reset_to(snapshot)  # a subclass's tasks belong to this event loop
+        else:
+            await in_thread(self._replace, snapshot)
+
+    def _verify(self, snapshot: Snapshot) -> None:
+        machine = self._machine
+        directory = snapshot.directory
+        if directory == machine.directory.resolve():
+            text = f"{directory}: is the machine's own directory, expected another one"
+            raise SnapshotError(text, path=directory)
+
+        format = snapshot.metadata.format
+        if format not in ("", machine.snapshot_format, *machine.readable_formats):
+            text = f"{directory}: has format {format!r}, expected {machine.snapshot_format!r}"
+            raise SnapshotFormatError(text, path=directory)
+
+        PublishedSnapshot(snapshot.metadata, directory, size_bytes=0).verify()
+        machine._pass_snapshot_rows(snapshot, self._refuse_long_keys)
+
+    def _refuse_long_keys(self, rows: Mapping[bytes, bytes | None]) -> None:
+        if error := self._storage.blame(rows):
+            raise error
+
+    def _replace(self, snapshot: Snapshot) -> None:
+        with self.lock:
+            self._machine.last_applied()  # a stop may have come during the verification
+            if isinstance(self._storage.store, MemoryEngine):
+                self._overwrite(snapshot)
+            else:
+                run_in_new_loop(self._reset_to(snapshot))
+
+    async def _reset_to(self, snapshot: Snapshot) -> None:
+        self.incoming = snapshot
+        try:
+            await self._machine.reset()
+            if self.incoming is not None:  # a subclass resets without a start
+                self._fill(snapshot)
+                self._machine._read_state()
+        finally:
+            self.incoming = None
+
+    def _overwrite(self, snapshot: Snapshot) -> None:
+        """Replace the rows in memory by one write.
+
+        A reset would empty the engine under the reads that have begun, which nothing waits for.
+        """
+        machine = self._machine
+        storage = self._storage
+        storage.is_open = False
+        machine._end()
+
+        try:
+            with closing(storage.store.view()) as view:
+                rows: dict[bytes, bytes | None] = {key: None for key, _ in view.scan(b"", None)}
+            machine._pass_snapshot_rows(snapshot, rows.update)
+            storage.store.write(rows)
+            storage.store.flush()
+            storage.failure = machine._newest_snapshot = None
+        finally:
+            machine._begin()
+            storage.is_open = True
