@@ -6,6 +6,7 @@ import logging
 import os
 import re
 from contextlib import suppress
+from enum import Enum, auto
 from pathlib import Path
 
 import attrs
@@ -35,14 +36,32 @@ _UNFINISHED = re.compile(
 logger = logging.getLogger("dengine_sm.snapshots")
 
 
+class Skip(Enum):
+    """When `SnapshotStore.verify` need not read a snapshot that the store has verified before."""
+
+    NEVER = auto()
+    IF_UNCHANGED = auto()
+    """The files have the same inodes, sizes and times as when they were published."""
+    IF_VERIFIED = auto()
+
+
 @attrs.frozen
-class _Staged(PublishedSnapshot):
-    """A written snapshot that is being tested before it is published.
+class _Verified:
+    """What a store remembers of a snapshot that has matched its checksum."""
 
-    Its checksum has to cover every file in its directory; no added file is ignored.
-    """
+    checksum: bytes
+    stamp: Stamp | None = None
 
-    stamp: Stamp | None
+    def stamps(self, snapshot: PublishedSnapshot) -> bool:
+        """Tell whether the snapshot's files still have the stamp."""
+        with suppress(OSError, SnapshotError):
+            return self.stamp == stamp_of(written_files(snapshot.directory))
+        return False
+
+
+@attrs.frozen
+class _Unpublished(PublishedSnapshot):
+    """A written snapshot, whose checksum has to cover every file; no added file is ignored."""
 
     def files(self) -> list[Path]:
         return sorted(self.directory.iterdir())
@@ -50,6 +69,13 @@ class _Staged(PublishedSnapshot):
     def verify(self) -> None:
         if checksum_of(self.directory) != self.metadata.checksum:
             raise mismatch(self.directory)
+
+
+@attrs.frozen
+class _Staged(_Unpublished):
+    """A written snapshot that is being tested before it is published."""
+
+    stamp: Stamp | None
 
 
 def _complete(directory: Path, metadata: SnapshotMetadata, sessions: bytes) -> str:
@@ -72,6 +98,11 @@ def _complete(directory: Path, metadata: SnapshotMetadata, sessions: bytes) -> s
     if sessions := sessions or sessions_in(directory):
         content = [2, *content, sessions]
     write_file(directory / METADATA, encode(content))
+    return _name_of(metadata)
+
+
+def _name_of(metadata: SnapshotMetadata) -> str:
+    last = metadata.last_included
     return f"{last.term:020}-{last.index:020}"
 
 
@@ -80,10 +111,8 @@ class SnapshotStore:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self._verified: tuple[bytes, Stamp | None] | None = None
-        """The checksum and the file stamp of the snapshot that was verified last. While the stamp
-        is unchanged, `publish` and `keep` need not read that snapshot again.
-        """
+        self._verified: dict[str, _Verified] = {}
+        """What this store has verified, by the name of each finished snapshot's directory."""
 
     def open(self) -> None:
         """Create the directory, and delete what a crash left unfinished."""
@@ -123,14 +152,32 @@ class SnapshotStore:
         found = describe(target)
         return _Staged(found.metadata, target, found.size_bytes, stamp)
 
-    def note_verified(self, staged: _Staged) -> None:
-        """Note that a snapshot is verified, so `publish` and `keep` reread it only if changed."""
-        self._verified = staged.metadata.checksum, staged.stamp
+    def note_verified(self, snapshot: PublishedSnapshot) -> None:
+        """Note that a trial, or a machine that has loaded a snapshot, has verified that one."""
+        stamp = snapshot.stamp if isinstance(snapshot, _Staged) else None
+        self._verified[snapshot.directory.name] = _Verified(snapshot.metadata.checksum, stamp)
 
-    def _is_verified(self, directory: Path, metadata: SnapshotMetadata) -> bool:
-        with suppress(OSError, SnapshotError):
-            return self._verified == (metadata.checksum, stamp_of(written_files(directory)))
-        return False
+    def verify(self, snapshot: PublishedSnapshot, skip: Skip = Skip.NEVER) -> None:
+        """Compare a snapshot with its checksum, unless `skip` lets an earlier result stand.
+
+        Raises:
+            SnapshotError: the snapshot is damaged.
+            StorageError: the process is short of file descriptors or memory.
+        """
+        name = _name_of(snapshot.metadata)
+        earlier = self._verified.get(name)
+        if earlier is None or earlier.checksum != snapshot.metadata.checksum:
+            earlier = _Verified(snapshot.metadata.checksum)
+        elif skip is Skip.IF_VERIFIED or (skip is Skip.IF_UNCHANGED and earlier.stamps(snapshot)):
+            return
+
+        # A stamp is taken before the files are read, so that it also shows a write during the read.
+        if isinstance(snapshot, _Unpublished):
+            earlier = attrs.evolve(earlier, stamp=new_stamp(written_files(snapshot.directory)))
+
+        self._verified.pop(name, None)
+        snapshot.verify()
+        self._verified[name] = earlier
 
     def publish(
         self, directory: Path, metadata: SnapshotMetadata, sessions: bytes = b""
@@ -145,14 +192,10 @@ class SnapshotStore:
         """
         with storage_errors(directory, "publish the snapshot"):
             target = self.directory / _complete(directory, metadata, sessions)
-            if not self._is_verified(directory, metadata):
-                stamp = new_stamp(written_files(directory))
-                if checksum_of(directory) != metadata.checksum:
-                    raise mismatch(directory)
-                self._verified = metadata.checksum, stamp
+            self.verify(_Unpublished(metadata, directory, size_bytes=0), Skip.IF_UNCHANGED)
             if target.is_symlink():
                 os.replace(target, _kept_path(target))
-            self.remove(target)
+            _delete(target)
             os.replace(directory, target)
             sync_path(self.directory)
         return describe(target)
@@ -189,8 +232,7 @@ class SnapshotStore:
             try:
                 # The oldest snapshot that is kept is always read, because the log is purged up to
                 # it.
-                if count == 1 or not self._is_verified(snapshot.directory, snapshot.metadata):
-                    snapshot.verify()
+                self.verify(snapshot, Skip.NEVER if count == 1 else Skip.IF_UNCHANGED)
                 count -= 1
             except SnapshotError as exc:
                 logger.warning("this snapshot is not used: %s", exc)
@@ -208,16 +250,21 @@ class SnapshotStore:
 
     def remove(self, path: Path) -> None:
         """Delete a snapshot atomically, so that a crash never leaves a partial snapshot."""
-        if path.exists() and not is_elsewhere(path):
-            if foreign := {*path.iterdir()} - {*own_files(path)}:
-                make_directory(kept := _kept_path(path))
-                for one in foreign:
-                    os.replace(one, kept / one.name)
-                logger.warning("%s: files that are no part of it were moved to %s", path, kept)
-            aside = path.with_suffix(".new")
-            remove_directory(aside)
-            os.replace(path, aside)
-            remove_directory(aside)
+        self._verified.pop(path.name, None)
+        _delete(path)
+
+
+def _delete(path: Path) -> None:
+    if path.exists() and not is_elsewhere(path):
+        if foreign := {*path.iterdir()} - {*own_files(path)}:
+            make_directory(kept := _kept_path(path))
+            for one in foreign:
+                os.replace(one, kept / one.name)
+            logger.warning("%s: files that are no part of it were moved to %s", path, kept)
+        aside = path.with_suffix(".new")
+        remove_directory(aside)
+        os.replace(path, aside)
+        remove_directory(aside)
 
 
 def _kept_path(snapshot: Path) -> Path:

@@ -11,10 +11,10 @@ import os
 
 from dengine_sm._base.shortage import is_shortage
 from dengine_sm._base.threads import in_thread
-from dengine_sm.contract import LogId
 from dengine_sm.errors import SnapshotError, StorageError
 from dengine_sm.files import storage_errors
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore, describe
+from dengine_sm.snapshots._store import Skip
 
 logger = logging.getLogger("dengine_sm.snapshots")
 
@@ -31,10 +31,6 @@ class NewestSnapshot:
 
         An interim snapshot only makes the next start faster, and the next snapshot replaces it.
         Regular snapshots are kept as history.
-        """
-        self.installed: LogId | None = None
-        """The id of the last entry in the snapshot that the node's start has verified and
-        installed.
         """
         self.is_overdue = False
         """Whether the node has to take a snapshot before it stops, at the latest.
@@ -87,10 +83,10 @@ class NewestSnapshot:
 
     async def forget_damaged(self) -> None:
         """Verify the newest snapshot, unless the start has done so, and forget it if damaged."""
-        if (newest := self.snapshot) is None or newest.metadata.last_included == self.installed:
+        if (newest := self.snapshot) is None:
             return
         try:
-            await in_thread(newest.verify)
+            await in_thread(self._store.verify, newest, Skip.IF_VERIFIED)
         except SnapshotError as exc:
             if self.snapshot is newest:
                 logger.warning("this snapshot is not used: %s", exc)

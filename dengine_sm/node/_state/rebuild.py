@@ -84,8 +84,10 @@ async def begin_state(
                     f"{source.name!r} reads {format_of(machine)!r}"
                 )
             if not loads_verified_copy(machine):
-                await in_thread(snapshot.verify)
+                await in_thread(snapshots.verify, snapshot)
             await _install(machine, snapshot, versions, abilities)
+            if loads_verified_copy(machine):
+                snapshots.note_verified(snapshot)
             sessions = await in_thread(sessions_in, snapshot.directory)
             break
         except BaseException as exc:
@@ -157,7 +159,7 @@ async def fetch_snapshot(
     for own in await in_thread(snapshots.list):
         await log.check_state(own.metadata.last_included)
         with suppress(SnapshotError):  # `begin_state` warns of a damaged snapshot
-            await in_thread(own.verify)
+            await in_thread(snapshots.verify, own)
             newest = own.metadata.last_included
             break
     directory = await in_thread(snapshots.new_directory, "fetched")
