@@ -228,11 +228,12 @@ class SnapshotStore:
             The last log index of the oldest snapshot that is kept. If there are fewer than `count`
             undamaged snapshots, nothing is deleted and the result is 0.
         """
-        for snapshot in self.list():
+        for place, snapshot in enumerate(self.list()):
+            # The newest snapshot has just been verified. The oldest one that is kept is always
+            # read, because the log is purged up to it.
+            skip = Skip.IF_UNCHANGED if place == 0 and count > 1 else Skip.NEVER
             try:
-                # The oldest snapshot that is kept is always read, because the log is purged up to
-                # it.
-                self.verify(snapshot, Skip.NEVER if count == 1 else Skip.IF_UNCHANGED)
+                self.verify(snapshot, skip)
                 count -= 1
             except SnapshotError as exc:
                 logger.warning("this snapshot is not used: %s", exc)
