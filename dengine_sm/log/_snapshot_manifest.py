@@ -88,6 +88,8 @@ class SnapshotManifest:
         count_retained: Callable[[Sequence[int]], int] = lambda _: 2,
     ) -> None:
         self._store, self._call, self._count_retained = store, retry.call, count_retained
+        self.send_files = send_files
+        """Yields the archive of a snapshot for `upload`."""
 
     def retained(self, published: list[Published]) -> int:
         """Return how many of the published snapshots are retained.
@@ -226,7 +228,7 @@ class SnapshotManifest:
 
         async def write() -> Any:
             with storage_errors(directory, "publish a snapshot"):
-                pieces: Any = send_files(directory, checksum=checksum)
+                pieces: Any = self.send_files(directory, checksum=checksum)
                 with closing(pieces):
                     return await self._store.write_blob(chunks(pieces))
 

@@ -6,7 +6,7 @@ import hashlib
 import os
 import tarfile
 from collections import deque
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, contextmanager
 from itertools import islice
 from pathlib import Path
@@ -23,6 +23,7 @@ from dengine_sm.snapshots._checksums import (
     is_file_name,
     mismatch,
 )
+from dengine_sm.snapshots._crc import Crc32, Hashed
 from dengine_sm.snapshots._metadata import content_of
 from dengine_sm.snapshots._published import own_files
 
@@ -36,6 +37,12 @@ class ByteStream(Protocol):
     def read(self, size: int, /) -> bytes:
         """Return at most `size` bytes; none at the end."""
         ...
+
+
+class _Hash(Protocol):
+    def update(self, data: bytes, /) -> None: ...
+
+    def digest(self) -> bytes: ...
 
 
 def read_exactly(stream: ByteStream, size: int) -> bytes:
@@ -55,6 +62,17 @@ def send_files(directory: Path, *, checksum: bytes | None = None) -> Iterator[by
     Raises:
         SnapshotError: a `checksum` is given, and the files that were sent do not have it.
     """
+    yield from _send(directory, checksum, hashlib.sha256)
+
+
+def send_hashed(directory: Path, hashed: Hashed) -> Iterator[bytes]:
+    """Do what `send_files` does with a checksum, but compare the CRC of the snapshot's file."""
+    return _send(directory, combined_checksum([hashed.crc]), Crc32)
+
+
+def _send(
+    directory: Path, checksum: bytes | None, new_hash: Callable[[], _Hash]
+) -> Iterator[bytes]:
     sent = []
     with closing(_opened_ahead(own_files(directory))) as files:
         for file in files:
@@ -62,7 +80,7 @@ def send_files(directory: Path, *, checksum: bytes | None = None) -> Iterator[by
             member = tarfile.TarInfo(Path(file.name).name)
             member.size, member.mtime = status.st_size, int(status.st_mtime)
             yield member.tobuf(tarfile.GNU_FORMAT)
-            digest = hashlib.sha256()
+            digest = new_hash()
             while chunk := file.read(CHUNK_BYTES):
                 if checksum is not None:
                     digest.update(chunk)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import tarfile
 import threading
 from collections.abc import Callable, Iterable, Iterator
@@ -14,7 +13,7 @@ from dengine_sm._base.platform import sync_data
 from dengine_sm.errors import SnapshotError
 from dengine_sm.files import require_room, storage_errors
 from dengine_sm.snapshots._archive import verify_archive
-from dengine_sm.snapshots._checksums import FileDigest, combined_checksum
+from dengine_sm.snapshots._crc import BothHashes, Hashed
 
 _SYNC_BYTES = 4 << 20
 """How many bytes of a snapshot are written between two syncs. A larger sync would delay the syncs
@@ -35,12 +34,17 @@ async def write_blocks(
     Raises:
         StorageError: the disk refused.
     """
+    return (await write_hashed(path, blocks, release)).checksum
+
+
+async def write_hashed(path: Path, blocks: Iterable[bytes], release: Callable[[], None]) -> Hashed:
+    """Do what `write_blocks` does, and also return the file's CRC."""
     begun, cancelled = threading.Event(), threading.Event()
 
-    def write() -> bytes:
+    def write() -> Hashed:
         begun.set()
         try:
-            return write_block_stream(path, blocks, cancelled)
+            return _write(path, blocks, cancelled)
         finally:
             release()
 
@@ -60,20 +64,25 @@ async def write_blocks(
 
 def write_block_stream(path: Path, blocks: Iterable[bytes], cancelled: threading.Event) -> bytes:
     """Write a snapshot of one file in the calling thread, and return the snapshot's checksum."""
-    digest, size, synced = hashlib.sha256(), 0, 0
+    return _write(path, blocks, cancelled).checksum
+
+
+def _write(path: Path, blocks: Iterable[bytes], cancelled: threading.Event) -> Hashed:
+    hashes = BothHashes()
+    size = synced = 0
     with storage_errors(path, "write the snapshot"), open(path, "xb") as file:
         for data in blocks:
             if cancelled.is_set():
                 raise SnapshotError("cancelled", path=path)
             require_room(path.parent)
             block = len(data).to_bytes(4, "big") + data
-            digest.update(block)
+            hashes.update(block)
             size += file.write(block)
             if size - synced >= _SYNC_BYTES:
                 file.flush()
                 sync_data(file.fileno())
                 synced = size
-    return combined_checksum([FileDigest(path.name, size, digest.digest())])
+    return hashes.result(path.name, size)
 
 
 def read_blocks(path: Path) -> Iterator[bytes]:

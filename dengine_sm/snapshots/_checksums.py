@@ -26,7 +26,8 @@ class FileDigest(NamedTuple):
 
     name: str
     size_bytes: int
-    sha256: bytes
+    digest: bytes
+    """The file's SHA-256; only `_crc.py` puts a CRC-32 here."""
 
 
 def checksum_of(directory: Path) -> bytes:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import re
+from collections.abc import Iterator
 from contextlib import suppress
 from enum import Enum, auto
 from pathlib import Path
@@ -24,7 +25,9 @@ from dengine_sm.files import (
     sync_path,
     write_file,
 )
+from dengine_sm.snapshots._archive import send_files, send_hashed
 from dengine_sm.snapshots._checksums import METADATA, checksum_of, mismatch, written_files
+from dengine_sm.snapshots._crc import Hashed, match_only_file
 from dengine_sm.snapshots._metadata import refuse_reserved_names, sessions_in
 from dengine_sm.snapshots._published import PublishedSnapshot, describe, own_files
 
@@ -51,6 +54,7 @@ class _Verified:
 
     checksum: bytes
     stamp: Stamp | None = None
+    hashed: Hashed | None = None
 
     def stamps(self, snapshot: PublishedSnapshot) -> bool:
         """Tell whether the snapshot's files still have the stamp."""
@@ -62,6 +66,9 @@ class _Verified:
 @attrs.frozen
 class _Unpublished(PublishedSnapshot):
     """A written snapshot, whose checksum has to cover every file; no added file is ignored."""
+
+    hashed: Hashed | None = attrs.field(default=None, kw_only=True)
+    """What the writer has computed, if it is a built-in machine."""
 
     def files(self) -> list[Path]:
         return sorted(self.directory.iterdir())
@@ -111,6 +118,8 @@ class SnapshotStore:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
+        self.compares_crcs = False
+        """Whether a snapshot that was hashed once is checked by its CRC; see `_crc.py`."""
         self._verified: dict[str, _Verified] = {}
         """What this store has verified, by the name of each finished snapshot's directory."""
 
@@ -173,18 +182,35 @@ class SnapshotStore:
 
         # A stamp is taken before the files are read, so that it also shows a write during the read.
         if isinstance(snapshot, _Unpublished):
-            earlier = attrs.evolve(earlier, stamp=new_stamp(written_files(snapshot.directory)))
+            stamp = new_stamp(written_files(snapshot.directory))
+            earlier = _Verified(earlier.checksum, stamp, snapshot.hashed or earlier.hashed)
 
-        self._verified.pop(name, None)
-        snapshot.verify()
-        self._verified[name] = earlier
+        hashed = None
+        if self.compares_crcs:
+            hashed = match_only_file(snapshot.directory, earlier.checksum, earlier.hashed)
+        if hashed is None:
+            self._verified.pop(name, None)
+            snapshot.verify()
+        self._verified[name] = attrs.evolve(earlier, hashed=hashed)
+
+    def send_files(self, directory: Path, *, checksum: bytes | None = None) -> Iterator[bytes]:
+        """Do what the function `send_files` does, with the CRC if `verify` has one."""
+        verified = self._verified.get(directory.name)
+        if verified and verified.hashed and verified.checksum == checksum:
+            return send_hashed(directory, verified.hashed)
+        return send_files(directory, checksum=checksum)
 
     def publish(
-        self, directory: Path, metadata: SnapshotMetadata, sessions: bytes = b""
+        self,
+        directory: Path,
+        metadata: SnapshotMetadata,
+        sessions: bytes = b"",
+        hashed: Hashed | None = None,
     ) -> PublishedSnapshot:
         """Make a written snapshot durable, verify it, and put it in place in one step.
 
         A snapshot that was received or copied keeps its session table; a new one gets `sessions`.
+        `hashed` comes from the built-in machine that has written the snapshot.
 
         Raises:
             SnapshotError: what is on the disk does not match the checksum.
@@ -192,7 +218,8 @@ class SnapshotStore:
         """
         with storage_errors(directory, "publish the snapshot"):
             target = self.directory / _complete(directory, metadata, sessions)
-            self.verify(_Unpublished(metadata, directory, size_bytes=0), Skip.IF_UNCHANGED)
+            written = _Unpublished(metadata, directory, size_bytes=0, hashed=hashed)
+            self.verify(written, Skip.IF_UNCHANGED)
             if target.is_symlink():
                 os.replace(target, _kept_path(target))
             _delete(target)

@@ -19,6 +19,7 @@ from dengine_sm.errors import (
     SnapshotError,
     StorageError,
 )
+from dengine_sm.snapshots._crc import Hashed
 from dengine_sm.storage._descriptors import StateFiles
 from dengine_sm.storage._emptying import empty_directory
 from dengine_sm.storage._memory import MemoryEngine
@@ -57,6 +58,8 @@ class Storage:
         self.renew_store()
         self.is_open = False
         self.failure: BaseException | None = None
+        self.hashed: Hashed | None = None
+        """The checksum and CRC of the snapshot that was just written, for `take_hashed`."""
 
     def renew_store(self) -> None:
         """Wrap the closed engine anew; the previous wrapper refuses its readers for good."""
@@ -255,7 +258,7 @@ class MachineOnEngine(BaseStateMachine):
 
         # `stop` waits until the view is closed, and may block the event loop meanwhile. So the
         # thread that writes the snapshot has to close the view.
-        checksum = await write_snapshot(new_snapshot_dir, blocks(), release=view.close)
+        hashed = await write_snapshot(new_snapshot_dir, blocks(), release=view.close)
         # The log will be purged up to this snapshot, so the state has to pass the whole background
         # check first.
         if isinstance(store := self._storage.store, StoredEngine):
@@ -264,7 +267,9 @@ class MachineOnEngine(BaseStateMachine):
                 if not self._storage.is_open:
                     raise SnapshotError(f"{self.directory}: stopped; no snapshot was written")
             store.require_sound()
-        return checksum
+
+        self._storage.hashed = hashed
+        return hashed.checksum
 
     async def apply_snapshot_from_file(
         self, metadata: SnapshotMetadata, snapshot_path: Path
@@ -311,6 +316,16 @@ class MachineOnEngine(BaseStateMachine):
     def _pass_snapshot_rows(self, snapshot: Snapshot, write: WriteRows) -> None:
         """Pass the rows of a snapshot to `write` in blocks, and the row `STATE` last."""
         install_rows(snapshot.directory, write, self._applied_in, snapshot.metadata.last_included)
+
+
+def take_hashed(machine: object) -> Hashed | None:
+    """Return the checksum and CRC of a built-in machine's new snapshot, once; otherwise None."""
+    if not isinstance(machine, MachineOnEngine):
+        return None
+
+    hashed = machine._storage.hashed
+    machine._storage.hashed = None
+    return hashed
 
 
 def damage_in(machine: object) -> CorruptionError | None:

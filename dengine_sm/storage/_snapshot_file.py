@@ -17,7 +17,9 @@ from dengine_sm._base.codec import decode, encode_large
 from dengine_sm._base.progress import ProgressLog
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import SnapshotCorruptionError
-from dengine_sm.snapshots import read_archived_blocks, read_blocks, write_block_stream, write_blocks
+from dengine_sm.snapshots import read_archived_blocks, read_blocks, write_block_stream
+from dengine_sm.snapshots._blocks import write_hashed
+from dengine_sm.snapshots._crc import Hashed
 from dengine_sm.storage._rows import STATE, blocks_of
 
 SNAPSHOT_FILE = "rows.cbor"
@@ -51,9 +53,9 @@ def encoded_blocks(rows: Iterator[tuple[bytes, bytes]]) -> Iterator[bytes]:
 
 async def write_snapshot(
     directory: Path, blocks: Iterable[bytes], release: Callable[[], None] = lambda: None
-) -> bytes:
-    """Write `encoded_blocks` as `write_blocks` does, and return the snapshot's checksum."""
-    return await write_blocks(directory / SNAPSHOT_FILE, blocks, release)
+) -> Hashed:
+    """Write `encoded_blocks` as `write_blocks` does; return the checksum and the file's CRC."""
+    return await write_hashed(directory / SNAPSHOT_FILE, blocks, release)
 
 
 def write_rows(directory: Path, rows: Iterator[tuple[bytes, bytes]]) -> bytes:

@@ -218,9 +218,9 @@ class KeyValueReplay:
         """
         now_ms = max(now_ms, self.clock_ms)
         with self._errors():
-            checksum = await write_snapshot(directory, encoded_blocks(self._rows(now_ms)))
+            hashed = await write_snapshot(directory, encoded_blocks(self._rows(now_ms)))
             await in_thread(self._compare, directory, now_ms)
-        return SnapshotMetadata(self.last, checksum, NEW_FORMAT)
+        return SnapshotMetadata(self.last, hashed.checksum, NEW_FORMAT)
 
     def _live(self, now_ms: int, values: bool = True) -> Iterator[tuple[bytes, bytes, int | None]]:
         return self._db.execute(_LIVE, {"now": now_ms, "values": values})
