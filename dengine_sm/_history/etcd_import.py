@@ -46,7 +46,7 @@ _MAX_REVISION = 1 << 62
 
 def _write(directory: Path, state: State, rows: Iterable[tuple[bytes, bytes]]) -> SnapshotMetadata:
     """Write a key-value snapshot of the row `STATE` and the other `rows`, given in key order."""
-    checksum = write_rows(directory, iter(heapq.merge([(STATE, state.pack())], rows)))
+    checksum = write_rows(directory, heapq.merge([(STATE, state.pack())], rows))
     return SnapshotMetadata(state.last_applied, checksum, KEY_VALUE_FORMAT)
 
 

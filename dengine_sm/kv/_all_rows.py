@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterator
+from itertools import chain
+from operator import itemgetter, ne
 
+from dengine_sm._base.codec import encode
 from dengine_sm.errors import CorruptionError
-from dengine_sm.kv._history import HistoryRow, records_since
+from dengine_sm.kv._history import columns_since, history_key, packable
 from dengine_sm.kv._state import (
     AFTER_HISTORY,
     ATTACHED,
@@ -16,52 +20,57 @@ from dengine_sm.kv._state import (
     USER,
     State,
 )
-from dengine_sm.storage._rows import STATE, Rows
+from dengine_sm.storage._rows import STATE, Block, Rows, blocks_of, in_order, scan_all
 
-_LEASE_FIELD = slice(24, 32)
+_lease_field = itemgetter(slice(24, 32))
 _NO_LEASE = bytes(8)
 
 
 def _history_rows(rows: Rows, state: State) -> Iterator[tuple[bytes, bytes]]:
     """Yield the retained history, regrouped into rows that are the same on every replica."""
-    history = HistoryRow()
-    revisions = 0
-    for changed_at, number, stored, before in records_since(rows, state, state.compacted):
-        revisions += not number
-        if history.add(changed_at, number, stored, before):
-            yield history.take_row()
-    if history.revisions:
-        yield history.take_row()
+    count = 0
+    latest = number = 0
+    for revisions, keys, before in columns_since(rows, state, state.compacted):
+        count += sum(map(ne, revisions, [latest, *revisions]))
+
+        # A row's key has the number of its last record in that record's revision, which may have
+        # begun in an earlier row.
+        earlier = number + 1 if revisions[-1] == latest else 0
+        latest = revisions[-1]
+        number = earlier + len(revisions) - bisect_left(revisions, latest) - 1
+        yield history_key(latest, number), encode(packable(revisions, keys, before))
+
     # The first change makes revision 2.
-    _expect_count("revisions", state.revision + 1 - max(state.compacted, 2), revisions)
+    _expect_count("revisions", state.revision + 1 - max(state.compacted, 2), count)
 
 
-def _all_rows(rows: Rows, state: State) -> Iterator[tuple[bytes, bytes]]:
-    yield from rows.scan(b"", HISTORY)
-    yield from _history_rows(rows, state)
-    yield from rows.scan(AFTER_HISTORY, None)
+def _all_rows(rows: Rows, state: State) -> Iterator[Iterator[tuple[bytes, bytes]]]:
+    """Yield the three ranges of all rows; each scan begins when the one before has ended."""
+    yield scan_all(rows, b"", HISTORY)
+    yield _history_rows(rows, state)
+    yield scan_all(rows, AFTER_HISTORY, None)
 
 
-def complete_rows(rows: Rows) -> Iterator[tuple[bytes, bytes]]:
-    """Yield all rows in key order; the history is regrouped, so equal states give equal rows.
+def complete_rows(rows: Rows) -> Iterator[Block]:
+    """Yield all rows in key order, in blocks; equal states give equal blocks.
 
     Raises:
         CorruptionError: rows are missing or repeated; known only at the end.
     """
     state = State.unpack(rows.get(STATE))
     kinds: Counter[bytes] = Counter()
-    latest, keys, leased = b"", 0, 0
-    for key, row in _all_rows(rows, state):
-        if key <= latest:
-            raise CorruptionError(f"the row {key!r:.80} is out of order")
-        latest = key
-        if key < USER:
-            kinds[key[:2]] += 1
-        else:
-            keys += 1
-            leased += row[_LEASE_FIELD] != _NO_LEASE
-        yield key, row
-    _expect_count("keys", state.keys, keys)
+    count = leased = 0
+
+    for keys, values in in_order(blocks_of(chain.from_iterable(_all_rows(rows, state)))):
+        first = bisect_left(keys, USER)
+        kinds.update(key[:2] for key in keys[:first])
+
+        leases = [*map(_lease_field, values[first:])]
+        count += len(leases)
+        leased += len(leases) - leases.count(_NO_LEASE)
+        yield keys, values
+
+    _expect_count("keys", state.keys, count)
     _expect_count("leases", state.leases, kinds[LEASE])
     _expect_count("deadlines", state.leases, kinds[DUE])
     _expect_count("keys attached to leases", leased, kinds[ATTACHED])

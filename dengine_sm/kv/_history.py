@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from dengine_sm._base.codec import decode_prefix, encode
@@ -30,6 +30,9 @@ Record: TypeAlias = tuple[int, bytes, bytes | None]
 
 NumberedRecord: TypeAlias = tuple[int, int, bytes, bytes | None]
 """A `Record` that has its number within the revision, from 0 on, as its second item."""
+
+Columns: TypeAlias = tuple[list[int], list[bytes], list[bytes | None]]
+"""The revisions, the stored keys and the previous rows of one or more records."""
 
 Pack: TypeAlias = Callable[[Any], Any]
 """A function that makes a row of the history from its columns."""
@@ -100,12 +103,20 @@ class HistoryRow:
     def take_row(self) -> tuple[bytes, Any]:
         """Return the key and the value of the collected row, and begin an empty one."""
         key = history_key(self.revisions[-1], self._number)
-        first, last = self.revisions[0], self.revisions[-1]  # no revision is without a record
-        revisions = first if last + 1 - first == len(self._keys) else tuple(self.revisions)
-        before = tuple(self._before) if any(self._before) else None
-        row = self._pack((revisions, tuple(self._keys), before))
+        row = self._pack(packable(self.revisions, self._keys, self._before))
         self.__init__(self._pack)  # type: ignore[misc]  # begins anew
         return key, row
+
+
+def packable(revisions: list[int], keys: list[bytes], before: list[bytes | None]) -> object:
+    """Return the columns of some records as a row of the history has them; see `HistoryRow`."""
+    first = revisions[0]
+    are_consecutive = revisions[-1] + 1 - first == len(keys)  # no revision is without a record
+    return (
+        first if are_consecutive else tuple(revisions),
+        tuple(keys),
+        tuple(before) if any(before) else None,
+    )
 
 
 def _records_in(row: Any, revision: int) -> Iterator[Record]:
@@ -119,17 +130,42 @@ def _records_in(row: Any, revision: int) -> Iterator[Record]:
     return zip(revisions[first:], keys[first:], before[first:], strict=True)
 
 
+def _stored_records(rows: HistoryRows, state: State, revision: int) -> Iterator[Record]:
+    if revision > state.revision:
+        return iter(())
+
+    found = rows.scan(history_key(max(revision, 0)), history_key(state.revision + 1))
+    return chain.from_iterable(_records_in(row, revision) for _, row in found)
+
+
 def records_since(rows: HistoryRows, state: State, revision: int) -> Iterator[NumberedRecord]:
     """Yield what changed from a revision on, up to that of `state`, in order."""
-    if revision > state.revision:
-        return
-
     latest = number = 0
-    for _, row in rows.scan(history_key(max(revision, 0)), history_key(state.revision + 1)):
-        for changed_at, stored, before in _records_in(row, revision):
-            number = number + 1 if changed_at == latest else 0
-            latest = changed_at
-            yield changed_at, number, stored, before
+    for changed_at, stored, before in _stored_records(rows, state, revision):
+        number = number + 1 if changed_at == latest else 0
+        latest = changed_at
+        yield changed_at, number, stored, before
+
+
+def columns_since(rows: HistoryRows, state: State, revision: int) -> Iterator[Columns]:
+    """Yield the records of `records_since` in the groups at which `HistoryRow.add` is full."""
+    records = _stored_records(rows, state, revision)
+    while True:
+        revisions: list[int] = []
+        keys: list[bytes] = []
+        previous: list[bytes | None] = []
+        size = 0
+        for changed_at, stored, before in islice(records, _HISTORY_ROW_RECORDS):
+            revisions.append(changed_at)
+            keys.append(stored)
+            previous.append(before)
+            size += len(stored) + len(before or b"")
+            if size >= HISTORY_ROW_BYTES:
+                break
+
+        if not keys:
+            return
+        yield revisions, keys, previous
 
 
 def keys_written_ahead(rows: HistoryRows, state: State) -> list[bytes]:

@@ -27,7 +27,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from functools import partial
-from itertools import filterfalse, islice, zip_longest
+from itertools import chain, filterfalse, islice, zip_longest
 from typing import TypeAlias
 
 from dengine_sm.errors import CorruptionError
@@ -42,6 +42,7 @@ from dengine_sm.storage._pages import (
     read_page,
     unpack_all,
 )
+from dengine_sm.storage._rows import Block, blocks_of
 from dengine_sm.storage.engine import Engine, Reader, View
 
 OTHER_ROWS = b"\0\1"
@@ -101,7 +102,7 @@ def build_catalog(engine: Engine) -> None:
     engine.write(dict([last.row()]) | Journal.empty())
 
 
-class _CatalogView:
+class CatalogView:
     """Wraps an engine's view, and raises `CorruptionError` if its rows and its catalog disagree."""
 
     _page = Page(b"", b"", b"", b"")
@@ -135,14 +136,30 @@ class _CatalogView:
                 raise _lost(row[0] if key is None else key)
             yield row
 
-    def _keys(self, start: bytes | None, stop: bytes | None) -> Iterator[bytes]:
+    def blocks(self, start: bytes, stop: bytes | None) -> Iterator[Block]:
+        """Yield the rows of `scan` in blocks."""
+        listed = self._keys(start, stop)
+        for keys, values in blocks_of(self._view.scan(start, stop)):
+            expected = [*islice(listed, len(keys))]
+            if expected != keys:
+                pairs = zip_longest(expected, keys)
+                raise _lost(next(wanted or found for wanted, found in pairs if wanted != found))
+            yield keys, values
+
+        if (key := next(listed, None)) is not None:
+            raise _lost(key)
+
+    def _keys(self, start: bytes, stop: bytes | None) -> Iterator[bytes]:
+        return chain.from_iterable(self._keys_by_page(start, stop))
+
+    def _keys_by_page(self, start: bytes | None, stop: bytes | None) -> Iterator[list[bytes]]:
         while start is not None and (stop is None or start < stop):
             page = self.page(start)
             if self._listed[0] is not page:
                 self._listed = page, page.keys(self._added_to(page))
             keys = self._listed[1]
             end = None if stop is None else bisect_left(keys, stop)
-            yield from keys[bisect_left(keys, start) : end]
+            yield keys[bisect_left(keys, start) : end]
             start = page.high
 
 
@@ -152,7 +169,7 @@ def catalog_follower(engine: Engine) -> Callable[[View], View]:
     A wrapped view compares its reads with the catalog, which is a stored second list of all keys.
     It reads the catalog's newest keys from the engine, since only the writer has them in memory.
     """
-    return partial(_CatalogView, _longest_bound(engine), FollowedJournal())
+    return partial(CatalogView, _longest_bound(engine), FollowedJournal())
 
 
 class Cataloged:
@@ -205,14 +222,14 @@ class Cataloged:
                     absent[key] = page.name
         return values
 
-    def view(self) -> _CatalogView:
+    def view(self) -> CatalogView:
         """Pin the present state."""
         # The version is read before the view is opened, because `added_in` can only search forward
         # from it to the version that the view shows.
         version = self._version
         view = self._engine.view()
         try:
-            return _CatalogView(self._longest_bound, version.added_in(view), view)
+            return CatalogView(self._longest_bound, version.added_in(view), view)
         except BaseException:
             view.close()
             raise
@@ -312,7 +329,7 @@ class Cataloged:
             self._journal = Journal(self._engine)
             self._version.next = self._version = self._journal.latest
             self._is_in_doubt = False
-        views: list[_CatalogView] = []
+        views: list[CatalogView] = []
         cached = self._cache.get
 
         def find(key: bytes) -> Page:

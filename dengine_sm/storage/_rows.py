@@ -8,16 +8,25 @@ from __future__ import annotations
 
 import logging
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain, islice, starmap
+from operator import lt
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, TypeAlias
 
 from dengine_sm._base.progress import ProgressLog
+from dengine_sm._base.signatures import offered
 from dengine_sm.errors import CorruptionError
 
 STATE = b"\x00S"
 """The key of the row with the last applied log id, which is written with every chunk."""
 DATA = b"\x01"
+
+Block: TypeAlias = tuple[list[bytes], list[bytes]]
+"""The keys and the values of one or more neighbouring rows.
+
+A pass over the whole state checks a block at a time, so that it runs little Python code per row.
+"""
 
 _BLOCK_ROWS = 1024
 _BLOCK_BYTES = 1 << 20
@@ -37,34 +46,68 @@ class Rows(Protocol):
         ...
 
 
-def blocks_of(rows: Iterator[tuple[bytes, bytes]]) -> Iterator[list[list[bytes]]]:
-    """Group rows into blocks `[keys, values]` of 1,024 rows or about 1 MiB, whichever is less.
+class SupportsScanAhead(Protocol):
+    """A view of this package that checks its rows faster by block than one by one."""
+
+    def scan_ahead(self, start: bytes, stop: bytes | None, /) -> Iterator[tuple[bytes, bytes]]:
+        """Do what `scan` does, with the same checks, but read up to a block in advance."""
+        ...
+
+
+def scan_all(rows: Rows, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+    """Scan a range for a caller that reads all of it."""
+    if (view := offered(rows, SupportsScanAhead)) is not None:
+        return view.scan_ahead(start, stop)
+    return rows.scan(start, stop)
+
+
+def blocks_of(rows: Iterable[tuple[bytes, bytes]]) -> Iterator[Block]:
+    """Group rows into blocks of 1,024 rows or about 1 MiB, whichever is less.
 
     The same rows always give the same blocks, so that equal states give identical snapshots.
     """
-    keys: list[bytes] = []
-    values: list[bytes] = []
-    size = 0
-    for key, value in rows:
-        keys.append(key)
-        values.append(value)
-        size += len(key) + len(value)
-        if len(keys) == _BLOCK_ROWS or size >= _BLOCK_BYTES:
-            yield [keys, values]
-            keys, values, size = [], [], 0
-    if keys:
-        yield [keys, values]
+    remaining = iter(rows)
+    while True:
+        keys: list[bytes] = []
+        values: list[bytes] = []
+        size = 0
+        for key, value in islice(remaining, _BLOCK_ROWS):
+            keys.append(key)
+            values.append(value)
+            size += len(key) + len(value)
+            if size >= _BLOCK_BYTES:
+                break
+
+        if not keys:
+            return
+        yield keys, values
+
+
+def rows_of(blocks: Iterable[Block]) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the rows of blocks one by one."""
+    return chain.from_iterable(starmap(zip, blocks))
+
+
+def in_order(blocks: Iterable[Block]) -> Iterator[Block]:
+    """Yield blocks, and raise `CorruptionError` unless each key is greater than the one before."""
+    latest = b""
+    for keys, values in blocks:
+        is_greater = [*map(lt, [latest, *keys], keys)]
+        if not all(is_greater):
+            raise CorruptionError(f"the row {keys[is_greater.index(False)]!r:.80} is out of order")
+        latest = keys[-1]
+        yield keys, values
 
 
 def look_up_all(
-    rows: Iterator[tuple[bytes, bytes]], has_all: Callable[[Sequence[bytes]], bool], directory: Path
+    blocks: Iterable[Block], has_all: Callable[[Sequence[bytes]], bool], directory: Path
 ) -> None:
     """Raise `CorruptionError` unless a lookup by key finds each data row that a scan has found.
 
     Damage can hide a row from lookups alone, and a later read would take that row for absent.
     """
     progress, done = ProgressLog(logger), 0
-    for keys, _ in blocks_of(rows):
+    for keys, _ in blocks:
         done += len(keys)
         progress.info("%s: checking the state, %d rows so far", directory, done)
         first = bisect_left(keys, DATA)

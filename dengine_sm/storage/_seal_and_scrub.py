@@ -36,12 +36,11 @@ from dengine_sm._base.platform import lock
 from dengine_sm._base.signatures import offered
 from dengine_sm.storage._descriptors import opened
 from dengine_sm.storage._optional import SupportsLateCheck, SupportsLockFiles, SupportsSealing
-from dengine_sm.storage._rows import DATA, Rows, blocks_of, look_up_all
+from dengine_sm.storage._rows import DATA, Block, Rows, blocks_of, look_up_all
 from dengine_sm.storage.engine import Engine, View
 
-CompleteRows: TypeAlias = Callable[[Rows], Iterator[tuple[bytes, bytes]]]
-"""A function that yields all rows of a machine, and raises `CorruptionError` if some are missing.
-"""
+CompleteRows: TypeAlias = Callable[[Rows], Iterator[Block]]
+"""A function that yields `blocks_of` all rows, and raises `CorruptionError` if some are missing."""
 
 _SEAL, _OPEN = "SEAL", "SEAL.open"
 _SEALED_BYTES = 16 << 20
@@ -165,7 +164,7 @@ def scrub(view: Callable[[], View], complete_rows: CompleteRows, directory: Path
         CorruptionError: rows are damaged or missing.
     """
     with closing(view()) as pinned:
-        for _ in blocks_of(complete_rows(pinned)):
+        for _ in complete_rows(pinned):
             view().close()
     # Each block gets a new view, because an engine cannot reuse the pages that an open view shows.
     start = DATA
@@ -174,7 +173,7 @@ def scrub(view: Callable[[], View], complete_rows: CompleteRows, directory: Path
             keys, values = next(blocks_of(pinned.scan(start, None)), ([], []))
             if not keys:
                 return
-            look_up_all(zip(keys, values, strict=True), partial(_has_all, pinned), directory)
+            look_up_all([(keys, values)], partial(_has_all, pinned), directory)
         start = keys[-1] + b"\0"
 
 

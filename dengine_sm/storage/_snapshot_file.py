@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain
 from pathlib import Path
 from typing import IO, NamedTuple, TypeAlias
@@ -20,12 +20,10 @@ from dengine_sm.errors import SnapshotCorruptionError
 from dengine_sm.snapshots import read_archived_blocks, read_blocks, write_block_stream
 from dengine_sm.snapshots._blocks import write_hashed
 from dengine_sm.snapshots._crc import Hashed
-from dengine_sm.storage._rows import STATE, blocks_of
+from dengine_sm.storage._rows import STATE, Block, blocks_of
 
 SNAPSHOT_FILE = "rows.cbor"
 
-Block: TypeAlias = tuple[list[bytes], list[bytes]]
-"""The keys and the values of neighbouring rows."""
 WriteRows: TypeAlias = Callable[[Mapping[bytes, bytes | None]], None]
 AppliedIn: TypeAlias = Callable[[bytes | None], LogId]
 """A function that returns the last applied log id from the row `STATE`, or raises ValueError."""
@@ -45,9 +43,9 @@ def has_rows(directory: Path) -> bool:
     return (directory / SNAPSHOT_FILE).exists()
 
 
-def encoded_blocks(rows: Iterator[tuple[bytes, bytes]]) -> Iterator[bytes]:
-    """Yield the blocks of the file for rows in key order."""
-    for block in blocks_of(rows):
+def encoded_blocks(blocks: Iterable[Block]) -> Iterator[bytes]:
+    """Yield the blocks of the file, given `blocks_of` all rows in key order."""
+    for block in blocks:
         yield encode_large(block, sum(map(len, chain(*block))))
 
 
@@ -58,9 +56,10 @@ async def write_snapshot(
     return await write_hashed(directory / SNAPSHOT_FILE, blocks, release)
 
 
-def write_rows(directory: Path, rows: Iterator[tuple[bytes, bytes]]) -> bytes:
+def write_rows(directory: Path, rows: Iterable[tuple[bytes, bytes]]) -> bytes:
     """Write a snapshot of rows in key order, in the calling thread; return its checksum."""
-    return write_block_stream(directory / SNAPSHOT_FILE, encoded_blocks(rows), threading.Event())
+    blocks = encoded_blocks(blocks_of(rows))
+    return write_block_stream(directory / SNAPSHOT_FILE, blocks, threading.Event())
 
 
 def read_rows(directory: Path) -> Iterator[Block]:
@@ -108,7 +107,7 @@ def install_rows(
 
 
 def write_in_order(
-    blocks: Iterable[Sequence[list[bytes]]],
+    blocks: Iterable[Block],
     path: Path,
     write: WriteRows,
     applied_in: AppliedIn,

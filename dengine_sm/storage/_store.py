@@ -12,6 +12,7 @@ from contextlib import closing, contextmanager, suppress
 from functools import partial
 from io import FileIO
 from itertools import count
+from operator import itemgetter
 from pathlib import Path
 from struct import Struct
 from typing import NoReturn, TypeAlias
@@ -26,9 +27,15 @@ from dengine_sm._base.shortage import raise_if_shortage
 from dengine_sm._base.signatures import offered
 from dengine_sm.errors import CorruptionError, DEngineError, NotRunningError, StorageError
 from dengine_sm.files import is_full_disk
-from dengine_sm.storage._catalog import OTHER_ROWS, Cataloged, build_catalog, has_catalog
+from dengine_sm.storage._catalog import (
+    OTHER_ROWS,
+    Cataloged,
+    CatalogView,
+    build_catalog,
+    has_catalog,
+)
 from dengine_sm.storage._optional import SupportsLateCheck, SupportsSealing
-from dengine_sm.storage._rows import DATA, STATE, look_up_all
+from dengine_sm.storage._rows import DATA, STATE, Block, blocks_of, look_up_all, rows_of
 from dengine_sm.storage._seal_and_scrub import (
     CompleteRows,
     mark_open,
@@ -45,6 +52,7 @@ _OVERHEAD_BYTES = 128
 _CRC_BYTES, _pack_crc = 4, Struct("<I").pack
 _CRC_RESIDUE = 0x2144DF1C
 """The CRC-32 of any bytes that end with their own CRC-32 in little-endian order."""
+_without_crc = itemgetter(slice(-_CRC_BYTES))
 
 _LEADING_BYTES = 4 << 20
 """`get_leading` reads no further keys once their values exceed this size."""
@@ -428,6 +436,26 @@ class CheckedView:
         except BaseException as exc:
             raise_catchable(exc)
 
+    def scan_ahead(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        """Do what `scan` does, with the same checks, but read up to a block in advance."""
+        if not self._has_added_checksums:
+            return self.scan(start, stop)
+        return rows_of(self._verified_blocks(max(start, OTHER_ROWS), stop))
+
+    def _verified_blocks(self, start: bytes, stop: bytes | None) -> Iterator[Block]:
+        view = self._view
+        try:
+            if isinstance(view, CatalogView):
+                blocks = view.blocks(start, stop)
+            else:
+                blocks = blocks_of(view.scan(start, stop))
+            for keys, stored in blocks:
+                yield keys, _all_checked(keys, stored)
+        except GeneratorExit:
+            raise
+        except BaseException as exc:
+            raise_catchable(exc)
+
     def _verified(self, rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
         # This generator is a method, so a running scan refers to the view and keeps it open.
         try:
@@ -485,6 +513,12 @@ def _checked(key: bytes, stored: bytes) -> bytes:
     if crc32(stored, crc32(key)) != _CRC_RESIDUE:
         raise _damaged(key)
     return stored[:-_CRC_BYTES]
+
+
+def _all_checked(keys: list[bytes], stored: list[bytes]) -> list[bytes]:
+    if {*map(crc32, stored, map(crc32, keys))} != {_CRC_RESIDUE}:
+        return [*map(_checked, keys, stored)]  # raises an error that names the damaged row
+    return [*map(_without_crc, stored)]
 
 
 def directory_bytes(directory: Path) -> int:

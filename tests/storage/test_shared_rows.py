@@ -19,6 +19,7 @@ from dengine_sm.errors import CorruptionError, StorageError
 from dengine_sm.kv import MemoryEngine
 from dengine_sm.plugins import Backend, find
 from dengine_sm.storage import _catalog, _journal, _pages
+from dengine_sm.storage._rows import blocks_of
 from dengine_sm.storage._seal_and_scrub import may_check_later
 from dengine_sm.storage._shared import CheckedReader
 from dengine_sm.storage._store import StoredEngine
@@ -36,7 +37,7 @@ def engine_of(backend, directory):
 
 def opened(engine, directory):
     store = StoredEngine(engine)
-    store.open_checked(directory, lambda rows: rows.scan(b"", None))
+    store.open_checked(directory, lambda rows: blocks_of(rows.scan(b"", None)))
     return store
 
 

@@ -143,10 +143,10 @@ def as_by_the_disk(damage, data: Path) -> None:
 async def test_which_engines_read_all_rows_before_they_serve(
     data, backend, checks_first, scrub_may_begin, monkeypatch, caplog
 ):
-    rows, pages, verified = [], [], _store.CheckedView._verified
+    rows, pages, scan = [], [], _store.CheckedView.scan_ahead
     check = sqlite.SQLiteEngine._check_pages
     monkeypatch.setattr(
-        _store.CheckedView, "_verified", lambda *a: (rows.append(1) or r for r in verified(*a))
+        _store.CheckedView, "scan_ahead", lambda *a: (rows.append(1) or r for r in scan(*a))
     )
     monkeypatch.setattr(sqlite.SQLiteEngine, "_check_pages", lambda *a: pages.append(check(*a)))
 

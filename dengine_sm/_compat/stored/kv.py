@@ -23,7 +23,7 @@ from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import DataLossError, SnapshotError, StorageError
 from dengine_sm.kv._machine import read_snapshot
 from dengine_sm.kv._state import ATTACHED, DUE, HEADER, LEASE, State, lease_bytes, stored_key
-from dengine_sm.storage._rows import STATE
+from dengine_sm.storage._rows import STATE, blocks_of
 from dengine_sm.storage._snapshot_file import encoded_blocks, write_snapshot
 
 OLD_FORMAT = "kv-portable/1"
@@ -218,7 +218,7 @@ class KeyValueReplay:
         """
         now_ms = max(now_ms, self.clock_ms)
         with self._errors():
-            hashed = await write_snapshot(directory, encoded_blocks(self._rows(now_ms)))
+            hashed = await write_snapshot(directory, encoded_blocks(blocks_of(self._rows(now_ms))))
             await in_thread(self._compare, directory, now_ms)
         return SnapshotMetadata(self.last, hashed.checksum, NEW_FORMAT)
 

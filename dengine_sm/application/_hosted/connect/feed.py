@@ -34,6 +34,7 @@ from dengine_sm.log.contract import CommitLog
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._outage import CutOffError
+from dengine_sm.storage._rows import rows_of
 
 WAIT_S = 1.0
 _KEPT_BYTES = 16 << 20
@@ -174,7 +175,7 @@ def _parts_of(machine: Any, max_bytes: float) -> list[bytes] | None:
     keys = None if max_bytes == math.inf else KeyRows()
     parts, rows, size_bytes = list[bytes](), dict[bytes, bytes](), 0
     with closing(machine.state.view()) as view, machine.state.errors("read"):
-        for key, row in complete_rows(view):
+        for key, row in rows_of(complete_rows(view)):
             if keys and keys.has(key, row):
                 continue
             rows[key] = row
