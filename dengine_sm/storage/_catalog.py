@@ -33,6 +33,7 @@ from typing import TypeAlias
 from dengine_sm.errors import CorruptionError
 from dengine_sm.storage._journal import HEAD, Added, FollowedJournal, Journal, added_to
 from dengine_sm.storage._pages import (
+    LAST_PAGE,
     PAGES,
     Page,
     PageCache,
@@ -62,6 +63,8 @@ The journal only postpones the rewriting of pages. A larger write rewrites its p
 because a later, small write would otherwise have to do all that work.
 """
 _BUILT_ROWS = 1 << 16
+_APPENDED_ROWS = 64
+"""The fewest rows of a write for which it pays to test whether they all follow the last key."""
 
 _Find: TypeAlias = Callable[[bytes], Page]
 
@@ -73,6 +76,15 @@ def _lost(key: bytes) -> CorruptionError:
 def _longest_bound(engine: Engine) -> int | None:
     limit = engine.max_key_bytes
     return None if limit is None else limit - len(PAGES) - 1
+
+
+def _follow_all_keys(rows: Mapping[bytes, bytes | None], find: _Find, added: Added) -> bool:
+    """Tell whether a write only adds keys after the catalog's last, as an install's blocks do."""
+    first = min(rows)
+    page = find(first)
+    if page.high is not None or None in rows.values():
+        return False
+    return first > max(page.keys(added_to(page.name, added)), default=b"")
 
 
 def has_catalog(rows: Reader) -> bool:
@@ -282,6 +294,9 @@ class Cataloged:
         Each dict groups its keys by the name of the catalog page that covers them.
         """
         absent, self._absent = self._absent, {}
+        if not absent and len(rows) >= _APPENDED_ROWS and _follow_all_keys(rows, find, added):
+            return {LAST_PAGE: [*rows]}, {}
+
         new: dict[bytes, list[bytes]] = {}
         deleted: dict[bytes, list[bytes]] = {}
         for key, value in rows.items():

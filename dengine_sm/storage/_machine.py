@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any, NoReturn, TypeAlias
 
@@ -33,6 +33,7 @@ from dengine_sm.storage._snapshot_file import (
     WriteRows,
     encoded_blocks,
     install_rows,
+    size_of_rows,
     write_snapshot,
 )
 from dengine_sm.storage._store import StoredEngine, engine_errors, refuse
@@ -308,7 +309,10 @@ class MachineOnEngine(BaseStateMachine):
             with self._storage.errors("install a snapshot", rows):
                 store.write(rows)
 
-        self._pass_snapshot_rows(snapshot, write)
+        size_bytes = size_of_rows(snapshot.directory)
+        with store.loading(size_bytes) if isinstance(store, StoredEngine) else nullcontext():
+            self._pass_snapshot_rows(snapshot, write)
+
         # An engine may keep its last writes in memory. They include the row that marks the state as
         # complete, so without a flush, the start after a kill would install the snapshot again.
         store.flush()

@@ -43,6 +43,11 @@ def has_rows(directory: Path) -> bool:
     return (directory / SNAPSHOT_FILE).exists()
 
 
+def size_of_rows(directory: Path) -> int:
+    """Return about how many bytes the rows of a snapshot have; 0 if it has no rows."""
+    return (directory / SNAPSHOT_FILE).stat().st_size if has_rows(directory) else 0
+
+
 def encoded_blocks(blocks: Iterable[Block]) -> Iterator[bytes]:
     """Yield the blocks of the file, given `blocks_of` all rows in key order."""
     for block in blocks:

@@ -82,6 +82,8 @@ class _RecentRows:
         self._rows: dict[bytes, bytes | None] = {}
         self._older: dict[bytes, bytes | None] = {}
         self._bytes = 0
+        self.is_paused = False
+        """Whether `add` empties the cache, because the rows would not stay in it anyway."""
 
     @property
     def generations(self) -> _Generations:
@@ -102,7 +104,8 @@ class _RecentRows:
 
         When the newer rows fill half of the cache, they replace the older rows, which are dropped.
         """
-        if _OVERHEAD_BYTES * len(rows) > _RECENT_BYTES:  # a copy would hold the interpreter lock
+        # A copy of very many rows would hold the interpreter lock.
+        if self.is_paused or _OVERHEAD_BYTES * len(rows) > _RECENT_BYTES:
             self.is_complete, self._older, self._rows, self._bytes = False, {}, {}, 0
             return
         added = {**rows}  # copying and deleting a few keys is faster than filtering
@@ -401,6 +404,16 @@ class StoredEngine:
             raise
         finally:
             self._users.pop()
+
+    @contextmanager
+    def loading(self, size_bytes: int) -> Iterator[None]:
+        """Cache none of the rows that a `with` block writes, if they exceed the cache's size."""
+        recent = self._recent
+        recent.is_paused = size_bytes > _RECENT_BYTES
+        try:
+            yield
+        finally:
+            recent.is_paused = False
 
     def flush(self) -> None:
         """Make everything written durable."""

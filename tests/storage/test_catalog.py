@@ -109,6 +109,7 @@ def test_a_store_with_a_catalog_is_a_map_that_misses_every_lost_row(tmp_path, mo
         (_journal, "_JOURNAL_ROWS", [1, 5, 100]),
         (_catalog, "_ADDED_BYTES", [12, 1000]),
         (_catalog, "_JOURNALED_PAGES", [4, 1000]),
+        (_catalog, "_APPENDED_ROWS", [1]),
     ]:
         monkeypatch.setattr(module, name, random.choice(values))
     engine, model, views = Unchecked(tmp_path), {}, []
@@ -248,10 +249,56 @@ def test_every_read_of_a_lost_row_raises(tmp_path, key):
             lambda: [*view.scan(b"", None)],
             lambda: next(view.scan(key, None)),
             lambda: [*view.scan(key, key + b"\0")],
+            lambda: [*view.scan_ahead(b"", None)],
+            lambda: [*view.scan_ahead(key, key + b"\0")],
         ):
             with pytest.raises(CorruptionError, match=key.decode()):
                 read()
         assert view.get(b"key-0301") is None
+
+
+@pytest.mark.parametrize("key", [b"key-0000", b"key-0300", b"key-0598"])
+def test_a_scan_by_block_names_a_damaged_row(tmp_path, key):
+    engine = filled(tmp_path)
+    store = opened(engine, tmp_path)
+    engine.write({key: b"x" + engine.get(key)[1:]})
+
+    with closing(store.view()) as view, pytest.raises(CorruptionError, match=key.decode()):
+        [*view.scan_ahead(b"", None)]
+
+
+@pytest.mark.parametrize("key", [b"a", b"key-0301", b"z"])
+def test_a_scan_by_block_refuses_a_row_that_the_catalog_lacks(tmp_path, key):
+    engine = filled(tmp_path)
+    store = opened(engine, tmp_path)
+    without_catalog = StoredEngine(engine)
+    without_catalog.open()
+    without_catalog.write({key: b"sound"})
+
+    with closing(store.view()) as view, pytest.raises(CorruptionError, match="damaged or lost"):
+        [*view.scan_ahead(b"", None)]
+
+
+def test_rows_after_the_last_key_are_listed_without_a_lookup_each(tmp_path, monkeypatch):
+    engine = filled(tmp_path)
+    store = opened(engine, tmp_path)
+    rows = {b"later-%03d" % number: b"v" for number in range(200)}
+    with monkeypatch.context() as patch:
+        patch.delattr(_pages.Page, "lists")
+
+        store.write(rows)
+
+    assert all_rows(store) == sorted((ROWS | rows).items())
+
+
+@pytest.mark.parametrize("other", [{b"key-0598": b"v"}, {b"key-0001": b"v"}, {b"none": None}])
+def test_a_write_that_only_nearly_appends_keeps_the_catalog_right(tmp_path, other):
+    store = opened(filled(tmp_path), tmp_path)
+    rows = {b"later-%03d" % number: b"v" for number in range(200)} | other
+
+    store.write(rows)
+
+    assert all_rows(store) == sorted(applied(ROWS, rows).items())
 
 
 def test_a_row_that_is_lost_with_its_page_raises(tmp_path):
