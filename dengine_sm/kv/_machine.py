@@ -288,8 +288,11 @@ class KeyValueStateMachine(MachineOnEngine):
         prepared, execution = self._prepared or (None, None)
         self._prepared = None
         if prepared is not chunk:
-            with self._storage.errors("apply"):
+            try:  # entering `errors` for each chunk would cost two generators
                 execution = self._execute_short(chunk)
+            except BaseException:
+                with self._storage.errors("apply"):
+                    raise
         is_long = execution is None
         if execution is None:
             execution = await self._execute_long(chunk)
