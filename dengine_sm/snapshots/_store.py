@@ -125,6 +125,7 @@ class SnapshotStore:
 
     def open(self) -> None:
         """Create the directory, and delete what a crash left unfinished."""
+        self._verified.clear()  # a node that starts again verifies anew
         with storage_errors(self.directory, "open"):
             make_directory(self.directory)
             for path in self._named(_UNFINISHED):

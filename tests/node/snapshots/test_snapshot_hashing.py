@@ -116,6 +116,19 @@ async def test_a_restart_hashes_again_because_no_crc_is_saved(tmp_path, passes):
         assert passes() == 1
 
 
+async def test_a_node_that_starts_again_verifies_its_snapshot_again(tmp_path):
+    node = node_on(tmp_path, "journal")
+    async with node:
+        await change(node, data=VALUE)
+        taken = await core_of(node).snapshotter.take()
+    flip_a_bit(taken.directory)
+
+    async with node:
+        await core_of(node).snapshotter.newest.forget_damaged()
+
+        assert core_of(node).snapshotter.newest.snapshot is None
+
+
 async def test_a_custom_machine_is_hashed_at_each_check(tmp_path, passes):
     async with host_of(tmp_path, "a", LargeSum) as node:
         await change(node, LargeSum)
