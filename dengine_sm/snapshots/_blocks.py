@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import os
 import tarfile
 import threading
 from collections.abc import Callable, Iterable, Iterator
@@ -14,6 +16,7 @@ from dengine_sm.errors import SnapshotError
 from dengine_sm.files import require_room, storage_errors
 from dengine_sm.snapshots._archive import verify_archive
 from dengine_sm.snapshots._crc import BothHashes, Hashed
+from dengine_sm.snapshots._room import room_needed
 
 _SYNC_BYTES = 4 << 20
 """How many bytes of a snapshot are written between two syncs. A larger sync would delay the syncs
@@ -70,19 +73,34 @@ def write_block_stream(path: Path, blocks: Iterable[bytes], cancelled: threading
 def _write(path: Path, blocks: Iterable[bytes], cancelled: threading.Event) -> Hashed:
     hashes = BothHashes()
     size = synced = 0
-    with storage_errors(path, "write the snapshot"), open(path, "xb") as file:
-        for data in blocks:
-            if cancelled.is_set():
-                raise SnapshotError("cancelled", path=path)
-            require_room(path.parent)
-            block = len(data).to_bytes(4, "big") + data
-            hashes.update(block)
-            size += file.write(block)
-            if size - synced >= _SYNC_BYTES:
-                file.flush()
-                sync_data(file.fileno())
-                synced = size
+    framed = _framed(path, blocks, cancelled)
+    with storage_errors(path, "write the snapshot"):
+        try:
+            with open(path, "xb") as file:
+                for block in framed:
+                    size += len(block)
+                    require_room(path.parent)
+                    hashes.update(block)
+                    file.write(block)
+                    if size - synced >= _SYNC_BYTES:
+                        file.flush()
+                        sync_data(file.fileno())
+                        synced = size
+        except OSError as exc:
+            if exc.errno == errno.ENOSPC:
+                path.unlink(missing_ok=True)  # the log needs this room while the rest is counted
+                size += sum(map(len, framed))
+                exc.strerror = f"{os.strerror(errno.ENOSPC)}; {room_needed(path.parent, size)}"
+            raise
     return hashes.result(path.name, size)
+
+
+def _framed(path: Path, blocks: Iterable[bytes], cancelled: threading.Event) -> Iterator[bytes]:
+    """Yield each block with its length before it, until the snapshot is cancelled."""
+    for data in blocks:
+        if cancelled.is_set():
+            raise SnapshotError("cancelled", path=path)
+        yield len(data).to_bytes(4, "big") + data
 
 
 def read_blocks(path: Path) -> Iterator[bytes]:

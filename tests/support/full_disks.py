@@ -29,13 +29,13 @@ LEFT_FOR_A_START_BYTES = 8 << 10
 VALUE = os.urandom(150_000).hex().encode()
 
 
-def expect_to_go_on(directory, backends):
-    """Expect a node on each backend to wait for room, and to go on without a rebuild."""
+def run_on_small_disk(module, directory, *arguments):
+    """Run a module with a file system of 128 MiB on a directory, and return what it has printed."""
     import pytest  # the other process starts sooner without it
 
     if reason := why_unavailable():
         pytest.skip(reason)
-    program = [sys.executable, "-m", __name__, directory, *backends]
+    program = [sys.executable, "-m", module, directory, *arguments]
     paths = [ROOT / "tests", ROOT / "examples/dengine-sm-search", os.getenv("PYTHONPATH")]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, filter(None, paths)))}
 
@@ -50,8 +50,15 @@ def expect_to_go_on(directory, backends):
     )
 
     assert done.returncode == 0, done.stdout + done.stderr
-    assert done.stdout.count("commands are refused") == len(backends), done.stdout
-    assert "rebuilding" not in done.stdout
+    return done.stdout
+
+
+def expect_to_go_on(directory, backends):
+    """Expect a node on each backend to wait for room, and to go on without a rebuild."""
+    printed = run_on_small_disk(__name__, directory, *backends)
+
+    assert printed.count("commands are refused") == len(backends), printed
+    assert "rebuilding" not in printed
 
 
 def put(backend, key):

@@ -3,9 +3,16 @@
 from __future__ import annotations
 
 import pytest
-from support.full_disks import expect_to_go_on
+from support.full_disks import expect_to_go_on, run_on_small_disk
+from support.nodes import ENGINES
 
 
 @pytest.mark.slow
 def test_a_node_goes_on_once_the_disk_has_room(tmp_path):
     expect_to_go_on(tmp_path, ["lmdb", "sqlite", "search"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("backend", [*ENGINES, "custom"])
+def test_a_snapshot_without_room_loses_nothing_and_names_the_room(tmp_path, backend):
+    run_on_small_disk("support.snapshots_without_room", tmp_path, backend)
