@@ -38,6 +38,7 @@ def between(rows, start, stop):
 @pytest.mark.parametrize("seed", range(4))
 def test_views_agree_with_a_dict_during_writes(tmp_path, monkeypatch, seed):
     monkeypatch.setattr(dengine_sm_rocksdb, "_MOST_LATER_KEYS", 60)
+    monkeypatch.setattr(dengine_sm_rocksdb, "_BYTES_PER_ITERATOR", (10, 1 << 20)[seed % 2])
     rng = random.Random(seed)
     share_of_puts = (0.05, 0.3, 0.6, 0.9)[seed]
     engine = RocksDBEngine(tmp_path)

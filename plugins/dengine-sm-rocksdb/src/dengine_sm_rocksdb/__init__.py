@@ -51,6 +51,10 @@ _MOST_LATER_KEYS = 32_768
 """A view of `rocksdict` keeps so many keys of later writes. After more, it scans unbounded."""
 _BYTES_AFTER_PREFIX = (2, 3, 5, 7, 9)
 """The lengths by which the parts of a scan divide its range; each part costs a seek."""
+_BYTES_PER_ITERATOR = 8 << 20
+"""After so many bytes, a scan takes a new iterator. The old one keeps all table files that it began
+with, so a long scan would double the size of a state that RocksDB compacts meanwhile.
+"""
 _FILES_AT_START = 6
 """How many descriptors have to be free before RocksDB starts."""
 
@@ -109,17 +113,24 @@ class RocksDBView:
         """Yield the rows of a range from the cursor's iterator, which has no bound."""
         while True:
             self._moved_by = rows = self._cursor.rows(start)
+            left_bytes = _BYTES_PER_ITERATOR
             for row in rows:
-                if stop is not None and row[0] >= stop:
+                key, value = row
+                if stop is not None and key >= stop:
                     return
                 yield row
 
                 # The scans of a view share the iterator, and the caller may have run another one.
                 if self._moved_by is not rows:
-                    start = row[0] + b"\0"
+                    break
+
+                left_bytes -= len(key) + len(value)
+                if left_bytes < 0:
+                    self._cursor.release_files()
                     break
             else:
                 return
+            start = key + b"\0"
 
 
 class _BoundingView(RocksDBView):

@@ -21,7 +21,14 @@ from pathlib import Path
 
 import rocksdb
 
-from dengine_sm_rocksdb._limits import LOG_FILE_BYTES, LOG_FILES, ROW_CACHE_BYTES
+from dengine_sm_rocksdb._limits import (
+    FIRST_LEVEL_BYTES,
+    LOG_FILE_BYTES,
+    LOG_FILES,
+    ROW_CACHE_BYTES,
+    TABLE_FILE_BYTES,
+    TABLE_FILE_GROWTH,
+)
 from dengine_sm_rocksdb.options import Compression, RocksDBOptions
 
 _OPENING_OR_CLOSING = threading.Lock()
@@ -58,8 +65,7 @@ class Cursor:
 
     def first_row(self, start: bytes) -> tuple[bytes, bytes] | None:
         """Return the first row from the key `start` on, without moving past that row."""
-        if self._keys is None:
-            self._keys = self._database.iterkeys(None, True, True, self._snapshot)
+        self._require_keys()
         self._keys.seek(start)
 
         # The binding cannot tell whether the seek has found a row. If there is none, the iterator
@@ -70,11 +76,20 @@ class Cursor:
 
     def keys_before(self, stop: bytes) -> Iterator[bytes]:
         """Yield the keys before `stop`, backwards. Ask for none before a key from `first_row`."""
+        self._require_keys()
         self._keys.seek_for_prev(stop)
         while True:
             if (key := self._keys.get()) != stop:
                 yield key
             next(reversed(self._keys))
+
+    def _require_keys(self) -> None:
+        if self._keys is None:
+            self._keys = self._database.iterkeys(None, True, True, self._snapshot)
+
+    def release_files(self) -> None:
+        """Free the iterators, which keep replaced table files. Their generators must not go on."""
+        self._rows = self._keys = None
 
     def close(self) -> None:
         """Free the iterators and the snapshot."""
@@ -143,6 +158,8 @@ def _native_options(tuning: RocksDBOptions) -> rocksdb.Options:
     table = rocksdb.BlockBasedTableFactory(
         filter_policy=rocksdb.BloomFilterPolicy(bits) if bits else None,
         block_cache=rocksdb.LRUCache(tuning.block_cache_bytes),
+        # The binding's RocksDB computes the default, CRC-32C, without the processor's help.
+        checksum="xxhash",
     )
 
     return rocksdb.Options(
@@ -153,6 +170,11 @@ def _native_options(tuning: RocksDBOptions) -> rocksdb.Options:
         manifest_preallocation_size=64 << 10,
         compression=getattr(rocksdb.CompressionType, f"{compression}_compression"),
         table_factory=table,
+        max_bytes_for_level_base=FIRST_LEVEL_BYTES,
+        target_file_size_base=TABLE_FILE_BYTES,
+        target_file_size_multiplier=TABLE_FILE_GROWTH,
+        # The default is slow to compact delete markers that cover large rows, as in the history.
+        compaction_pri=rocksdb.CompactionPri.by_compensated_size,
         # This cache halves the time of a read that finds its row there.
         row_cache=_row_cache(),
         max_log_file_size=LOG_FILE_BYTES,
