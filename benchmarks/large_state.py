@@ -39,6 +39,8 @@ _BACKENDS = ("rocksdb", "lmdb", "sqlite")
 _LIFE = tuple(name for name in STEPS if name != "churn")
 _PARTS = ("state", "snapshots", "log")
 _SAMPLE_S = 0.1
+_REST_PER_WORK = 100
+"""A sample of many files takes long, and should not take the processor from the node."""
 
 
 @dataclass(frozen=True)
@@ -84,8 +86,9 @@ def run_step(case: Case, step: str) -> Cost:
     with tempfile.TemporaryFile("w+") as output:
         with subprocess.Popen(command, stdout=output, cwd=Path(__file__).parents[1]) as child:
             while child.poll() is None:
+                began_s = time.process_time()
                 peaks |= _sample(case, child.pid)
-                time.sleep(_SAMPLE_S)
+                time.sleep(max(_SAMPLE_S, _REST_PER_WORK * (time.process_time() - began_s)))
         output.seek(0)
         printed = [line for line in output if line.startswith("{")]
 
