@@ -52,8 +52,8 @@ _MOST_LATER_KEYS = 32_768
 _BYTES_AFTER_PREFIX = (2, 3, 5, 7, 9)
 """The lengths by which the parts of a scan divide its range; each part costs a seek."""
 _BYTES_PER_ITERATOR = 8 << 20
-"""After so many bytes, a scan takes a new iterator. The old one keeps all table files that it began
-with, so a long scan would double the size of a state that RocksDB compacts meanwhile.
+"""After so many bytes of values, a scan takes a new iterator. An iterator keeps all table files that
+it began with, so a long scan would double the size of a state that RocksDB compacts meanwhile.
 """
 _FILES_AT_START = 6
 """How many descriptors have to be free before RocksDB starts."""
@@ -115,8 +115,7 @@ class RocksDBView:
             self._moved_by = rows = self._cursor.rows(start)
             left_bytes = _BYTES_PER_ITERATOR
             for row in rows:
-                key, value = row
-                if stop is not None and key >= stop:
+                if stop is not None and row[0] >= stop:
                     return
                 yield row
 
@@ -124,13 +123,13 @@ class RocksDBView:
                 if self._moved_by is not rows:
                     break
 
-                left_bytes -= len(key) + len(value)
+                left_bytes -= len(row[1])
                 if left_bytes < 0:
                     self._cursor.release_files()
                     break
             else:
                 return
-            start = key + b"\0"
+            start = row[0] + b"\0"
 
 
 class _BoundingView(RocksDBView):
