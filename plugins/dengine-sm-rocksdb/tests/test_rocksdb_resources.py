@@ -38,7 +38,7 @@ FIXED = {
     "arena_block_size": 64 << 10,
     "manifest_preallocation_size": 64 << 10,
     "max_bytes_for_level_base": 64 * MIB,
-    "target_file_size_base": 8 * MIB,
+    "target_file_size_base": 16 * MIB,
     "target_file_size_multiplier": 2,
 }
 COMPRESSIONS = {"kLZ4Compression": Compression.LZ4, "kNoCompression": Compression.NONE}

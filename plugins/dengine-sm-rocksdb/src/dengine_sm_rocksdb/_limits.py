@@ -8,7 +8,7 @@ LOG_FILES = 4
 
 FIRST_LEVEL_BYTES = 64 << 20
 """The size of level 1. Each compaction of level 0 rewrites all of it, beside its old files."""
-TABLE_FILE_BYTES = 8 << 20
+TABLE_FILE_BYTES = 16 << 20
 """The size of a table file in level 1. A compaction of small files needs little room."""
 TABLE_FILE_GROWTH = 2
 """The files of each further level are so many times as large, since each file stays open."""
