@@ -7,15 +7,18 @@ from contextlib import ExitStack
 from itertools import cycle
 
 import pytest
+from dengine_sm_etcd._blobs import _READ_AHEAD
 from dengine_sm_etcd._link import Link
 from etcd_machinery import ask, members, one_member, until
 from support.polling import until_async
 
 from dengine_sm import CommitLogError, DEngineError
 from dengine_sm.kv import Put, encode_command
+from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import StoreFullError, StoreUnavailableError
 
 CHUNKS = [b"chunk %d" % number for number in range(6)]
+MANY_CHUNKS = [b"chunk %d" % number for number in range(2 * _READ_AHEAD + 3)]
 
 
 @pytest.fixture(scope="module")
@@ -71,14 +74,85 @@ def lose(monkeypatch, is_lost, *, arrives=True):
 
 @pytest.mark.parametrize("arrives", [True, False])
 async def test_each_chunk_is_repeated_with_a_timeout_of_its_own(member, monkeypatch, arrives):
-    turns = cycle([True, False])
     async with member.opened(prefix=f"/{arrives}/", timeout_s=0.2) as store:
-        lost = lose(monkeypatch, lambda one: is_for_chunk(one) and next(turns), arrives=arrives)
+        lost = lose(monkeypatch, lambda one: is_for_chunk(one) and one not in lost, arrives=arrives)
 
         reference = await store.write_blob(yielded(CHUNKS))
 
         assert await downloaded(store, reference) == CHUNKS
     assert len(lost) >= 2 * len(CHUNKS)
+
+
+def delay_reads(monkeypatch, wait):
+    """Await `wait(number)` before the read of each chunk; return the numbers of those under way."""
+    call = Link.call
+    under_way = set()
+
+    async def delayed(link, request):
+        if b"@blobs/" not in getattr(request, "key", b""):
+            return await call(link, request)
+
+        number = int(request.key.rpartition(b"/")[2])
+        under_way.add(number)
+        try:
+            await wait(number)
+            return await call(link, request)
+        finally:
+            under_way.remove(number)
+
+    monkeypatch.setattr(Link, "call", delayed)
+    return under_way
+
+
+async def test_a_download_reads_a_few_chunks_ahead_and_keeps_their_order(store, monkeypatch):
+    async def first_comes_last(number):
+        asked.append(number)
+        if number == 0:
+            await until_async(lambda: len(asked) >= _READ_AHEAD and under_way == {0})
+
+    asked = []
+    reference = await store.write_blob(yielded(MANY_CHUNKS))
+    under_way = delay_reads(monkeypatch, first_comes_last)
+
+    chunks = store.read_blob(reference)
+    first = await anext(chunks)
+
+    assert asked == [*range(_READ_AHEAD)]
+    assert [first] + [one async for one in chunks] == MANY_CHUNKS
+
+
+@pytest.mark.parametrize("end", ["closed", "cancelled", "failed"])
+async def test_a_download_that_ends_early_leaves_no_read_behind(store, monkeypatch, end):
+    async def only_first_ends(number):
+        if number or end == "cancelled":
+            await asyncio.Future()
+        if end == "failed":
+            raise CommitLogError("refused")
+
+    reference = await store.write_blob(yielded(MANY_CHUNKS))
+    under_way = delay_reads(monkeypatch, only_first_ends)
+    chunks = store.read_blob(reference)
+
+    reading = asyncio.ensure_future(anext(chunks))
+    await until_async(lambda: under_way or reading.done())
+    if end == "cancelled":
+        reading.cancel()
+    [outcome] = await asyncio.gather(reading, return_exceptions=True)
+    await chunks.aclose()
+
+    expected = {"closed": bytes, "cancelled": asyncio.CancelledError, "failed": CommitLogError}
+    assert isinstance(outcome, expected[end])
+    assert not under_way
+
+
+async def test_a_download_yields_nothing_after_a_deleted_chunk(store):
+    reference = await store.write_blob(yielded(MANY_CHUNKS))
+    await store._delete(store._blobs._key(reference[0], 2), store._blobs._key(reference[0], 4))
+    chunks = store.read_blob(reference)
+
+    assert [await anext(chunks), await anext(chunks)] == MANY_CHUNKS[:2]
+    with pytest.raises(PurgedError, match="chunk 2 of the snapshot was deleted"):
+        await anext(chunks)
 
 
 async def test_a_chunk_that_times_out_ends_the_upload_for_good(member, monkeypatch):
@@ -218,7 +292,8 @@ async def test_transfers_go_on_after_an_election(etcd):
     async def interrupted(stack):
         yield b"before"
         freeze_leader(stack)
-        yield b"after"
+        for chunk in MANY_CHUNKS:
+            yield chunk
 
     async with etcd.opened() as store:
         with ExitStack() as stack:
@@ -229,4 +304,4 @@ async def test_transfers_go_on_after_an_election(etcd):
             first = await anext(chunks)
             freeze_leader(stack)
 
-            assert [first] + [one async for one in chunks] == [b"before", b"after"]
+            assert [first] + [one async for one in chunks] == [b"before", *MANY_CHUNKS]

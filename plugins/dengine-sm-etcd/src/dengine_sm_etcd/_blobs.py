@@ -8,6 +8,7 @@ manifest can name that blob. Late chunks and the uploads of killed nodes wait fo
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -24,6 +25,10 @@ T = TypeVar("T")
 _STOP_S = 0.3
 """How long a cancelled upload waits for the deletion of its chunks."""
 _SAMPLES = 5
+_READ_AHEAD = 8
+"""How many chunks a download asks for at once. Each read waits for a majority, and etcd loads a
+chunk that is not in memory page by page. Eight chunks are no larger than one read of records.
+"""
 
 
 class Blob(NamedTuple):
@@ -128,9 +133,20 @@ class Blobs:
         self._failed -= failed
 
     async def read(self, blob: Blob) -> AsyncGenerator[bytes]:
-        """Yield the chunks."""
-        for number in range(blob.chunks):
-            yield await self._chunk(blob, number)
+        """Yield the chunks in order, while the next ones are on their way."""
+        reads: deque[asyncio.Task[bytes]] = deque()
+        try:
+            for number in range(blob.chunks):
+                reads.append(asyncio.create_task(self._chunk(blob, number)))
+                if len(reads) == _READ_AHEAD:
+                    yield await reads.popleft()
+
+            while reads:
+                yield await reads.popleft()
+        finally:
+            for read in reads:
+                read.cancel()
+            await asyncio.gather(*reads, return_exceptions=True)
 
     async def _chunk(self, blob: Blob, number: int) -> bytes:
         get = partial(self._keys.range, self._key(blob.id, number))
