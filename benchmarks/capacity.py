@@ -8,7 +8,7 @@ through these phases:
 
 1. Two snapshots, each until 10 s after it is published.
 2. A third snapshot, in whose upload the leader's keeper is killed and started again.
-3. One host loses its disk, and joins again.
+3. One host loses its disk, and joins again. The output has the time of each step of its return.
 
 Then each node has to return every value. Disk and memory are the peaks of any host in the whole
 run; memory leaves out mapped files, which the kernel can drop. Allow 35 times the state on disk.
@@ -33,6 +33,7 @@ from pathlib import Path
 
 import psutil
 
+from benchmarks.capacity_phases import Phases
 from benchmarks.measure import command_line, report
 from benchmarks.peers_servers import (
     HOSTS,
@@ -54,6 +55,7 @@ _VALUES_PER_MIB = _MIB // _VALUE_BYTES
 _LIMIT_S = 900.0
 _CLEANUP_S = 10.0
 """Lets the deletion and the compaction begin, which follow a published snapshot."""
+_LOOK_S = 0.2
 _CALLERS = 4
 _CLI = sys.executable, "-m", "dengine_sm.cli"
 
@@ -176,10 +178,21 @@ class _Hosts:
             shutil.rmtree(directory)
             directory.mkdir()
 
-        _until(lambda: self._keepers.remove(number), "the removal of the member")
-        self._keepers.start(number)
-        _until(lambda: self._keepers.leader() is not None, "the new member")
-        self._start_node(number)
+        phases = Phases(self._keepers.data[number], self._data(number))
+        with _repeating(phases.look, _LOOK_S):
+            _until(lambda: self._keepers.remove(number), "the removal of the member")
+
+            phases.begin("the keeper's join")
+            self._keepers.start(number)
+            _until(lambda: self._keepers.leader() is not None, "the new member")
+
+            phases.begin("the node's start")
+            self._start_node(number)
+
+        phases.look()
+        for name, took_s in phases.end().items():
+            print(f"  {name}: {took_s:.1f} s")
+        print(f"  transfers of etcd's file: {phases.transfers}", flush=True)
 
 
 class _Values:
