@@ -264,9 +264,13 @@ class ReadConsistency(enum.Enum):
 class StateMachine(Protocol):
     """A replicated state machine. The docstring of this module lists its promises.
 
-    The node calls all methods except the reads from one task, and never two of them at a time. Only
+    Apart from the reads, the node calls the methods from one task, and never two at a time. Only
     the writing of a snapshot goes on while later entries are applied. Any thread may read, and may
     call `flush`.
+
+    Six methods exist only for d-engine's interface, and the node never calls them: `entry_term`,
+    `update_last_applied`, `persist_last_applied`, `snapshot_metadata`,
+    `persist_last_snapshot_metadata` and `save_hard_state`.
 
     `isinstance(x, StateMachine)` tests that the twenty names exist; the loader also checks their
     signatures.
