@@ -148,9 +148,9 @@ def test_of_all_other_users_only_root_can_lend_a_directory(
     [(10001, 0, "chmod 600"), (0, 2000, "give it the mode 0440"), (0, 0, "the group 10001")],
 )
 def test_the_advice_on_a_secrets_mode_lets_the_keeper_in(
-    owner, group, advice, tmp_path, monkeypatch
+    owner, group, advice, open_directory, monkeypatch
 ):
-    (secret := tmp_path / "secret").touch(0o440)
+    (secret := open_directory / "secret").touch(0o440)
     os.chown(secret, owner, group)
     act_as(10001, monkeypatch)
     assert warning_on_mode(secret) == ""
