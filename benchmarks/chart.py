@@ -21,7 +21,13 @@ from pathlib import Path
 ROOT = Path(__file__).parents[1]
 DATA = ROOT / "benchmarks/ratios.csv"
 FIGURES = ROOT / "benchmarks/figures.json"
-_PAGES = ("README.md", "docs/benchmarks.md", "docs/operate/peers.md")
+_PAGES = (
+    "README.md",
+    "docs/benchmarks.md",
+    "docs/operate/peers.md",
+    "docs/plugins/coming-from-d-engine.md",
+    "docs/plugins/use-a-plugin.md",
+)
 _HEADLINE = {
     "custom, 10000 keys: 1 x 32 writers": "A custom state machine on a directory, with 32 threads",
     "custom, 10000 keys: 1 x a batch": "The same class on a directory, with `execute_many`",
