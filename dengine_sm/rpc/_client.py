@@ -162,7 +162,6 @@ class ClientConnection(Connection[Response]):
         self._address = address
         self._allowed = 100  # until the server says how many streams it takes
         self._waiting: deque[asyncio.Future[None]] = deque()
-        self._is_greeted = False
         self._nap: asyncio.TimerHandle | None = None
         self._asking: asyncio.Task[bool] | None = None  # whether the server expects TLS
 
@@ -231,7 +230,7 @@ class ClientConnection(Connection[Response]):
 
     def peer_allows(self, streams: int) -> None:
         """Note how many streams the server accepts, and wake the calls that wait for one."""
-        self._allowed, self._is_greeted = streams, True
+        self._allowed = streams
         for _ in range(len(self._waiting)):
             self._wake_next()
 
@@ -254,7 +253,7 @@ class ClientConnection(Connection[Response]):
         was_left = self.is_draining
         self.is_draining = True
 
-        if self._is_greeted or was_left:
+        if self.is_greeted or was_left:
             self._end_calls(exc)
         elif self._is_malformed:
             self._end_calls(ConnectionError(f"the answer is not HTTP/2; {_TLS_DOUBT}"))

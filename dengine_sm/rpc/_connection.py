@@ -77,6 +77,8 @@ class Connection(asyncio.Protocol, Generic[H]):
         self._pong_timer: asyncio.TimerHandle | None = None
         self._is_corked = self._is_flushing = False
         self.is_paused = self.is_draining = self.is_closing = False
+        self.is_greeted = False
+        """Whether the peer has sent its settings, which may be empty."""
 
     def about(self, name: str) -> Any:
         """Return a detail of the transport by its asyncio name, such as `peername`."""
@@ -233,6 +235,7 @@ class Connection(asyncio.Protocol, Generic[H]):
             raise _broken("SETTINGS on a stream")
         if len(payload) % 6 or (flags & _frames.ACK and payload):
             raise FrameError(ErrorCode.FRAME_SIZE_ERROR, "malformed SETTINGS")
+        self.is_greeted = True
         for name, value in struct.iter_unpack(">HI", payload):
             if name == _frames.INITIAL_WINDOW:
                 if value > MAX_WINDOW:

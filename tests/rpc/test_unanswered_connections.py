@@ -10,7 +10,7 @@ import pytest
 import trustme
 from support.polling import until_async
 
-from dengine_sm.rpc import Channel, RpcError, Server, _dialling
+from dengine_sm.rpc import Channel, RpcError, Server, _dialling, _frames
 
 AUTHORITY = trustme.CA()
 
@@ -73,6 +73,25 @@ async def test_a_client_without_tls_is_told_of_a_server_with_it(use):
     async with server, Channel(server.address) as channel:
         with pytest.raises(RpcError, match="do both sides use TLS"):
             await use(channel)
+
+
+async def test_a_server_that_has_answered_without_a_limit_of_streams_is_not_asked_about_tls():
+    """etcd sends no such limit."""
+    writers = []
+
+    async def greet_and_leave(reader, writer):
+        await reader.read(1)
+        writers.append(writer)
+        writer.write(_frames.settings({}))
+        writer.write_eof()
+
+    async with listening(greet_and_leave) as address, Channel(address) as channel:
+        with pytest.raises(RpcError) as caught:
+            await call(channel)
+        for writer in writers:
+            writer.close()
+
+    assert (caught.value.message, len(writers)) == ("connection lost: closed", 1)
 
 
 async def test_a_channel_that_closes_does_not_wait_for_the_question_about_tls():
