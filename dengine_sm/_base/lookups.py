@@ -24,6 +24,9 @@ from dengine_sm._base.threads import start_in_empty_context
 
 T = TypeVar("T")
 
+_LONGEST_KEPT_S = 30.0
+"""A lookup also seems slow if the process was paused meanwhile, perhaps for hours."""
+
 
 class _Lookup:
     """Runs in a thread of its own, for which the process does not wait at exit."""
@@ -53,7 +56,7 @@ class _Lookup:
 
         # A slow answer has to last until the next attempt, and a quick one is hardly kept at all.
         now_s = time.monotonic()
-        self._expires_s = now_s + 2 * (now_s - began_s)
+        self._expires_s = now_s + min(2 * (now_s - began_s), _LONGEST_KEPT_S)
         self.answer.set_result([*dict.fromkeys(_written(one[4]) for one in found)])
 
 

@@ -12,6 +12,7 @@ import warnings
 
 import pytest
 from cluster.namespaces import ISOLATED, why_unavailable
+from support.polling import until_async
 from support.slow_lookups import SlowName
 
 from dengine_sm._base import lookups
@@ -49,6 +50,22 @@ async def test_attempts_share_a_lookup_whose_late_answer_serves_the_next_one(mon
         assert slow.lookups == 1
 
     now_s += 2
+    slow.addresses = ["127.0.0.2"]
+    assert await lookups.addresses_of(slow.name) == ["127.0.0.2"]
+
+
+async def test_a_pause_during_a_lookup_does_not_keep_its_answer_for_long(monkeypatch):
+    slow = SlowName(monkeypatch)
+    now_s = time.monotonic()
+    monkeypatch.setattr(lookups, "time", type("Clock", (), {"monotonic": lambda: now_s}))
+
+    waiting = asyncio.create_task(lookups.addresses_of(slow.name))
+    await until_async(lambda: slow.lookups)
+    now_s += 3600
+    slow.may_answer.set()
+    await waiting
+
+    now_s += 31
     slow.addresses = ["127.0.0.2"]
     assert await lookups.addresses_of(slow.name) == ["127.0.0.2"]
 
