@@ -5,11 +5,15 @@ import re
 import ssl
 import stat
 
+import psutil
 import pytest
+from cluster.namespaces import why_unavailable
 from dengine_sm_etcd._peers import host
+from dengine_sm_etcd._peers.directory import Directory, lock
 from dengine_sm_etcd._peers.secret import Secret, new_line, warning_on_mode
 from peers_shop import record_of, sell
 from support.cli import cli
+from support.peers import CLI
 from support.polling import until
 from support.probes import probe
 
@@ -99,6 +103,23 @@ def test_the_keeper_spares_the_probe_its_imports_and_answers_as_the_command_does
 
     peers.secret.unlink()
     assert probe_beside(peers, 0) == ("", 3, False)
+
+
+@pytest.mark.slow
+def test_a_keeper_that_is_the_first_process_ends_at_sigterm_while_it_starts(peers):
+    if reason := why_unavailable():
+        pytest.skip(reason)
+    peers.init()
+    held = lock(peers.data(0), 0)  # so the keeper waits for its directory, and would then fail
+
+    command = "unshare", "--pid", "--kill-child", *CLI, "peers", "member", peers.url(0)
+    container = peers.spawn(0, *command)
+    until(Directory(peers.data(0)).supervised.exists)
+    [keeper] = psutil.Process(container.pid).children()
+    keeper.terminate()
+
+    assert container.wait() == 0
+    os.close(held)
 
 
 URL = "peers://a,b,c/shop?secret_file=/secret"
