@@ -18,6 +18,10 @@ SNAPSHOT.tmp. `is_file_name` is the one rule, both for writing a snapshot and fo
 Those two names in another letter case get a warning, or an error if the file system ignores case.
 """
 
+# `typing.get_type_hints` looks for the types of `PublishedSnapshot` in the module that it names.
+from pathlib import Path  # noqa: F401
+
+from dengine_sm.contract import SnapshotMetadata  # noqa: F401
 from dengine_sm.snapshots._archive import (
     ByteStream,
     read_exactly,

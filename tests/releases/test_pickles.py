@@ -13,6 +13,7 @@ from base64 import b64decode, b64encode
 from contextlib import suppress
 from pathlib import Path
 from pkgutil import resolve_name
+from typing import get_type_hints
 
 import pytest
 
@@ -30,7 +31,9 @@ from dengine_sm import (
     UpgradeRequiredError,
 )
 from dengine_sm.config import BackupSection, HistorySection
+from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.kv import CompareAndSwap, Put, state_id
+from dengine_sm.snapshots import PublishedSnapshot
 
 HERE = Path(__file__).parent
 RELEASES = sorted(file.stem for file in (HERE / "pickles").glob("*.json"))
@@ -68,6 +71,12 @@ def facts_of(value):
 
 def test_a_pickle_finds_a_public_function_whose_module_has_moved():
     assert pickle.loads(b"cdengine_sm.storage._identity\nstate_id\n.") is state_id
+
+
+def test_a_class_that_keeps_its_module_for_pickles_still_has_its_type_hints():
+    expected = {"metadata": SnapshotMetadata, "directory": Path, "size_bytes": int}
+
+    assert get_type_hints(PublishedSnapshot) == expected
 
 
 def problem_of(line):
