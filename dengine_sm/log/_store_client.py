@@ -22,6 +22,7 @@ from dengine_sm.log.store import (
     StoreFullError,
     StoreUnavailableError,
 )
+from dengine_sm.snapshots import send_files
 
 T = TypeVar("T")
 
@@ -48,6 +49,8 @@ class StoreClient:
         self._directory, self.timeout_s, self._loss_error = directory, timeout_s, loss_error
         self._read_limit_s = max(timeout_s, 2 * ANSWER_S)  # an idle read may wait for a second
         self.is_open, self.identity, self.outage = False, Identity("", 0), Outage()
+        self.send_files = send_files
+        """Yields the archive of a snapshot, and verifies it; a node sets its store's method."""
 
     async def begin(
         self, store: LogStore, clock: LogClock, count_retained: Callable[[Sequence[int]], int]
@@ -59,6 +62,7 @@ class StoreClient:
         """
         self.store, self.clock, self.retry = store, clock, RetryPolicy(self.timeout_s)
         self.manifest = SnapshotManifest(store, self.retry, count_retained)
+        self.manifest.send_files = self.send_files
         self.progress = asyncio.Event()
         """Wakes the callers of `Follower.until`. It is set when records were read or applied, when
         the store has lost records, and when the log closes.
