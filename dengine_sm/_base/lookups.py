@@ -38,7 +38,10 @@ class _Lookup:
         self._pid = os.getpid()
         self._expires_s = math.inf
         thread = threading.Thread(target=self._run, args=[name], name="dengine-sm-dns", daemon=True)
-        start_in_empty_context(thread)
+        try:
+            start_in_empty_context(thread)
+        except RuntimeError:  # Python 3.12 starts no thread at exit
+            self._run(name)
 
     @property
     def is_current(self) -> bool:
