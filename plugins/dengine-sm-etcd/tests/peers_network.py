@@ -110,19 +110,30 @@ def restart_stuck_members(directory):
         hosts.publish_names()
 
         until(lambda: hosts.restarts().get("host1") == restarts, "the restart", 25)  # noqa: B023
-        assert hosts.log("host1").count(VOTES) == logged
-        assert NO_MAJORITY in hosts.log("host1").rpartition(VOTES)[2]
+        before_restart = hosts.log("host1").rpartition("restarts its member")[0]
+        assert before_restart.count(VOTES) == logged
+        assert NO_MAJORITY in before_restart.rpartition(VOTES)[2]
         until_last_logged(hosts, "host1", VOTES)
         assert hosts.ask(lambda cluster: cluster.votes(normalized("host1")), 30)
 
     assert "its Raft connections to host2:9379" in hosts.log("host1")
     assert hosts.restarts() == {"host1": 2}
 
+    # It has sent only to the leader, so its connections to the third host are dead, but idle.
+    hosts.change_address("host1")
+    hosts.publish_names()
+    hosts.kill("host2")
+    until(lambda: hosts.restarts()["host1"] == 3, "the restart", RECOVERY_S)
+    until_last_logged(hosts, "host1", VOTES)
+
+    hosts.start("host2")
+    hosts.until_all_vote()
+    restarts = hosts.restarts()
     with hosts.cut("host3"):
         member = hosts.member("host3")
         until(lambda: stuck_connections(member.pid), "stuck connections")
         time.sleep(5)  # for a look of its keeper, whose greetings time out
-        assert hosts.restarts() == {"host1": 2}
+        assert hosts.restarts() == restarts
     hosts.until_all_vote()
 
 

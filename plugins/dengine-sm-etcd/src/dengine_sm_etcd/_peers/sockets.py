@@ -9,6 +9,8 @@ from ipaddress import IPv6Address, ip_address
 from pathlib import Path
 from typing import NamedTuple
 
+from dengine_sm_etcd._peers.addresses import is_local
+
 _ESTABLISHED = "01"
 _STUCK_FROM = 5
 """Unanswered attempts in a row. They take 6 s or more, and the next one is as far away."""
@@ -28,6 +30,13 @@ class Backlog(NamedTuple):
     size_bytes: int
     attempts: int
     """How often in a row TCP has tried in vain."""
+    has_lost_address: bool = False
+    """Whether this end's address is gone from the host, so that even an idle connection is dead."""
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether TCP no longer delivers the connection."""
+        return self.has_lost_address or self.attempts >= _STUCK_FROM
 
 
 def stuck_connections(pid: int) -> dict[Connection, int]:
@@ -39,7 +48,7 @@ def stuck_connections(pid: int) -> dict[Connection, int]:
         found = backlogs(pid)
     except (OSError, ValueError):  # a sandbox may hide the tables, or show other columns
         return {}
-    return {key: one.size_bytes for key, one in found.items() if one.attempts >= _STUCK_FROM}
+    return {key: one.size_bytes for key, one in found.items() if one.is_stuck}
 
 
 def backlogs(pid: int) -> dict[Connection, Backlog]:
@@ -58,8 +67,14 @@ def backlogs(pid: int) -> dict[Connection, Backlog]:
             connection = Connection(_port_in(local), _ip_in(remote), _port_in(remote))
             # Data that has no route, as after a change of address, is probed for instead.
             attempts = max(int(retransmissions, 16), int(probes))
-            found[connection] = Backlog(int(queues.partition(":")[0], 16), attempts)
+            size_bytes = int(queues.partition(":")[0], 16)
+            found[connection] = Backlog(size_bytes, attempts, _is_gone(_ip_in(local)))
     return found
+
+
+def _is_gone(ip: str) -> bool:
+    """The tables omit the scope of a link-local address, without which it cannot be tested."""
+    return not (ip_address(ip).is_link_local or is_local(ip))
 
 
 def _open_files(process: Path) -> set[str]:
