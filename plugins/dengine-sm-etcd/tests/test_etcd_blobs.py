@@ -121,6 +121,23 @@ async def test_a_download_reads_a_few_chunks_ahead_and_keeps_their_order(store, 
     assert [first] + [one async for one in chunks] == MANY_CHUNKS
 
 
+async def test_a_download_goes_on_one_by_one_if_its_reads_delay_each_other(store, monkeypatch):
+    async def fail_unless_alone(number):
+        if number > 1:
+            await asyncio.sleep(0)
+            if len(under_way) > 1:
+                failed.append(number)
+                raise StoreUnavailableError("no answer")
+
+    failed = []
+    reference = await store.write_blob(yielded(MANY_CHUNKS))
+    under_way = delay_reads(monkeypatch, fail_unless_alone)
+
+    assert await downloaded(store, reference) == MANY_CHUNKS
+    assert 0 < len(failed) <= _READ_AHEAD
+    assert len(failed) == len({*failed})
+
+
 @pytest.mark.parametrize("end", ["closed", "cancelled", "failed"])
 async def test_a_download_that_ends_early_leaves_no_read_behind(store, monkeypatch, end):
     async def only_first_ends(number):

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from functools import partial
 from statistics import fmean
 from typing import Any, NamedTuple, TypeVar
@@ -133,11 +133,27 @@ class Blobs:
         self._failed -= failed
 
     async def read(self, blob: Blob) -> AsyncGenerator[bytes]:
-        """Yield the chunks in order, while the next ones are on their way."""
+        """Yield the chunks in order; after a failed read, ask for only one at a time.
+
+        On a slow network, reads that are under way together delay each other and the link's probes.
+        The link then gives up all of them, and would do so again at each attempt.
+        """
+        done = 0
+        with suppress(StoreUnavailableError):
+            async with aclosing(self._read_ahead(blob)) as chunks:
+                async for chunk in chunks:
+                    yield chunk
+                    done += 1
+
+        for number in range(done, blob.chunks):
+            yield await self._chunk(blob, number)
+
+    async def _read_ahead(self, blob: Blob) -> AsyncGenerator[bytes]:
+        """Yield the chunks while the next ones are on their way, with one attempt for each."""
         reads: deque[asyncio.Task[bytes]] = deque()
         try:
             for number in range(blob.chunks):
-                reads.append(asyncio.create_task(self._chunk(blob, number)))
+                reads.append(asyncio.create_task(self._read_once(blob, number)))
                 if len(reads) == _READ_AHEAD:
                     yield await reads.popleft()
 
@@ -149,8 +165,10 @@ class Blobs:
             await asyncio.gather(*reads, return_exceptions=True)
 
     async def _chunk(self, blob: Blob, number: int) -> bytes:
-        get = partial(self._keys.range, self._key(blob.id, number))
-        found = (await self._repeat("download a snapshot", get)).kvs
+        return await self._repeat("download a snapshot", partial(self._read_once, blob, number))
+
+    async def _read_once(self, blob: Blob, number: int) -> bytes:
+        found = (await self._keys.range(self._key(blob.id, number))).kvs
         if not found:
             raise PurgedError(f"chunk {number} of the snapshot was deleted")
         return bytes(found[0].value)
