@@ -10,7 +10,9 @@ _seal_and_scrub.py  finds lost rows: a seal over the files at a start, a scrub a
 _shared.py       the same checks for a reader outside the node
 _descriptors.py  opens an engine's files without releasing its locks
 _machine.py      the base class of both machines: opening, failing, closing, snapshots
-_rows.py         the key space, and snapshots of rows
+_replacement.py  installs a snapshot over a machine that has rows
+_rows.py         the key space, and passes over all rows in blocks
+_snapshot_file.py  the file of rows in a snapshot
 _overlay.py      changes that are not written yet, with savepoints
 _deadlines.py    rows ordered by the time at which they are due
 """
