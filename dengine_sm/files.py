@@ -22,7 +22,7 @@ from dengine_sm._base.shortage import is_shortage
 from dengine_sm.errors import CorruptionError, StorageError, StorageLockedError
 
 _CRC_BYTES = 4
-_KEPT_FREE_BYTES = 16 << 20
+KEPT_FREE_BYTES = 16 << 20
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -59,7 +59,7 @@ def is_full_disk(error: BaseException | None) -> bool:
 def has_room(path: Path) -> bool:
     """Tell whether the file system of a path has at least 16 MiB free."""
     disk = os.statvfs(path)
-    return disk.f_bavail * disk.f_frsize >= _KEPT_FREE_BYTES
+    return disk.f_bavail * disk.f_frsize >= KEPT_FREE_BYTES
 
 
 def require_room(path: Path) -> None:
@@ -71,7 +71,7 @@ def require_room(path: Path) -> None:
         OSError: less than 16 MiB are free.
     """
     if not has_room(path):
-        text = f"{os.strerror(errno.ENOSPC)}: the last {_KEPT_FREE_BYTES >> 20} MiB are kept free"
+        text = f"{os.strerror(errno.ENOSPC)}: the last {KEPT_FREE_BYTES >> 20} MiB are kept free"
         raise OSError(errno.ENOSPC, text)
 
 

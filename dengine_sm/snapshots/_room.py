@@ -6,14 +6,14 @@ import math
 import shutil
 from pathlib import Path
 
-from dengine_sm.files import _KEPT_FREE_BYTES
+from dengine_sm.files import KEPT_FREE_BYTES
 
 _MIB = 1 << 20
 
 
 def room_needed(directory: Path, size_bytes: int) -> str:
     """Say how much free space a snapshot of a known size needs. Its files must be deleted."""
-    needed_mib = math.ceil((size_bytes + _KEPT_FREE_BYTES) / _MIB)
+    needed_mib = math.ceil((size_bytes + KEPT_FREE_BYTES) / _MIB)
     free_mib = shutil.disk_usage(directory).free // _MIB
     return f"the snapshot needs {needed_mib:,} MiB of free space, but the disk has {free_mib:,} MiB"
 
