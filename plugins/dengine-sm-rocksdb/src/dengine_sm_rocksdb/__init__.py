@@ -52,8 +52,8 @@ _MOST_LATER_KEYS = 32_768
 _BYTES_AFTER_PREFIX = (2, 3, 5, 7, 9)
 """The lengths by which the parts of a scan divide its range; each part costs a seek."""
 _BYTES_PER_ITERATOR = 8 << 20
-"""After so many bytes of values, a scan takes a new iterator. An iterator keeps the table files that
-it began with, so a long scan would double the size of a state that RocksDB compacts meanwhile.
+"""After so many bytes of values, a scan takes a new iterator. An iterator keeps the table files
+that it began with, so a long scan would double the size of a state that RocksDB compacts meanwhile.
 """
 _FILES_AT_START = 6
 """How many descriptors have to be free before RocksDB starts."""
