@@ -278,6 +278,11 @@ class ClientConnection(Connection[Response]):
         if self._asking is not None:
             self._asking.cancel()
 
+    @property
+    def is_asking_about_tls(self) -> bool:
+        """Whether the server has hung up, and the calls only wait for the text of their error."""
+        return self._asking is not None and not self._asking.done()
+
     def _end_unanswered_calls(self, asking: asyncio.Task[bool]) -> None:
         is_tls = not (asking.cancelled() or asking.exception()) and asking.result()
         self._end_calls(ConnectionError(f"closed; {_TLS_DOUBT}" if is_tls else _HUNG_UP))
@@ -417,6 +422,11 @@ class Channel:
         except TimeoutError:
             if not timer.expired():
                 raise
+
+            connection = started[-1].connection if started else None
+            if isinstance(connection, ClientConnection) and connection.is_asking_about_tls:
+                raise RpcError(Status.UNAVAILABLE, f"connection lost: {_HUNG_UP}") from None
+
             text = f"no answer of {self.address} within {seconds:.3g} s"
             kind = RpcError if started else NotSentError
             raise kind(Status.DEADLINE_EXCEEDED, text) from None

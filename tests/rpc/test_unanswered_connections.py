@@ -10,7 +10,7 @@ import pytest
 import trustme
 from support.polling import until_async
 
-from dengine_sm.rpc import Channel, RpcError, Server, _dialling, _frames
+from dengine_sm.rpc import Channel, RpcError, Server, Status, _dialling, _frames
 
 AUTHORITY = trustme.CA()
 
@@ -111,3 +111,26 @@ async def test_a_channel_that_closes_does_not_wait_for_the_question_about_tls():
         with pytest.raises(RpcError, match="connection lost"):
             await calling
         writers[1].close()
+
+
+async def test_a_deadline_during_the_question_about_tls_still_reports_the_hang_up():
+    writers = []
+
+    async def hang_up_once(reader, writer):
+        await reader.read(1)
+        writers.append(writer)
+        if len(writers) == 1:
+            writer.close()
+
+    loop = asyncio.get_running_loop()
+    now = loop.time
+    async with listening(hang_up_once) as address, Channel(address) as channel:
+        calling = asyncio.create_task(channel.call("/s/echo", b"", timeout=600))
+        await until_async(lambda: len(writers) == 2)
+
+        with pytest.MonkeyPatch.context() as patch, pytest.raises(RpcError) as caught:
+            patch.setattr(loop, "time", lambda: now() + 601)
+            await calling
+        writers[1].close()
+
+    assert caught.value.status is Status.UNAVAILABLE
