@@ -12,10 +12,10 @@ import pytest
 from support.nodes import node_on
 from support.polling import until_async
 
-from dengine_sm.errors import SnapshotError
+from dengine_sm.errors import SnapshotError, StorageError
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.node import Node
-from dengine_sm.snapshots import checksum_of, receive_files, send_files
+from dengine_sm.snapshots import checksum_of, receive_files, send_files, write_blocks
 
 
 async def fill(node: Node, start: int) -> None:
@@ -83,3 +83,13 @@ def test_only_plain_files_are_received(tmp_path: Path) -> None:
 
     with pytest.raises(SnapshotError, match="refused"):
         receive_files(io.BytesIO(link.tobuf() + bytes(1024)), tmp_path)
+
+
+async def test_a_full_disk_leaves_the_remaining_blocks_of_a_caller_unread(tmp_path, monkeypatch):
+    monkeypatch.setattr("dengine_sm.files.has_room", lambda _: False)
+    blocks = iter([b"first", b"second"])
+
+    with pytest.raises(StorageError, match="No space left"):
+        await write_blocks(tmp_path / "blocks", blocks)
+
+    assert [*blocks] == [b"second"]

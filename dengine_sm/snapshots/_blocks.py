@@ -37,17 +37,23 @@ async def write_blocks(
     Raises:
         StorageError: the disk refused.
     """
-    return (await write_hashed(path, blocks, release)).checksum
+    return (await write_hashed(path, blocks, release, names_room=False)).checksum
 
 
-async def write_hashed(path: Path, blocks: Iterable[bytes], release: Callable[[], None]) -> Hashed:
-    """Do what `write_blocks` does, and also return the file's CRC."""
+async def write_hashed(
+    path: Path, blocks: Iterable[bytes], release: Callable[[], None], *, names_room: bool
+) -> Hashed:
+    """Do what `write_blocks` does, and also return the file's CRC.
+
+    With `names_room`, a full disk makes it delete the file and count the remaining blocks, so that
+    its error can say how much room the snapshot needs.
+    """
     begun, cancelled = threading.Event(), threading.Event()
 
     def write() -> Hashed:
         begun.set()
         try:
-            return _write(path, blocks, cancelled)
+            return _write(path, blocks, cancelled, names_room=names_room)
         finally:
             release()
 
@@ -67,10 +73,12 @@ async def write_hashed(path: Path, blocks: Iterable[bytes], release: Callable[[]
 
 def write_block_stream(path: Path, blocks: Iterable[bytes], cancelled: threading.Event) -> bytes:
     """Write a snapshot of one file in the calling thread, and return the snapshot's checksum."""
-    return _write(path, blocks, cancelled).checksum
+    return _write(path, blocks, cancelled, names_room=False).checksum
 
 
-def _write(path: Path, blocks: Iterable[bytes], cancelled: threading.Event) -> Hashed:
+def _write(
+    path: Path, blocks: Iterable[bytes], cancelled: threading.Event, *, names_room: bool
+) -> Hashed:
     hashes = BothHashes()
     size = synced = 0
     framed = _framed(path, blocks, cancelled)
@@ -87,7 +95,7 @@ def _write(path: Path, blocks: Iterable[bytes], cancelled: threading.Event) -> H
                         sync_data(file.fileno())
                         synced = size
         except OSError as exc:
-            if exc.errno == errno.ENOSPC:
+            if names_room and exc.errno == errno.ENOSPC:
                 path.unlink(missing_ok=True)  # the log needs this room while the rest is counted
                 size += sum(map(len, framed))
                 exc.strerror = f"{os.strerror(errno.ENOSPC)}; {room_needed(path.parent, size)}"

@@ -58,7 +58,7 @@ async def write_snapshot(
     directory: Path, blocks: Iterable[bytes], release: Callable[[], None] = lambda: None
 ) -> Hashed:
     """Write `encoded_blocks` as `write_blocks` does; return the checksum and the file's CRC."""
-    return await write_hashed(directory / SNAPSHOT_FILE, blocks, release)
+    return await write_hashed(directory / SNAPSHOT_FILE, blocks, release, names_room=True)
 
 
 def write_rows(directory: Path, rows: Iterable[tuple[bytes, bytes]]) -> bytes:
