@@ -12,7 +12,7 @@ from dengine_sm_etcd._link import Link
 from etcd_machinery import ask, members, one_member, until
 from support.polling import until_async
 
-from dengine_sm import CommitLogError, DEngineError
+from dengine_sm import CommitLogError, DEngineError, NotRunningError
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import StoreFullError, StoreUnavailableError
@@ -160,6 +160,14 @@ async def test_a_download_that_ends_early_leaves_no_read_behind(store, monkeypat
     expected = {"closed": bytes, "cancelled": asyncio.CancelledError, "failed": CommitLogError}
     assert isinstance(outcome, expected[end])
     assert not under_way
+
+
+async def test_a_download_from_a_closed_store_says_so(member):
+    async with member.opened(prefix="/closed/") as store:
+        chunks = store.read_blob(await store.write_blob(yielded(MANY_CHUNKS)))
+
+    with pytest.raises(NotRunningError):
+        await anext(chunks)
 
 
 async def test_a_download_yields_nothing_after_a_deleted_chunk(store):

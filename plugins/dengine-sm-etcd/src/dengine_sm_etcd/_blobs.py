@@ -15,7 +15,7 @@ from functools import partial
 from statistics import fmean
 from typing import Any, NamedTuple, TypeVar
 
-from dengine_sm.errors import DEngineError
+from dengine_sm.errors import CommitLogError, DEngineError
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import StoreUnavailableError
 from dengine_sm.plugin_support import RetryPolicy
@@ -139,11 +139,14 @@ class Blobs:
         The link then gives up all of them, and would do so again at each attempt.
         """
         done = 0
-        with suppress(StoreUnavailableError):
+        try:
             async with aclosing(self._read_ahead(blob)) as chunks:
                 async for chunk in chunks:
                     yield chunk
                     done += 1
+        except CommitLogError as exc:
+            if not (isinstance(exc, StoreUnavailableError) or self._retry.is_closed):
+                raise
 
         for number in range(done, blob.chunks):
             yield await self._chunk(blob, number)
