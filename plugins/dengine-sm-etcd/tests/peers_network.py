@@ -8,7 +8,7 @@ from pathlib import Path
 
 from dengine_sm_etcd._peers.addresses import normalized
 from dengine_sm_etcd._peers.directory import Directory, is_locked
-from dengine_sm_etcd._peers.sockets import stuck_connections
+from dengine_sm_etcd._peers.sockets import backlogs
 
 from benchmarks.peers_network_hosts import Hosts, until
 from dengine_sm.etcd.messages import pb
@@ -30,6 +30,11 @@ def started(directory, size=3, **settings):
 
 def until_last_logged(hosts, host, text):
     until(lambda: hosts.log(host).endswith(f"{text}\n"), f"{text!r} from {host}", RECOVERY_S)
+
+
+def has_stuck_connections(member):
+    """The router lacks the hosts' addresses, so here `stuck_connections` would name them all."""
+    return any(one.attempts >= 5 for one in backlogs(member.pid).values())
 
 
 def greeting_of(hosts, host):
@@ -131,7 +136,7 @@ def restart_stuck_members(directory):
     restarts = hosts.restarts()
     with hosts.cut("host3"):
         member = hosts.member("host3")
-        until(lambda: stuck_connections(member.pid), "stuck connections")
+        until(lambda: has_stuck_connections(member), "stuck connections")
         time.sleep(5)  # for a look of its keeper, whose greetings time out
         assert hosts.restarts() == restarts
     hosts.until_all_vote()
@@ -167,7 +172,7 @@ def spare_members(directory, size="3", family="ipv4"):
     with hosts.cut("host2"):
         hosts.kill("host2")
         with paused(hosts, *majority[1:]):
-            until(lambda: stuck_connections(hosts.member("host1").pid), "stuck connections")
+            until(lambda: has_stuck_connections(hosts.member("host1")), "stuck connections")
             time.sleep(12)
         hosts.until_writes()
         assert hosts.restarts() == {}

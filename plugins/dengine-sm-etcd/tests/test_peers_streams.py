@@ -1,6 +1,7 @@
 """When a keeper restarts or moves its member: the rules, and the kernel's tables."""
 
 import ctypes
+import errno
 import os
 import socket
 import struct
@@ -192,6 +193,15 @@ def test_lost_packets_make_a_connection_stuck_and_a_receiver_that_never_reads_do
 
         assert backlog_of(paused).attempts <= 1
         assert stuck_connections(other_process.pid) == {}
+
+
+@needs_linux
+@pytest.mark.parametrize("number", [errno.EADDRNOTAVAIL, errno.EADDRINUSE, errno.EPERM])
+def test_an_idle_connection_is_stuck_only_if_its_address_is_certainly_gone(number, monkeypatch):
+    with connected("127.0.0.1") as (_, _, connection):
+        monkeypatch.setattr(addresses, "_bind_error", lambda _: OSError(number, "refused"))
+
+        assert backlog_of(connection).is_stuck == (number == errno.EADDRNOTAVAIL)
 
 
 @needs_linux

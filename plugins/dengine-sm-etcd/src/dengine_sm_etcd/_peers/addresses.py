@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import re
 import socket
 from contextlib import suppress
@@ -78,12 +79,24 @@ def family_of(ip: str) -> socket.AddressFamily:
     return socket.AF_INET6 if ":" in ip else socket.AF_INET
 
 
+def _bind_error(ip: str) -> OSError | None:
+    try:
+        with socket.socket(family_of(ip)) as probe:
+            probe.bind((ip, 0))
+    except OSError as exc:
+        return exc
+    return None
+
+
 def is_local(ip: str) -> bool:
     """Tell whether this computer has an IP address."""
-    with suppress(OSError), socket.socket(family_of(ip)) as probe:
-        probe.bind((ip, 0))
-        return True
-    return False
+    return _bind_error(ip) is None
+
+
+def is_gone(ip: str) -> bool:
+    """Tell whether this computer certainly lacks an IP address, and not just a free port."""
+    error = _bind_error(ip)
+    return error is not None and error.errno == errno.EADDRNOTAVAIL
 
 
 def local_ip(name: str) -> str:

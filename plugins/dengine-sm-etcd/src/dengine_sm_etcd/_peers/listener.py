@@ -10,7 +10,7 @@ from typing import NoReturn
 
 from dengine_sm.errors import ConfigError
 from dengine_sm_etcd._peers import greeting
-from dengine_sm_etcd._peers.addresses import Port, family_of, is_local, joined, port_of
+from dengine_sm_etcd._peers.addresses import Port, family_of, is_gone, joined, port_of
 from dengine_sm_etcd._peers.health import logger
 from dengine_sm_etcd._peers.host import next_ip, where_listening
 from dengine_sm_etcd._peers.member import OwnMember
@@ -58,7 +58,7 @@ class Listener:
         while True:
             await asyncio.sleep(_LOOK_S)
             old = self._member.ip
-            if options.bind or is_local(old):
+            if options.bind or not is_gone(old):
                 obstacle = ""
                 continue
 

@@ -9,7 +9,7 @@ from ipaddress import IPv6Address, ip_address
 from pathlib import Path
 from typing import NamedTuple
 
-from dengine_sm_etcd._peers.addresses import is_local
+from dengine_sm_etcd._peers.addresses import is_gone
 
 _ESTABLISHED = "01"
 _STUCK_FROM = 5
@@ -68,13 +68,13 @@ def backlogs(pid: int) -> dict[Connection, Backlog]:
             # Data that has no route, as after a change of address, is probed for instead.
             attempts = max(int(retransmissions, 16), int(probes))
             size_bytes = int(queues.partition(":")[0], 16)
-            found[connection] = Backlog(size_bytes, attempts, _is_gone(_ip_in(local)))
+            found[connection] = Backlog(size_bytes, attempts, _is_lost(_ip_in(local)))
     return found
 
 
-def _is_gone(ip: str) -> bool:
+def _is_lost(ip: str) -> bool:
     """The tables omit the scope of a link-local address, without which it cannot be tested."""
-    return not (ip_address(ip).is_link_local or is_local(ip))
+    return not ip_address(ip).is_link_local and is_gone(ip)
 
 
 def _open_files(process: Path) -> set[str]:
