@@ -56,10 +56,15 @@ def is_full_disk(error: BaseException | None) -> bool:
     return False
 
 
+def free_bytes(path: Path) -> int:
+    """Return how much this user may still write to the file system of a path."""
+    disk = os.statvfs(path)
+    return disk.f_bavail * disk.f_frsize
+
+
 def has_room(path: Path) -> bool:
     """Tell whether the file system of a path has at least 16 MiB free."""
-    disk = os.statvfs(path)
-    return disk.f_bavail * disk.f_frsize >= KEPT_FREE_BYTES
+    return free_bytes(path) >= KEPT_FREE_BYTES
 
 
 def require_room(path: Path) -> None:
