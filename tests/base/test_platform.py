@@ -44,6 +44,8 @@ def test_only_the_platform_modules_make_platform_calls():
         "_base/boot_time.py",  # the import hook needs it before `platform.py` refuses Windows
         "dengine_sm_nats/_local.py",
         "_peers/directory.py",
+        "_peers/secret.py",  # these two are for the keeper, and work without /proc
+        "_peers/sockets.py",
     }
 
 
