@@ -56,7 +56,9 @@ def test_a_long_scan_lets_go_of_compacted_files(engine, tmp_path, monkeypatch, s
     assert observed == [*pinned.items()]
 
 
-def test_files_with_many_delete_markers_are_compacted_first(engine, tmp_path):
+def test_the_first_level_is_small_and_delete_markers_are_compacted_first(engine, tmp_path):
     options = max(tmp_path.glob("OPTIONS-*")).read_text()
 
     assert "compaction_pri=kByCompensatedSize" in options
+    assert f"max_bytes_for_level_base={64 << 20}\n" in options
+    assert f"target_file_size_base={16 << 20}\n" in options

@@ -37,9 +37,6 @@ FIXED = {
     "keep_log_file_num": 4,
     "arena_block_size": 64 << 10,
     "manifest_preallocation_size": 64 << 10,
-    "max_bytes_for_level_base": 64 * MIB,
-    "target_file_size_base": 16 * MIB,
-    "target_file_size_multiplier": 2,
 }
 COMPRESSIONS = {"kLZ4Compression": Compression.LZ4, "kNoCompression": Compression.NONE}
 ROWS = {b"%04d" % number: b"value" for number in range(2000)}

@@ -21,15 +21,15 @@ from pathlib import Path
 
 import rocksdb
 
-from dengine_sm_rocksdb._limits import (
-    FIRST_LEVEL_BYTES,
-    LOG_FILE_BYTES,
-    LOG_FILES,
-    ROW_CACHE_BYTES,
-    TABLE_FILE_BYTES,
-    TABLE_FILE_GROWTH,
-)
+from dengine_sm_rocksdb._limits import LOG_FILE_BYTES, LOG_FILES, ROW_CACHE_BYTES
 from dengine_sm_rocksdb.options import Compression, RocksDBOptions
+
+_FIRST_LEVEL_BYTES = 64 << 20
+"""The size of level 1. Each compaction of level 0 rewrites all of it, beside its old files."""
+_TABLE_FILE_BYTES = 16 << 20
+"""The size of a table file in level 1. A compaction of small files needs little room."""
+_TABLE_FILE_GROWTH = 2
+"""The files of each further level are so many times as large, since each file stays open."""
 
 _OPENING_OR_CLOSING = threading.Lock()
 """`close` closes every descriptor of its directory, so no thread may open a database meanwhile."""
@@ -170,9 +170,9 @@ def _native_options(tuning: RocksDBOptions) -> rocksdb.Options:
         manifest_preallocation_size=64 << 10,
         compression=getattr(rocksdb.CompressionType, f"{compression}_compression"),
         table_factory=table,
-        max_bytes_for_level_base=FIRST_LEVEL_BYTES,
-        target_file_size_base=TABLE_FILE_BYTES,
-        target_file_size_multiplier=TABLE_FILE_GROWTH,
+        max_bytes_for_level_base=_FIRST_LEVEL_BYTES,
+        target_file_size_base=_TABLE_FILE_BYTES,
+        target_file_size_multiplier=_TABLE_FILE_GROWTH,
         # The default is slow to compact delete markers that cover large rows, as in the history.
         compaction_pri=rocksdb.CompactionPri.by_compensated_size,
         # This cache halves the time of a read that finds its row there.

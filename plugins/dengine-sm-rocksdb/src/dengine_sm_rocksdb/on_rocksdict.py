@@ -18,14 +18,7 @@ from rocksdict import (
     WriteOptions,
 )
 
-from dengine_sm_rocksdb._limits import (
-    FIRST_LEVEL_BYTES,
-    LOG_FILE_BYTES,
-    LOG_FILES,
-    ROW_CACHE_BYTES,
-    TABLE_FILE_BYTES,
-    TABLE_FILE_GROWTH,
-)
+from dengine_sm_rocksdb._limits import LOG_FILE_BYTES, LOG_FILES, ROW_CACHE_BYTES
 from dengine_sm_rocksdb.options import RocksDBOptions
 
 
@@ -67,9 +60,6 @@ class Cursor(_Iterator):
                 return None
             raise
         return value
-
-    def release_files(self) -> None:
-        """Keep the table files all the same, since a new iterator would show later writes."""
 
     def present_range(self, stop: bytes) -> _Range:
         """Return the rows before `stop` as they are now, with the writes after this cursor."""
@@ -143,10 +133,6 @@ def _native_options(tuning: RocksDBOptions) -> Options:
     options.set_write_buffer_size(tuning.write_buffer_bytes)
     options.set_compression_type(getattr(DBCompressionType, tuning.compression.value)())
     options.set_arena_block_size(64 << 10)
-
-    options.set_max_bytes_for_level_base(FIRST_LEVEL_BYTES)
-    options.set_target_file_size_base(TABLE_FILE_BYTES)
-    options.set_target_file_size_multiplier(TABLE_FILE_GROWTH)
 
     # The default of 4 MiB takes most of the time of a start.
     options.set_manifest_preallocation_size(64 << 10)
