@@ -155,7 +155,7 @@ class ClientConnection(Connection[Response]):
 
     preface = _frames.PREFACE
     _is_malformed = False  # whether the server has sent something that is no valid frame
-    _has_tls = False
+    has_tls = False  # whether a handshake has completed
 
     def __init__(self, limits: Limits, total: Total, address: str) -> None:
         super().__init__(limits, total, parse_response)
@@ -168,7 +168,7 @@ class ClientConnection(Connection[Response]):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send the preface and the settings, and start the ticks."""
         super().connection_made(transport)
-        self._has_tls = self.about("ssl_object") is not None
+        self.has_tls = self.about("ssl_object") is not None
         self.loop.call_later(1.0, self.tick)
 
     def tick(self) -> None:
@@ -257,7 +257,7 @@ class ClientConnection(Connection[Response]):
             self._end_calls(exc)
         elif self._is_malformed:
             self._end_calls(ConnectionError(f"the answer is not HTTP/2; {_TLS_DOUBT}"))
-        elif self._has_tls:
+        elif self.has_tls:
             text = f"{exc or 'closed'}; {_TLS_DOUBT}"
             if _is_tls_refusal(exc):  # with TLS 1.3, a refusal comes after the client's handshake
                 for call in [*self.streams.values()]:
@@ -466,8 +466,21 @@ class Channel:
         if callable(context := self._ssl_context):
             (context := context()).set_alpn_protocols(["h2"])
 
-        protocol = functools.partial(ClientConnection, self._limits, self._memory, self.address)
-        _, connection = await dial(self.address, protocol, context)
+        made: list[ClientConnection] = []
+
+        def protocol() -> ClientConnection:
+            made.append(ClientConnection(self._limits, self._memory, self.address))
+            return made[-1]
+
+        try:
+            _, connection = await dial(self.address, protocol, context)
+        except asyncio.CancelledError:
+            # After a handshake, the event loop would wait for the server's goodbye. uvloop cannot
+            # close meanwhile.
+            if made and made[-1].has_tls:
+                made[-1].abort()
+            raise
+
         self._connections.add(connection)
         return connection
 

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
-from contextlib import asynccontextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 import trustme
 from support.polling import until_async
 
-from dengine_sm.rpc import Channel, RpcError, Server, Status, _dialling, _frames
+from dengine_sm.rpc import Channel, RpcError, Server, Status, _client, _dialling, _frames
 
 AUTHORITY = trustme.CA()
 
@@ -134,3 +136,29 @@ async def test_a_deadline_during_the_question_about_tls_still_reports_the_hang_u
         writers[1].close()
 
     assert caught.value.status is Status.UNAVAILABLE
+
+
+def test_a_call_cancelled_at_the_end_of_its_handshake_leaves_no_connection_open(monkeypatch):
+    """uvloop would wait for the server's goodbye, and then fail to close its event loop."""
+    uvloop = pytest.importorskip("uvloop")
+    connection_made = _client.ClientConnection.connection_made
+
+    async def cancelled_call(address):
+        def cancel(connection, transport):
+            connection_made(connection, transport)
+            calling.cancel()
+
+        monkeypatch.setattr(_client.ClientConnection, "connection_made", cancel)
+        async with Channel(address, client_context()) as channel:
+            calling = asyncio.create_task(call(channel))
+            await asyncio.wait([calling])
+        return calling.cancelled()
+
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as pool:
+        secure = server_context().wrap_socket
+        accepted = pool.submit(lambda: secure(listener.accept()[0], server_side=True))
+        try:
+            assert uvloop.run(cancelled_call(f"127.0.0.1:{listener.getsockname()[1]}"))
+        finally:
+            with suppress(OSError):
+                accepted.result().close()

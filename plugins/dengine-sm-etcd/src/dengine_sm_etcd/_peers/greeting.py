@@ -11,7 +11,8 @@ import os
 import socket
 import ssl
 from collections.abc import Callable
-from functools import partial
+from contextlib import suppress
+from typing import cast
 
 import attrs
 import cattrs
@@ -104,17 +105,34 @@ async def ask(address: str, context: ssl.SSLContext, timeout_s: float) -> Greeti
     return _parsed(line)
 
 
+class _Asking(asyncio.StreamReaderProtocol):
+    """Keeps its transport, also if the caller is cancelled just as the handshake ends."""
+
+    transport: asyncio.Transport | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self.transport = cast(asyncio.Transport, transport)
+
+
 async def _read_line(name: str, port: int, context: ssl.SSLContext) -> bytes:
-    connect = partial(
-        asyncio.open_connection, port=port, ssl=context, server_hostname=name, limit=MOST_BYTES
-    )
-    reader, writer = await lookups.connect(name, connect)
-    try:
-        return await reader.readline()
-    except ConnectionResetError:
-        return b""
-    finally:
-        writer.transport.abort()
+    loop = asyncio.get_running_loop()
+
+    async def read_from(ip: str) -> bytes:
+        reader = asyncio.StreamReader(MOST_BYTES)
+        asking = _Asking(reader)
+        try:
+            await loop.create_connection(
+                lambda: asking, ip, port, ssl=context, server_hostname=name
+            )
+            with suppress(ConnectionResetError):
+                return await reader.readline()
+            return b""
+        finally:
+            if asking.transport is not None:
+                asking.transport.abort()
+
+    return await lookups.connect(name, read_from)
 
 
 def _parsed(line: bytes) -> Greeting | Silence:
