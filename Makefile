@@ -53,7 +53,7 @@ test-kernel: $(INSTALLED)
 	$(PYTEST) -m 'not slow' $(KERNEL_TESTS)
 
 test-slow: $(INSTALLED)
-	$(PYTEST) -m slow
+	$(PYTEST) -m slow --durations=100
 
 # The tests of `peers` that depend most on etcd, for a look at another release of it:
 # `PATH=FOLDER:$PATH make test-peers`.
