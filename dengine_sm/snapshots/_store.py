@@ -162,10 +162,10 @@ class SnapshotStore:
         found = describe(target)
         return _Staged(found.metadata, target, found.size_bytes, stamp)
 
-    def note_verified(self, snapshot: PublishedSnapshot) -> None:
+    def note_verified(self, staged: PublishedSnapshot) -> None:
         """Note that a trial, or a machine that has loaded a snapshot, has verified that one."""
-        stamp = snapshot.stamp if isinstance(snapshot, _Staged) else None
-        self._verified[snapshot.directory.name] = _Verified(snapshot.metadata.checksum, stamp)
+        stamp = staged.stamp if isinstance(staged, _Staged) else None
+        self._verified[staged.directory.name] = _Verified(staged.metadata.checksum, stamp)
 
     def verify(self, snapshot: PublishedSnapshot, skip: Skip = Skip.NEVER) -> None:
         """Compare a snapshot with its checksum, unless `skip` lets an earlier result stand.
