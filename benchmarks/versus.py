@@ -63,7 +63,7 @@ class Work(NamedTuple):
     width: int
     """The length of a chunk, or the number of a node's callers."""
     steps: Sequence[str]
-    """Those that the table shows."""
+    """The steps whose times the table shows."""
 
     def title(self, step: str) -> str:
         if self.kind == "node":

@@ -117,7 +117,7 @@ async def test_a_forked_child_does_not_wait_for_a_lookup_of_its_parent(monkeypat
 
 @pytest.mark.slow
 def test_no_client_logs_the_failure_of_a_lookup_that_it_has_given_up(request):
-    """It needs a real name server, because uvloop does not call `socket.getaddrinfo`."""
+    """The test needs a real name server, because uvloop does not call `socket.getaddrinfo`."""
     pytest.importorskip("uvloop")
     if reason := why_unavailable():
         pytest.skip(reason)

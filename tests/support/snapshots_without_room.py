@@ -25,7 +25,7 @@ LOGGED = io.StringIO()
 
 
 class Blobs(SimpleStateMachine):
-    """Its snapshot has a MiB for each command."""
+    """A custom state machine whose snapshot has a MiB for each command."""
 
     count = 0
 

@@ -79,7 +79,7 @@ class StreamView:
     etcd_minor: int
     votes: bool
     stuck: Mapping[Connection, int]
-    """Those of the member's process that TCP did not deliver, before the greetings and after.
+    """The member's connections that TCP did not deliver, both before and after the greetings.
 
     Each has the bytes that waited when the keeper first saw it stuck.
     """
