@@ -61,6 +61,9 @@ class Cursor(_Iterator):
             raise
         return value
 
+    def release_files(self) -> None:
+        """Keep the table files all the same, since a new iterator would show later writes."""
+
     def present_range(self, stop: bytes) -> _Range:
         """Return the rows before `stop` as they are now, with the writes after this cursor."""
         return _Range(self._database, stop)
