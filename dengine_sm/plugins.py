@@ -20,14 +20,12 @@ from dengine_sm._base.deprecation import loaded
 from dengine_sm._base.password_masking import without_secrets
 from dengine_sm._loader.discovery import (
     BUNDLED_SCHEMES,
-    Installed,
-    Plug,
-    UrlPlug,
     find,
     find_by_scheme,
     installed,
     installed_spelling,
 )
+from dengine_sm._loader.entry_points import Installed, Plug, UrlPlug
 from dengine_sm._loader.hooks import (
     GROUP,
     Backend,

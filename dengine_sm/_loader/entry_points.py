@@ -1,0 +1,187 @@
+"""Imports the plugin of an entry point, and asks its hooks what it registers."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import partial
+from importlib.metadata import EntryPoint
+from importlib.util import find_spec
+from typing import Any, NamedTuple, TypeVar
+
+import attrs
+import pluggy
+
+from dengine_sm._base.defaults import keeps_defaults
+from dengine_sm._base.installation import (
+    distribution_label,
+)
+from dengine_sm._base.signatures import signature_of
+from dengine_sm._base.source_lines import raised_at
+from dengine_sm._base.version import VERSION
+from dengine_sm._loader import hooks
+from dengine_sm._loader.hooks import GROUP, Backend, BackupBackend, CliCommand, LogBackend
+from dengine_sm.errors import (
+    BackendLoadError,
+    PluginError,
+)
+
+Plug = TypeVar("Plug", Backend, LogBackend, BackupBackend, CliCommand)
+"""A *plug* is an object that a plugin registers, and its class is its *kind*."""
+UrlPlug = TypeVar("UrlPlug", LogBackend, BackupBackend)
+"""A plug that a URL can select."""
+
+
+class _Hook(NamedTuple):
+    """The hook that returns the plugs of one kind."""
+
+    name: str
+    noun: str
+    """What messages call such a plug."""
+
+
+HOOKS: Mapping[type, _Hook] = {
+    Backend: _Hook("dengine_sm_backends", "backend"),
+    LogBackend: _Hook("dengine_sm_commit_logs", "commit log"),
+    BackupBackend: _Hook("dengine_sm_backup_targets", "backup target"),
+    CliCommand: _Hook("dengine_sm_commands", "command"),
+}
+
+
+@keeps_defaults
+@attrs.frozen
+class Installed:
+    """An entry point of a plugin, and one object that it registers."""
+
+    name: str
+    distribution: str
+    """The name and the version of the distribution that has the entry point."""
+    plug: Any = None
+    """The `Backend`, `LogBackend` or the like; None if the plugin does not load."""
+    error: PluginError | None = None
+    """Why the plugin does not load; None if it does."""
+    entry_point: str = attrs.field(default="", eq=False)
+    """The entry point, written as `name = module`."""
+
+
+def implied_points(name: str) -> list[EntryPoint]:
+    """Return an entry point for the module `dengine_sm_NAME`, if that module exists.
+
+    A program that was bundled without its `.dist-info` directories has no entry points.
+    """
+    module = f"{GROUP}_{name.replace('-', '_')}"
+    if not (module.isidentifier() and find_spec(module)):
+        return []
+    return [EntryPoint(name, module, GROUP)]
+
+
+def list_plugs(
+    kind: type[Plug], points: Iterable[EntryPoint], reserved: Collection[str]
+) -> list[Installed]:
+    """List what `load_plugs` gives for each entry point, or else its error."""
+    found = []
+    for point in sorted(points, key=lambda one: one.name):
+        item = partial(
+            Installed,
+            distribution=distribution_of(point),
+            entry_point=f"{point.name} = {point.value}",
+        )
+        try:
+            found += [item(plug.name, plug=plug) for plug in load_plugs(point, kind, reserved)]
+        except PluginError as exc:
+            found.append(item(point.name, error=exc))
+    return found
+
+
+def taking_scheme(scheme: str, listed: Iterable[Installed]) -> list[Any]:
+    """Return the listed logs or backup targets that take the URLs of a scheme."""
+    return [one.plug for one in listed if one.plug and scheme in one.plug.schemes]
+
+
+def load_plugs(point: EntryPoint, kind: type[Plug], reserved: Collection[str]) -> list[Plug]:
+    """Import the plugin of an entry point, and return its plugs of one kind.
+
+    A plug is left out if its name is `reserved` for another entry point.
+    """
+    hook = HOOKS[kind].name
+    plugs: list[Any] = _call_hook(point, hook)
+
+    for plug in plugs:
+        if not isinstance(plug, kind):
+            problem = f": {hook} returned {plug!r:.80}, expected {kind.__name__}"
+            raise _load_error(point, problem)
+
+    names = {point.name, *_names_without_entry_point(point, plugs, reserved)}
+    return [plug for plug in plugs if plug.name in names]
+
+
+def _call_hook(point: EntryPoint, hook: str) -> list[Any]:
+    """Register the plugin of an entry point with pluggy, and return what a hook gives."""
+    manager = pluggy.PluginManager(GROUP)
+    manager.add_hookspecs(hooks)
+
+    try:
+        plugin = point.load()
+        _skip_annotations(plugin)
+        manager.register(plugin, name=point.name)
+        manager.check_pending()  # this refuses misspelt hooks
+
+        plugs = [plug for returned in getattr(manager.hook, hook)() for plug in returned]
+        if isinstance(plugin, type):  # the entry point names a `Machine`
+            plugs = [attrs.evolve(plug, name=point.name) for plug in plugs]
+    except (Exception, SystemExit) as exc:
+        problem = f" does not load: {type(exc).__name__}: {exc}{raised_at(exc)}"
+        raise _load_error(point, problem) from exc
+
+    if point.attr and not manager.get_hookcallers(plugin):
+        raise _load_error(
+            point,
+            f": its entry point names {point.value!r}, expected a module with a "
+            f"@hookimpl function such as {hook}: define that if it is missing, "
+            f'write {point.name} = "{point.module}", and install the plugin again',
+        )
+    return plugs
+
+
+def _skip_annotations(plugin: object) -> None:
+    """Give pluggy the signatures of a plugin's hooks, or it would evaluate their annotations."""
+    names = dir(plugin) if sys.version_info >= (3, 14) else []
+    for name in names:
+        member = inspect.getattr_static(plugin, name, None)
+        hook = member.__func__ if isinstance(member, classmethod | staticmethod) else member
+        if inspect.isfunction(hook) and hasattr(hook, f"{GROUP}_impl"):
+            vars(hook)["__signature__"] = signature_of(hook)
+
+
+def _names_without_entry_point(
+    point: EntryPoint, plugs: Sequence[Plug], reserved: Collection[str]
+) -> set[str]:
+    """Return the names that a plugin registers although no entry point has them.
+
+    Raises:
+        PluginError: the plugin has metadata, and such a plug is not for contract version 1.
+    """
+    names = {plug.name for plug in plugs} - {point.name, *reserved}
+
+    for_version_1 = {plug.name for plug in plugs if hasattr(plug.factory, "durability_for")}
+    refused = names - for_version_1
+    if refused and point.dist:
+        listed = ", ".join(map(repr, sorted(refused)))
+        problem = f" registers {listed}, expected an entry point of that name for each"
+        raise _load_error(point, problem)
+    return names
+
+
+def distribution_of(point: EntryPoint) -> str:
+    """Return the name and version of an entry point's distribution, or else its module."""
+    if point.dist:
+        return distribution_label(point.dist)
+    return f"dengine-sm {VERSION}" if point.module == "dengine_sm.builtin" else point.module
+
+
+def _load_error(point: EntryPoint, problem: str) -> PluginError:
+    """Return an error that names a plugin, and goes on with `problem`."""
+    distribution = distribution_of(point)
+    text = f"plugin {point.name!r} ({distribution}){problem}"
+    return BackendLoadError(text, name=point.name, distribution=distribution)

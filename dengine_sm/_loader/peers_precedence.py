@@ -1,0 +1,104 @@
+"""Decides which plugin gets the name and the scheme `peers`.
+
+The loader has a rule for this one name, because an upgrade of the etcd plugin adds the entry point
+`peers`, and must not break a plugin of another project that already has that name or scheme.
+
+Such a *rival* keeps what it has, and the bundled plugin gets the rest. The rule holds for each kind
+separately: a backend named `peers` leaves the bundled log and the bundled command in place.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from importlib.metadata import EntryPoint
+
+from dengine_sm._base.installation import (
+    bundled_plugins,
+    installed_entry_points,
+)
+from dengine_sm._loader.entry_points import (
+    Installed,
+    Plug,
+    UrlPlug,
+    implied_points,
+    list_plugs,
+    taking_scheme,
+)
+from dengine_sm._loader.hooks import GROUP, Backend, BackupBackend, LogBackend
+from dengine_sm._loader.options import structure_options
+from dengine_sm.errors import (
+    BackendNotFoundError,
+    ConfigError,
+)
+
+PEERS = "peers"
+_BUNDLED_PEERS = "dengine_sm_etcd.peers"
+
+
+def _namesakes(kind: type[Plug]) -> list[Installed]:
+    """List the rivals that have the name `peers`, and import no other plugin."""
+    points = [one for one in _other_points() if one.name == PEERS] or implied_points(PEERS)
+    return [one for one in _listed(kind, points) if one.name == PEERS]
+
+
+def _rivals(kind: type[Plug]) -> list[Installed]:
+    """List what the plugins of other projects register, and import none of this project's."""
+    own = {GROUP, *(f"{GROUP}_{name}" for name in bundled_plugins())}
+    points = [one for one in _other_points() if one.module.partition(".")[0] not in own]
+
+    return _namesakes(kind) + _listed(kind, [one for one in points if one.name != PEERS])
+
+
+def _other_points() -> list[EntryPoint]:
+    """Return the installed entry points, except the bundled `peers`."""
+    return [one for one in installed_entry_points(GROUP) if one.module != _BUNDLED_PEERS]
+
+
+def reserved_names() -> set[str]:
+    """Return the names that only their own entry points may register."""
+    return {one.name for one in _other_points()}
+
+
+def points_in_force(kind: type[Plug]) -> list[EntryPoint]:
+    """Return the installed entry points, without the bundled `peers` if a rival has its name."""
+    # The bundled plugin has no backend, and a rival's backend may have no entry point.
+    if kind is Backend or _namesakes(kind):
+        return _other_points()
+    return [*installed_entry_points(GROUP)]
+
+
+def with_peers_scheme(
+    kind: type[UrlPlug], find: Callable[[type[UrlPlug], str], UrlPlug]
+) -> list[UrlPlug]:
+    """Return the rivals that take `peers://`, or else the log that `find` gives for `peers`."""
+    if rivals := taking_scheme(PEERS, _rivals(kind)):
+        return [one for one in rivals if one.name == PEERS] or rivals
+
+    if kind is LogBackend:
+        with suppress(BackendNotFoundError):
+            log = find(kind, PEERS)
+            if PEERS not in log.schemes:  # a configuration selects its log by the name alone
+                raise ConfigError("peers:// needs the name 'peers', which another plugin has")
+            return [log]
+    return []
+
+
+def is_for_a_rival_backup(url: str) -> bool:
+    """Tell whether a `peers://` URL is left to the backup target of a rival.
+
+    The bundled log keeps only the URLs that it accepts, which name its hosts and its secret file.
+    """
+    if not taking_scheme(PEERS, _rivals(BackupBackend)):
+        return False
+
+    bundled = installed_entry_points(GROUP).select(module=_BUNDLED_PEERS)
+    for log in taking_scheme(PEERS, _listed(LogBackend, bundled)):
+        with suppress(ValueError, ConfigError):
+            structure_options(log, log.url_options(url))
+            return False
+    return True
+
+
+def _listed(kind: type[Plug], points: Iterable[EntryPoint]) -> list[Installed]:
+    return list_plugs(kind, points, reserved_names())
