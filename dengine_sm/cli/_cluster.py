@@ -240,7 +240,8 @@ def seed(
         _warn_of_old_revisions(snapshot.metadata.format, "seed a new log")
     stream = getattr(options, "stream", None)  # scripts of earlier releases read it
     kind, name = ("stream", stream) if stream else ("log", engine)
-    text = f"the {kind} {name!r} starts after {last}; start the nodes"
+    shown = getattr(options, "name", None) or name  # a cluster of peers has several logs
+    text = f"the {kind} {shown!r} starts after {last}; start the nodes"
     facts = {"event": "seeded", kind: name, "term": term, "index": last.index, **pending}
     print_result(as_json, facts, "\n".join([text, *lines, RETIRE_OLD_LOG]))
 

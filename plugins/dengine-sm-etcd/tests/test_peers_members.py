@@ -239,7 +239,8 @@ def test_a_survivor_is_salvaged_into_a_new_cluster(peers):
     assert {one: one.stat().st_mtime_ns for one in peers.data(2).rglob("*")} == before
 
     with local_peers(peers.root / "new") as new:
-        cli("cluster", "seed", peers.root / "shop.tar", "--target", new.found().url())
+        seeded = cli("cluster", "seed", peers.root / "shop.tar", "--target", new.found().url())
+        assert seeded.stdout.startswith("the log 'shop' starts after ")
         assert sell(new.url()) == 2
 
 
@@ -258,7 +259,9 @@ def test_the_remedy_that_purge_names_leaves_no_erased_value(peers):
     assert has_text(peers, "erased@example.org")
     cli("backup", peers.root / "shop.tar", "--target", peers.url())
     with local_peers(peers.root / "new") as new:
-        cli("cluster", "seed", peers.root / "shop.tar", "--target", new.found().url())
+        seed = "cluster", "seed", peers.root / "shop.tar"
+        [seeded] = cli_json(*seed, "--target", new.found().url())
+        assert seeded["log"] == "peers"
         assert sell(new.url()) == 3
         assert has_text(new, "kept@example.org")
         assert not has_text(new, "erased@example.org")
