@@ -10,5 +10,6 @@
 4. `trial_run.py` runs a state machine and its engine in temporary directories.
 
 The result is the `MachineSource` of `source.py`. `backup_target.py` loads a backup target.
+`named_class.py` tells MODULE:CLASS from the name of a backend, for `check` and the kit.
 The checks take milliseconds and find gross mistakes; the conformance kit finds the others.
 """

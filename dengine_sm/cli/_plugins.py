@@ -8,10 +8,9 @@ from typing import Any
 import click
 
 from dengine_sm._backup.targets import check_url
-from dengine_sm._base import inputs
-from dengine_sm._base.source_lines import raised_at
 from dengine_sm._loader.exits import refusing_exits
 from dengine_sm._loader.load import backend_source, survival_text
+from dengine_sm._loader.named_class import import_class, names_a_class
 from dengine_sm._loader.source import MachineSource
 from dengine_sm._loader.trial_run import check_machine
 from dengine_sm.cli import _exit_codes
@@ -21,13 +20,12 @@ from dengine_sm.cli._output import print_json, print_result
 from dengine_sm.cli._target import json_option
 from dengine_sm.config import parse_options
 from dengine_sm.contract import Survives
-from dengine_sm.errors import BackendNotFoundError, ConfigError, PluginError
+from dengine_sm.errors import ConfigError, PluginError
 from dengine_sm.plugins import (
     Backend,
     BackupBackend,
     Installed,
     LogBackend,
-    find,
     installed,
     without_secrets,
 )
@@ -100,7 +98,7 @@ def check(
         raise click.UsageError("expected either NAME or --log NAME or --backup URL")
     if backup is not None and (options or not ("/" in backup or os.path.isdir(backup))):
         raise click.UsageError("--backup: expected a URL such as s3://bucket/shop, and no --option")
-    kind, name = ("backend", name or "") if log is None else ("log", log)
+    kind, name = ("class", name or "") if log is None else ("log", log)
     if backup is not None:
         kind, name = "backup", without_secrets(backup, backup)
 
@@ -108,10 +106,10 @@ def check(
         with refusing_exits(name):
             if backup is not None:
                 check_url(backup)
-            elif log is None and _names_a_class(name):
-                kind = "class"
+            elif log is None and names_a_class(name):
                 _check_class(name, options)
             elif log is None:
+                kind = "backend"
                 backend_source(name, parse_options(options), is_thorough=True)
             else:
                 installed_log(name, options)
@@ -121,18 +119,6 @@ def check(
             print_json({kind: name, "findings": exc.findings or [str(exc)]})
         raise
     print_result(as_json, {kind: name, "findings": []}, f"{kind} {name!r}: no problems found")
-
-
-def _names_a_class(name: str) -> bool:
-    """Tell whether a name has the form MODULE:CLASS, and no installed backend has it."""
-    if ":" not in name or inputs.scheme(name):
-        return False
-
-    try:
-        find(Backend, name)
-    except BackendNotFoundError:
-        return True
-    return False
 
 
 def _check_class(place: str, options: tuple[str, ...]) -> None:
@@ -146,7 +132,7 @@ def _check_class(place: str, options: tuple[str, ...]) -> None:
             "--option: only an installed backend or log has options; expected none for MODULE:CLASS"
         )
 
-    found = _imported(place)
+    found = import_class(place)
     try:
         source = _source_of(found, place)
     except ConfigError as exc:
@@ -174,15 +160,3 @@ def _source_of(found: object, place: str) -> MachineSource:
 
     subject = class_subject(place)
     return MachineSource(name, subject.create, subject.survives)
-
-
-def _imported(place: str) -> object:
-    try:
-        return inputs.import_object(place)
-    except ValueError as exc:
-        problem = f"{exc}{raised_at(exc.__cause__ or exc)}"
-    except SystemExit as exc:
-        problem = f"the module exits when it is imported: {exc!r}"
-
-    text = f"cannot import {place}: {problem}"
-    raise PluginError(text, name=place)

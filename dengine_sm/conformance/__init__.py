@@ -22,7 +22,7 @@ workload.py         the commands that the kit applies, and how it reads the stat
 pytest_plugin.py    the kit's options, shared fixtures and summary in pytest
 _option_aliases.py  the names that the options had before they got a prefix
 test_backend.py     the test classes that `dengine-sm conformance` runs on a state machine
-_machine_class.py   imports and checks the class or backend that this command names
+_machine_class.py   checks the class or backend that this command names
 _report.py          the result of this command, in the terminal, as JSON and as a page
 templates/          the template of that page
 

@@ -1,4 +1,4 @@
-"""Imports and checks the class or backend that `dengine-sm conformance` names.
+"""Checks the class or backend that `dengine-sm conformance` names.
 
 The checks of a `Machine` are imported only if the name leads to a `Machine`.
 """
@@ -14,15 +14,16 @@ from typing import Any
 import attrs
 
 from dengine_sm._base.format_names import MachineKind
-from dengine_sm._base.inputs import import_object
 from dengine_sm._base.signatures import offered
 from dengine_sm._loader.load import backend_source, declared_survives
+from dengine_sm._loader.named_class import import_class, names_a_class
 from dengine_sm._loader.source import MachineSource
 from dengine_sm._loader.trial_run import check_machine
 from dengine_sm._simple.plain import is_plain
 from dengine_sm._traits import traits_of
 from dengine_sm.conformance._subject.subject import (
     HOW_TO_GIVE_EXAMPLES,
+    Factory,
     Subject,
     given_examples,
     installed_subject,
@@ -40,28 +41,15 @@ is enough, so that an incomplete class gets a list of its mistakes instead of a 
 """
 
 
-def names_a_class(name: str) -> bool:
-    """Tell whether a name has the form MODULE:CLASS, and is not the name of a backend."""
-    return ":" in name and not entry_points(group=GROUP, name=name)
-
-
-def _imported(place: str) -> Any:
-    try:
-        return import_object(place)
-    except ValueError as exc:
-        raise ConfigError(f"{place}: {exc}") from exc
-
-
 def machine_tests_of(name: str) -> type[Any] | None:
     """Return the `MachineTests` for a backend or MODULE:CLASS; None if that is no `Machine`.
 
     Raises:
-        ConfigError: MODULE:CLASS cannot be imported.
-        PluginError: there is no such backend.
+        PluginError: there is no such backend, or MODULE:CLASS cannot be imported.
     """
     machine = None
     if names_a_class(name):
-        bases = getattr(_imported(name), "__mro__", ())
+        bases = getattr(import_class(name), "__mro__", ())
         if not any(base.__module__.startswith("dengine_sm.application") for base in bases):
             return None
     else:
@@ -73,7 +61,7 @@ def machine_tests_of(name: str) -> type[Any] | None:
     from dengine_sm.application._hosted.conformance.discovery import checked_class, tests_of
 
     if machine is None:
-        return tests_of(checked_class(_imported(name), name))
+        return tests_of(checked_class(import_class(name), name))
     return tests_of(machine.state.newest) if isinstance(machine, Application) else None
 
 
@@ -85,7 +73,9 @@ def class_subject(place: str) -> Subject:
 
         create = functools.partial(Application, tests.machine)
         return Subject(create, Survives.NOTHING, tests.workload, load)
-    factory = found = _imported(place)
+
+    found = import_class(place)
+    factory: Factory
     if is_engine(found):
         factory = functools.partial(_on_engine, found)
     elif not callable(found) or (isinstance(found, type) and _SIGNS.isdisjoint(dir(found))):
@@ -93,6 +83,9 @@ def class_subject(place: str) -> Subject:
             f"{place}: expected a subclass of Machine or MachineTests, a custom state machine or "
             f"an engine, observed {found!r:.80}; pytest runs a StateMachineTests class"
         )
+    else:
+        factory = found
+
     workload = with_given_examples(place, None)
     takes_queries = is_plain(found) or hasattr(found, "handle_query")
     if workload and hasattr(found, "apply_chunk") and not takes_queries:

@@ -62,6 +62,15 @@ class NoSubclass:
 
 LIMIT = 5
 """
+OLD_HOOK = """
+from dengine_sm import Backend, hookimpl
+
+Whole.durability_for = None  # as for contract version 1
+
+@hookimpl
+def dengine_sm_backends():
+    return [Backend("to_check:fast", Whole)]
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -115,12 +124,53 @@ def test_an_option_for_a_class_is_refused() -> None:
     assert "only an installed backend or log has options" in result.stderr
 
 
-def test_an_installed_name_wins(project: Path) -> None:
-    info = project / "odd-1.0.dist-info"
-    info.mkdir()
+def install(site, entry_point):
+    info = site / "odd-1.0.dist-info"
+    info.mkdir(parents=True)
     (info / "METADATA").write_text("Name: odd\nVersion: 1.0\n")
-    (info / "entry_points.txt").write_text("[dengine_sm]\nto_check:TakesNoKey = to_check:Typed\n")
+    (info / "entry_points.txt").write_text(f"[dengine_sm]\n{entry_point}\n")
+
+
+def test_an_installed_name_wins(project: Path) -> None:
+    install(project, "to_check:TakesNoKey = to_check:Typed")
 
     result = cli("check", "to_check:TakesNoKey")
 
     assert result.output == "backend 'to_check:TakesNoKey': no problems found\n"
+
+
+def test_an_installed_copy_does_not_hide_the_edited_module(project, monkeypatch):
+    install(project / "site", "odd = to_check:Typed")
+    (project / "site/to_check.py").write_text(MACHINES + "NeverSaves = Plain")
+    monkeypatch.syspath_prepend(project / "site")
+
+    result = cli("check", "to_check:NeverSaves", code=_exit_codes.CONFIG)
+
+    assert "no paper" in result.stderr
+
+
+def test_an_old_backend_without_an_entry_point_may_have_a_colon(project):
+    install(project, "odd = to_check")
+    (project / "to_check.py").write_text(MACHINES + OLD_HOOK)
+
+    assert cli_json("check", "to_check:fast") == [{"backend": "to_check:fast", "findings": []}]
+
+
+def test_a_broken_plugin_with_a_colon_is_reported_as_a_backend(project):
+    install(project, "to_check:Plain = raises")
+
+    [result] = cli_json("check", "to_check:Plain", code=_exit_codes.CONFIG)
+
+    assert result["backend"] == "to_check:Plain"
+    assert "ZeroDivisionError" in result["findings"][0]
+
+
+@pytest.mark.parametrize(
+    "name", ["to_check:Absent", "absent:Plain", "raises:Plain", "exits:Plain", "s3://bucket/shop"]
+)
+def test_the_kit_refuses_a_name_as_check_does(name):
+    expected = cli("check", name, code=_exit_codes.CONFIG)
+
+    observed = cli("conformance", name, code=_exit_codes.CONFIG)
+
+    assert expected.stderr == observed.stderr
