@@ -18,10 +18,15 @@ SNAPSHOT.tmp. `is_file_name` is the one rule, both for writing a snapshot and fo
 Those two names in another letter case get a warning, or an error if the file system ignores case.
 """
 
-# `typing.get_type_hints` looks for the types of `PublishedSnapshot` in the module that it names.
-from pathlib import Path  # noqa: F401
-
-from dengine_sm.contract import SnapshotMetadata  # noqa: F401
+# Released programs may import the types and the errors of this package's functions from here.
+from dengine_sm.contract import LogId, SnapshotMetadata  # noqa: F401
+from dengine_sm.errors import (  # noqa: F401
+    CorruptionError,
+    SnapshotCorruptionError,
+    SnapshotError,
+    SnapshotFormatError,
+    StorageError,
+)
 from dengine_sm.snapshots._archive import (
     ByteStream,
     read_exactly,
@@ -60,7 +65,3 @@ __all__ = [
     "write_block_stream",
     "write_blocks",
 ]
-
-# A pickle names the module of a class or function, and earlier releases know only this one.
-for _name in __all__:
-    globals()[_name].__module__ = __name__

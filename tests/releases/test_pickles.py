@@ -11,6 +11,7 @@ import pickle
 import sys
 from base64 import b64decode, b64encode
 from contextlib import suppress
+from inspect import getsource
 from pathlib import Path
 from pkgutil import resolve_name
 from typing import get_type_hints
@@ -73,10 +74,16 @@ def test_a_pickle_finds_a_public_function_whose_module_has_moved():
     assert pickle.loads(b"cdengine_sm.storage._identity\nstate_id\n.") is state_id
 
 
-def test_a_class_that_keeps_its_module_for_pickles_still_has_its_type_hints():
+def test_a_class_that_has_moved_still_has_its_type_hints_and_its_source():
     expected = {"metadata": SnapshotMetadata, "directory": Path, "size_bytes": int}
 
     assert get_type_hints(PublishedSnapshot) == expected
+    assert "class PublishedSnapshot" in getsource(PublishedSnapshot)
+
+
+@pytest.mark.parametrize("name", ["SnapshotError", "SnapshotCorruptionError", "StorageError"])
+def test_the_package_snapshots_has_the_errors_of_the_earlier_module(name):
+    assert resolve_name(f"dengine_sm.snapshots:{name}") is resolve_name(f"dengine_sm.errors:{name}")
 
 
 def problem_of(line):
