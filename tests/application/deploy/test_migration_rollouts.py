@@ -304,7 +304,8 @@ async def test_hosts_go_on_if_the_log_fills_during_the_commit(cluster, monkeypat
     append, sizes = Unsynced.append, []
 
     async def append_if_room(self, key, kind, data, after):
-        if len(data) > 10_000:
+        # Only the migration's parts fill a record. A node's offer grows with the loaded modules.
+        if len(data) > self.max_record_bytes // 2:
             sizes.append(len(data))
             if len(sizes) > 1:
                 raise StoreFullError("the store is full")
