@@ -1,6 +1,7 @@
 """A host that serves during a rollout keeps what needs no migration, even if that then fails."""
 
 from contextlib import ExitStack
+from itertools import count
 
 import pytest
 from support.logs import location
@@ -8,6 +9,7 @@ from support.migrations import ADD_BAD, FILL, MOVE, NEW, OLD, edited, rows_of
 from support.polling import until
 
 from dengine_sm import DeployPending, Rejected, connect
+from dengine_sm.application._hosted.connect import connection
 from dengine_sm.application._inspect import browse
 from dengine_sm.application._model.scope import BareScope
 from dengine_sm.application.failures import ConversionFailed
@@ -40,6 +42,8 @@ def test_the_other_fields_and_the_status_outlast_a_late_bad_row(tmp_path, monkey
                 pass  # Other code is no failover, although it has the same schema.
         until(lambda: workers[0].status()["machine"].get("deploy_error"))
 
+        # A query waits for the deploy until its timeout, so each look at the clock adds 5 s.
+        monkeypatch.setattr(connection, "unfrozen_s", count(step=5).__next__)
         for visits, one in enumerate(workers, 1):
             with pytest.raises((DeployPending, ConversionFailed)):
                 one.query(new.ask, ROAD)
