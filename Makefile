@@ -52,8 +52,9 @@ KERNEL_TESTS := $(addprefix tests/,backup base loader log node simple storage) $
 test-kernel: $(INSTALLED)
 	$(PYTEST) -m 'not slow' $(KERNEL_TESTS)
 
+# `.ci/run` divides this tier with SLOW_TESTS, which has paths or flags of pytest.
 test-slow: $(INSTALLED)
-	$(PYTEST) -m slow --durations=100
+	$(PYTEST) -m slow --durations=100 $(SLOW_TESTS)
 
 # The tests of `peers` that depend most on etcd, for a look at another release of it:
 # `PATH=FOLDER:$PATH make test-peers`.
