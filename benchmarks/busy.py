@@ -12,6 +12,8 @@ busy thread needs 80% of its core there, and the benchmark fails if a program tu
 
 Each row has new processes. A command sets one of 100 keys to 100 bytes, and all programs but
 PySyncObj sync it. Needs the `bench` extra, and an idle Linux host with two cores or more.
+
+PySyncObj runs unbatched, with a tick of 1 ms.
 """
 
 from __future__ import annotations

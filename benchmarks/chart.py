@@ -5,6 +5,7 @@
 Each OUTPUT holds what a benchmark has printed. A line of `measure.compare` replaces the figures of
 the row of ratios.csv that has the same `title`. A row without a peer has a count, not a rate, and a
 row without a figure is not shown. A line of `measure.report` sets a row of a table in figures.json.
+To show another row or table, first add it without figures to its file.
 """
 
 from __future__ import annotations
@@ -91,7 +92,10 @@ def enter(rows: list[Row], figures: Figures, output: str, release: str) -> list[
             unknown.append(line["title"])
     for line in _REPORTED.finditer(output):
         cells = dict(cell.split(": ", 1) for cell in line["cells"].split(" | "))
-        figures.setdefault(line["table"], {})[line["row"]] = cells | {"Release": release}
+        if line["table"] in figures:
+            figures[line["table"]][line["row"]] = cells | {"Release": release}
+        else:
+            unknown.append(f"[{line['table']}] {line['row']}")
     return unknown
 
 
@@ -126,6 +130,10 @@ def _alt_text(rows: list[Row]) -> str:
     return f"Bar chart of our throughput divided by the other program's. {'. '.join(groups)}."
 
 
+def _label(markdown: str) -> str:
+    return escape(markdown.replace("`", ""))
+
+
 def _svg(rows: list[Row]) -> str:
     powers = [
         math.log2(float(row[key])) for row in rows for key in ("ratio", "low", "high") if row[key]
@@ -137,7 +145,7 @@ def _svg(rows: list[Row]) -> str:
 
     def text(x: int, y: int, words: str, anchor: str, weight: str = "normal") -> str:
         place = f'x="{x}" y="{y + 4}" text-anchor="{anchor}"'
-        return f'<text {place} font-weight="{weight}">{escape(words)}</text>'
+        return f'<text {place} font-weight="{weight}">{_label(words)}</text>'
 
     def line(x1: int, y1: int, x2: int, y2: int, opacity: float = 1) -> str:
         return f'<line x1="{x1}" y1="{y1}" x2="{x2}" y2="{y2}" opacity="{opacity}"/>'
@@ -174,7 +182,7 @@ def _picture(title: str, description: str, height: int, shapes: list[str]) -> st
     head = [
         f'<svg xmlns="http://www.w3.org/2000/svg" role="img" width="{_WIDTH}" height="{height}"'
         f' viewBox="0 0 {_WIDTH} {height}">',
-        f"<title>{title}</title><desc>{escape(description)}</desc>",
+        f"<title>{title}</title><desc>{_label(description)}</desc>",
         f"<style>{_STYLE}</style>",
         '<rect class="paper" width="100%" height="100%" rx="6"/>',
     ]
@@ -188,7 +196,7 @@ def _overload_svg(table: dict[str, Row]) -> str:
         return round(64 + math.log(load / 0.5, 20) * 620), round(250 - percent * 1.9)
 
     def text(x: int, y: int, words: str, anchor: str = "start") -> str:
-        return f'<text x="{x}" y="{y + 4}" text-anchor="{anchor}">{escape(words)}</text>'
+        return f'<text x="{x}" y="{y + 4}" text-anchor="{anchor}">{_label(words)}</text>'
 
     def path(points: list[tuple[int, int]], colour: str, style: str = 'stroke-width="2"') -> str:
         places = " ".join(f"{x},{y}" for x, y in points)
@@ -210,7 +218,7 @@ def _overload_svg(table: dict[str, Row]) -> str:
         x, y = 64 + number % 2 * 310, 316 + number // 2 * _LINE
         shapes += [path(points, colour), path([(x, y), (x + 20, y)], colour)]
         shapes += [f'<circle cx="{cx}" cy="{cy}" r="3" fill="{colour}"/>' for cx, cy in points]
-        shapes.append(text(x + 28, y, name.replace("`", "")))
+        shapes.append(text(x + 28, y, name))
     height = 316 + (len(table) + 1) // 2 * _LINE
     return _picture("Overload", "Answers against offered load.", height, shapes)
 
@@ -235,12 +243,15 @@ def _rate(text: str) -> str:
     return f"{rate:,}/s" if rate >= 10 else f"{max(0, rate - 0.5):g} to {rate + 0.5:g}/s"
 
 
-def _cells(row: Row) -> Row:
+def _cells(row: Row, *, has_one_peer: bool) -> Row:
     if not row["peer"]:
         return {"Ours": row["rate"], "Release": row["release"]}
     ratio = row["ratio"] + (f" ({row['low']} to {row['high']})" if row["low"] else "")
-    cells = {"Ours": _rate(row["rate"]), "Compared with": row["peer"], "Ratio": ratio}
-    return cells | {"Release": row["release"]}
+    if has_one_peer:
+        comparison = {f"Ratio to {row['peer']}": ratio}
+    else:
+        comparison = {"Compared with": row["peer"], "Ratio": ratio}
+    return {"Ours": _rate(row["rate"]), **comparison, "Release": row["release"]}
 
 
 def _grid(heading: str, rows: list[tuple[str, Row]]) -> str:
@@ -271,7 +282,9 @@ def generated(rows: list[Row], figures: Figures) -> dict[Path, str]:
     def fill(marked: re.Match[str]) -> str:
         own = [row for row in measured if row["table"] == marked[1]]
         heading = "Workload" if any(row["peer"] for row in own) else "Figure"
-        table = _grid(heading, [(row["name"], _cells(row)) for row in own])
+        has_one_peer = len({row["peer"] for row in own}) == 1
+        cells = [(row["name"], _cells(row, has_one_peer=has_one_peer)) for row in own]
+        table = _grid(heading, cells)
         return f"<!-- ratios: {marked[1]} -->\n\n{table}\n<!-- end -->"
 
     def fill_grid(marked: re.Match[str]) -> str:
@@ -304,7 +317,7 @@ def main() -> None:
     rows, figures = read_rows(), read_figures()
     for output in options.outputs:
         for title in enter(rows, figures, output.read_text("utf-8"), options.release):
-            print(f"{output}: {DATA.name} has no row with the title {title!r}")
+            print(f"{output}: the manual does not show {title!r}")
     if options.drop_others:
         drop_other_releases(rows, figures, options.release)
     if options.release and (old := of_other_releases(rows, figures, options.release)):

@@ -5,6 +5,11 @@
 
 The machine is a dict, and a command sets one of its keys to 100 bytes. Every node has a process of
 its own. Needs the `bench` extra; `stale` and `three` need the programs of the logs' servers.
+
+No snapshot is taken, and PySyncObj has the best of five settings. With few callers, PySyncObj waits
+for its timers, whereas we wait for the CPU and the disk. A batch is one call of `execute_many`,
+against up to 10,000 concurrent calls of PySyncObj. PySyncObj reads its local copy, which may be
+stale, so the queries compare only our own ways to call.
 """
 
 from __future__ import annotations

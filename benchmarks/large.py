@@ -3,6 +3,8 @@
     python -m benchmarks.large [--keys 300000] [--backends file lmdb] [--scratch DIR]
 
 Each step runs in a new process; the files are in the page cache. Needs Linux.
+
+The keys are loaded in batches of 1,000.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@
 
 Both hold 50,000 orders of about 200 bytes with one index, and sync each commit. The ORM has SQLite
 in WAL mode with `synchronous=full`, and a `Session` for each call. Needs the `bench` extra.
+
+The ORM loads rows with `add_all`. Once the state has outgrown its read cache, the second process
+forwards its queries to the primary worker on `file`, and reads the node's files on `sqlite`.
 """
 
 from __future__ import annotations

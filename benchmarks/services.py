@@ -11,6 +11,9 @@ the round ends with the last receipt.
 
 One worker is also measured as the client of a process that only serves, which runs the node and the
 tasks. The peer is the same in that row, with one worker.
+
+uvicorn uses uvloop and httptools. SQLAlchemy has asyncpg and 20 connections for each worker, and
+PostgreSQL has its default configuration.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ process and a database of its own. A round stores its tasks first, and lasts fro
 first task until the database has recorded the end of the last. `tasks_runners.py` has the settings.
 
 The part `backlog` uses a directory, and needs neither PostgreSQL nor a peer.
+
+DBOS polls every 10 ms instead of every second, and procrastinate has a thread for each running
+`def` task.
 """
 
 from __future__ import annotations

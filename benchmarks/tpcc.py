@@ -16,6 +16,10 @@ One round of each workload is:
   Our query takes a row from a cache once it has read that row twice.
 - Loading: a sixth of each table, in commits of up to 1,000 rows. The rate counts rows. The ORM's
   bulk insert builds no mapped objects.
+
+There is one warehouse, by default with a tenth of the specified items, customers and orders. The
+caller has no think times, and waits for each delivery. Both sides sync each commit; SQLite is in
+WAL mode with `synchronous=full`.
 """
 
 from __future__ import annotations

@@ -25,6 +25,23 @@ def test_every_measured_table_is_on_the_page_once():
     assert sorted(shown) == sorted(measured)
 
 
+def test_the_labels_of_the_charts_have_no_backticks():
+    texts = chart["generated"](chart["read_rows"](), chart["read_figures"]())
+
+    pictures = "".join(text for path, text in texts.items() if path.suffix == ".svg")
+
+    assert ">peers: 1 caller each<" in pictures
+    assert "`" not in pictures
+
+
+def test_a_table_that_no_page_shows_is_named_and_not_entered():
+    figures = {}
+
+    unknown = chart["enter"]([], figures, "[watches] 300 | Ratio: 2\n", "9.9")
+
+    assert (unknown, figures) == (["[watches] 300"], {})
+
+
 def test_the_output_of_a_benchmark_is_entered(capsys):
     compare = runpy.run_path(str(BENCHMARKS / "measure.py"))["compare"]
     for title in ("bookings, --workers 1", "no such row"):
@@ -77,7 +94,7 @@ def test_a_reported_row_replaces_the_one_with_its_name(capsys):
 
 def test_the_figures_of_other_releases_are_dropped():
     rows, figures = chart["read_rows"](), chart["read_figures"]()
-    output = "an idle host: connections   count 7\n[watches] 300 | Ratio: 2\n"
+    output = "an idle host: connections   count 7\n[backends] 300 | Ratio: 2\n"
     chart["enter"](rows, figures, output, "9.9")
 
     chart["drop_other_releases"](rows, figures, "9.9")
