@@ -257,7 +257,7 @@ def import_object(place: str) -> Any:
     """Import `MODULE:NAME` or `FILE.py:NAME`; modules are also found in the working directory."""
     place = unquote(place)
     source, _, name = place.rpartition(":")
-    _search_in(Path.cwd())
+    search_first_in(Path.cwd())
     try:
         if "/" in source or (source.endswith(".py") and os.path.isfile(source)):
             place = f"{_import_file(Path(os.path.abspath(path(source))))}:{name}"
@@ -273,7 +273,7 @@ def _import_file(file: Path) -> str:
     root = file.parent
     while (root / "__init__.py").is_file() and root != root.parent:
         root = root.parent
-    _search_in(root)
+    search_first_in(root)
     name = ".".join(file.relative_to(root).with_suffix("").parts).removesuffix(".__init__")
     module = importlib.import_module(name)
     if not file.samefile(getattr(module, "__file__", None) or os.devnull):
@@ -281,6 +281,7 @@ def _import_file(file: Path) -> str:
     return name
 
 
-def _search_in(directory: Path) -> None:
+def search_first_in(directory: Path) -> None:
+    """Make imports look into a directory before any other."""
     if sys.path[:1] != [str(directory)]:
         sys.path.insert(0, str(directory))

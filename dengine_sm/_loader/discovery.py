@@ -57,11 +57,11 @@ BUNDLED_SCHEMES: Mapping[type, Mapping[str, str]] = {
 
 def installed(kind: type[Plug]) -> list[Installed]:
     """List what all plugins register of a kind; a broken plugin is listed with its error."""
-    return list_plugs(kind, points_in_force(kind), reserved_names())
+    return list_plugs(kind, points_in_force(kind), reserved_names)
 
 
 def _load(point: EntryPoint, kind: type[Plug]) -> list[Plug]:
-    return load_plugs(point, kind, reserved_names())
+    return load_plugs(point, kind, reserved_names)
 
 
 # Finding a plug by its name

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from importlib.metadata import EntryPoint
 from importlib.util import find_spec
@@ -31,6 +31,8 @@ Plug = TypeVar("Plug", Backend, LogBackend, BackupBackend, CliCommand)
 """A *plug* is an object that a plugin registers, and its class is its *kind*."""
 UrlPlug = TypeVar("UrlPlug", LogBackend, BackupBackend)
 """A plug that a URL can select."""
+_ReservedNames = Callable[[], set[str]]
+"""Returns the names of the entry points. It is called after the import, which may add some."""
 
 
 class _Hook(NamedTuple):
@@ -77,7 +79,7 @@ def implied_points(name: str) -> list[EntryPoint]:
 
 
 def list_plugs(
-    kind: type[Plug], points: Iterable[EntryPoint], reserved: Collection[str]
+    kind: type[Plug], points: Iterable[EntryPoint], reserved: _ReservedNames
 ) -> list[Installed]:
     """List what `load_plugs` gives for each entry point, or else its error."""
     found = []
@@ -99,7 +101,7 @@ def taking_scheme(scheme: str, listed: Iterable[Installed]) -> list[Any]:
     return [one.plug for one in listed if one.plug and scheme in one.plug.schemes]
 
 
-def load_plugs(point: EntryPoint, kind: type[Plug], reserved: Collection[str]) -> list[Plug]:
+def load_plugs(point: EntryPoint, kind: type[Plug], reserved: _ReservedNames) -> list[Plug]:
     """Import the plugin of an entry point, and return its plugs of one kind.
 
     A plug is left out if its name is `reserved` for another entry point.
@@ -155,14 +157,17 @@ def _skip_annotations(plugin: object) -> None:
 
 
 def _names_without_entry_point(
-    point: EntryPoint, plugs: Sequence[Plug], reserved: Collection[str]
+    point: EntryPoint, plugs: Sequence[Plug], reserved: _ReservedNames
 ) -> set[str]:
     """Return the names that a plugin registers although no entry point has them.
 
     Raises:
         PluginError: the plugin has metadata, and such a plug is not for contract version 1.
     """
-    names = {plug.name for plug in plugs} - {point.name, *reserved}
+    names = {plug.name for plug in plugs} - {point.name}
+    if not names:
+        return names
+    names -= reserved()
 
     for_version_1 = {plug.name for plug in plugs if hasattr(plug.factory, "durability_for")}
     refused = names - for_version_1

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 from dengine_sm._base import inputs
 from dengine_sm._base.installation import installed_entry_points
 from dengine_sm._base.source_lines import raised_at
@@ -10,26 +12,28 @@ from dengine_sm._loader.hooks import GROUP, Backend
 from dengine_sm.errors import BackendNotFoundError, PluginError
 
 
-def names_a_class(name: str) -> bool:
-    """Tell whether a name has the form MODULE:CLASS, and is not the entry point of a backend.
+def names_a_class(name: str, *, may_load_all_plugins: bool = False) -> bool:
+    """Tell whether a name has the form MODULE:CLASS, and no installed backend has it.
+
+    A backend for contract version 1 may have no entry point, and is then found only with
+    `may_load_all_plugins`. The kit leaves that off, since each of its processes would import them.
 
     Raises:
-        PluginError: the name is meant as MODULE:CLASS, but cannot be imported.
+        PluginError: a plugin has this name, but does not load.
     """
-    if ":" not in name:
+    if ":" not in name or inputs.scheme(name):
         return False
-    if name in installed_entry_points(GROUP).names:
-        return not _is_backend(name)
 
-    # A backend for contract version 1 may have no entry point. The search for it comes last,
-    # because it imports all plugins, and an installed copy of the module would hide the user's.
+    if name not in installed_entry_points(GROUP).names:
+        if not may_load_all_plugins:
+            return True
+        inputs.search_first_in(Path.cwd())  # or an installed copy would hide the user's module
+
     try:
-        import_class(name)
-    except PluginError:
-        if inputs.scheme(name) or _is_backend(name):
-            return False
-        raise
-    return True
+        find(Backend, name)
+    except BackendNotFoundError:
+        return True
+    return False
 
 
 def import_class(place: str) -> object:
@@ -46,12 +50,3 @@ def import_class(place: str) -> object:
     except SystemExit as exc:
         problem = f"the module exits when it is imported: {exc!r}{raised_at(exc)}"
         raise PluginError(f"cannot import {place}: {problem}", name=place) from exc
-
-
-def _is_backend(name: str) -> bool:
-    """Tell whether a backend has a name, even if that backend does not load."""
-    try:
-        find(Backend, name)
-    except PluginError as exc:
-        return not isinstance(exc, BackendNotFoundError)
-    return True

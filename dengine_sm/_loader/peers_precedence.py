@@ -45,14 +45,19 @@ def _namesakes(kind: type[Plug]) -> list[Installed]:
 def _rivals(kind: type[Plug]) -> list[Installed]:
     """List what the plugins of other projects register, and import none of this project's."""
     own = {GROUP, *(f"{GROUP}_{name}" for name in bundled_plugins())}
-    points = [one for one in _other_points() if one.module.partition(".")[0] not in own]
+    points = [one for one in _other_points() if _package(one) not in own]
 
     return _namesakes(kind) + _listed(kind, [one for one in points if one.name != PEERS])
 
 
+def _package(point: EntryPoint) -> str:
+    """Return the top-level package of an entry point, even if its value is malformed."""
+    return point.value.partition(":")[0].partition(".")[0].strip()
+
+
 def _other_points() -> list[EntryPoint]:
     """Return the installed entry points, except the bundled `peers`."""
-    return [one for one in installed_entry_points(GROUP) if one.module != _BUNDLED_PEERS]
+    return [one for one in installed_entry_points(GROUP) if one.value != _BUNDLED_PEERS]
 
 
 def reserved_names() -> set[str]:
@@ -92,7 +97,7 @@ def is_for_a_rival_backup(url: str) -> bool:
     if not taking_scheme(PEERS, _rivals(BackupBackend)):
         return False
 
-    bundled = installed_entry_points(GROUP).select(module=_BUNDLED_PEERS)
+    bundled = installed_entry_points(GROUP).select(value=_BUNDLED_PEERS)
     for log in taking_scheme(PEERS, _listed(LogBackend, bundled)):
         with suppress(ValueError, ConfigError):
             structure_options(log, log.url_options(url))
@@ -101,4 +106,4 @@ def is_for_a_rival_backup(url: str) -> bool:
 
 
 def _listed(kind: type[Plug], points: Iterable[EntryPoint]) -> list[Installed]:
-    return list_plugs(kind, points, reserved_names())
+    return list_plugs(kind, points, reserved_names)

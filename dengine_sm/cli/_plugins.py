@@ -98,7 +98,7 @@ def check(
         raise click.UsageError("expected either NAME or --log NAME or --backup URL")
     if backup is not None and (options or not ("/" in backup or os.path.isdir(backup))):
         raise click.UsageError("--backup: expected a URL such as s3://bucket/shop, and no --option")
-    kind, name = ("class", name or "") if log is None else ("log", log)
+    kind, name = ("backend", name or "") if log is None else ("log", log)
     if backup is not None:
         kind, name = "backup", without_secrets(backup, backup)
 
@@ -106,10 +106,10 @@ def check(
         with refusing_exits(name):
             if backup is not None:
                 check_url(backup)
-            elif log is None and names_a_class(name):
+            elif log is None and names_a_class(name, may_load_all_plugins=True):
+                kind = "class"
                 _check_class(name, options)
             elif log is None:
-                kind = "backend"
                 backend_source(name, parse_options(options), is_thorough=True)
             else:
                 installed_log(name, options)

@@ -65,6 +65,7 @@ LIMIT = 5
 OLD_HOOK = """
 from dengine_sm import Backend, hookimpl
 
+fast = 5
 Whole.durability_for = None  # as for contract version 1
 
 @hookimpl
@@ -154,6 +155,12 @@ def test_an_old_backend_without_an_entry_point_may_have_a_colon(project):
     (project / "to_check.py").write_text(MACHINES + OLD_HOOK)
 
     assert cli_json("check", "to_check:fast") == [{"backend": "to_check:fast", "findings": []}]
+
+
+def test_a_malformed_entry_point_does_not_affect_another_backend(project):
+    install(project, "odd = my-plugin.hooks")
+
+    assert cli_json("check", "file") == [{"backend": "file", "findings": []}]
 
 
 def test_a_broken_plugin_with_a_colon_is_reported_as_a_backend(project):
