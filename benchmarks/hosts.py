@@ -13,9 +13,6 @@ workers share one. The ORM also runs in three processes, with a connection for e
   host. The ORM needs three round trips for each write, but all its writes overlap.
 - `arrivals` gives each process 60 calls a second, at the same random times on both sides, and 16
   threads to run them. Its rounds last twice as long.
-
-With a synchronous standby, passing on the write lease would take two round trips to that standby:
-one to write, and one for the next host to read.
 """
 
 from __future__ import annotations
