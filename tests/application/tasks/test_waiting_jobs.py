@@ -31,7 +31,13 @@ def send_withdrawn() -> None: ...
 
 
 def make_due(*numbers):
-    return f"for n in {numbers}: self.__scope__.timers[n] = 0, 0, self.__scope__.timers[n][2]"
+    """A timer that was postponed may have run by itself, as soon as its code was back."""
+    return f"""
+timers = self.__scope__.timers
+for number in {numbers}:
+    if number in timers:
+        timers[number] = 0, 0, timers[number][2]
+"""
 
 
 async def counts(node, kind):
