@@ -18,7 +18,7 @@ from dengine_sm import kv
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
-EXPORTS = Path(__file__).with_name("releases") / "modules/1f7307f/exports.txt"
+EXPORTS = Path(__file__).with_name("releases") / "modules/7285cde/exports.txt"
 REFERENCE = Path(__file__).parents[1] / "docs/api"
 
 

@@ -67,7 +67,7 @@ class App(Machine, strict=True, needs_serve=True):
     indirect=True,
 )
 @pytest.mark.parametrize(
-    "commit", usually(["ddf9d21", "68a0a07", "d7f0e3a", "63291a5", "1f7307f"], "1f7307f")
+    "commit", usually(["ddf9d21", "68a0a07", "d7f0e3a", "63291a5", "1f7307f", "7285cde"], "7285cde")
 )
 def test_kills_and_a_rollback_lose_no_task_and_repeat_no_command(programs, tmp_path, commit):  # noqa: F811
     def start(name, python=(sys.executable,)):

@@ -114,12 +114,12 @@ def final_rows(programs, hosts):  # noqa: F811
 
 
 LOGS = ["postgres", "etcd", "nats", "peers"]
-RELEASES = ["637d940", "5b34d7f", "ddf9d21", "68a0a07", "d7f0e3a", "63291a5", "1f7307f"]
+RELEASES = ["637d940", "5b34d7f", "ddf9d21", "68a0a07", "d7f0e3a", "63291a5", "1f7307f", "7285cde"]
 
 
 @pytest.fixture(
     scope="module",
-    params=usually(RELEASES, "1f7307f"),
+    params=usually(RELEASES, "7285cde"),
 )
 def commit(request):
     return request.param
@@ -160,7 +160,7 @@ def test_an_upgrade_to_a_strict_class_under_kills(programs, released, commit, se
 
 
 @pytest.mark.parametrize("programs", ["directory"], indirect=True)
-@pytest.mark.parametrize("commit", usually(RELEASES, "637d940", "1f7307f"), indirect=True)
+@pytest.mark.parametrize("commit", usually(RELEASES, "637d940", "7285cde"), indirect=True)
 def test_a_strict_worker_refuses_the_old_ones_of_both_releases(programs, released, commit):  # noqa: F811
     earlier = Host(programs, "a", app(1, is_strict=False), "app/1", released).wait_for()
     old = Host(programs, "b", app(1), "app/1").wait_for()

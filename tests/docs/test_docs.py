@@ -47,7 +47,7 @@ BANNED_WORDS = {
     r"shipments?": "upload",
     r"twins?": "reference replica",
     r"d706cf8|6286cdb|1602308|601bf51|117e0d6|f783c63|637d940|5b34d7f|ddf9d21|68a0a07|d7f0e3a"
-    r"|63291a5|1f7307f": "its name in CHANGELOG.md",
+    r"|63291a5|1f7307f|7285cde": "its name in CHANGELOG.md",
 }
 PUBLIC_MODULES = [
     "dengine_sm.plugin_support",

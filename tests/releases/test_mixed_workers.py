@@ -65,7 +65,8 @@ EXPECTED = [[1, 2, 3, 4, 5, 6]] * 2
 
 @pytest.fixture(
     params=usually(
-        ["637d940", "5b34d7f", "ddf9d21", "68a0a07", "d7f0e3a", "63291a5", "1f7307f"], "1f7307f"
+        ["637d940", "5b34d7f", "ddf9d21", "68a0a07", "d7f0e3a", "63291a5", "1f7307f", "7285cde"],
+        "7285cde",
     )
 )
 def old_program(request, tmp_path):

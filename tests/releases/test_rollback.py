@@ -33,8 +33,18 @@ with connect(Library, where) as library, connect(Words, directory) as words:
 @pytest.fixture(
     scope="module",
     params=usually(
-        ["f783c63", "637d940", "5b34d7f", "ddf9d21", "68a0a07", "d7f0e3a", "63291a5", "1f7307f"],
-        "1f7307f",
+        [
+            "f783c63",
+            "637d940",
+            "5b34d7f",
+            "ddf9d21",
+            "68a0a07",
+            "d7f0e3a",
+            "63291a5",
+            "1f7307f",
+            "7285cde",
+        ],
+        "7285cde",
     ),
 )
 def old(request, tmp_path_factory):

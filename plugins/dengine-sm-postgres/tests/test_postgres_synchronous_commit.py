@@ -41,6 +41,7 @@ async def test_commits_wait_for_the_standby_after_a_reload(pair, tmp_path, level
         "d7f0e3a",
         "63291a5",
         "1f7307f",
+        "7285cde",
     ],
 )
 async def test_a_role_that_cannot_upgrade_works_beside_an_old_host(database, tmp_path, commit):

@@ -187,7 +187,9 @@ async def test_only_old_code_serves_after_a_late_bad_row(cluster, caplog):
 
 
 @pytest.mark.parametrize("log", usually(LOGS, "postgres"))
-@pytest.mark.parametrize("commit", usually(["68a0a07", "d7f0e3a", "63291a5", "1f7307f"], "1f7307f"))
+@pytest.mark.parametrize(
+    "commit", usually(["68a0a07", "d7f0e3a", "63291a5", "1f7307f", "7285cde"], "7285cde")
+)
 async def test_calls_wait_for_a_host_of_an_earlier_release(tmp_path, host, log, commit):
     new = edited(NEW)
     release = unpacked(tmp_path, commit)
