@@ -1,6 +1,6 @@
 """Generates the chart and the tables of figures from ratios.csv and figures.json.
 
-    python -m benchmarks.chart [--release 0.13.0 [--drop-others] OUTPUT...]
+    python -m benchmarks.chart [--release 0.14.0 [--drop-others] OUTPUT...]
 
 Each OUTPUT holds what a benchmark has printed. A line of `measure.compare` replaces the figures of
 the row of ratios.csv that has the same `title`. A row without a peer has a count, not a rate, and a
