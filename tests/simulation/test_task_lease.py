@@ -87,6 +87,25 @@ async def test_a_holder_that_returns_takes_its_counts_back(cluster, fault):
     assert len(cluster.begun) == 3
 
 
+@pytest.mark.parametrize("has_won", [True, False], ids=["won", "lost"])
+@scenario
+async def test_a_host_that_hears_late_of_its_claim_takes_back_only_its_own_counts(cluster, has_won):
+    [late] = await open_office(cluster, 1)
+    await asyncio.sleep(1)
+    await late.execute("add", "lone_job", 1)
+
+    # The claim of a host that only cannot read reaches the log.
+    with late.trouble("cannot read", is_deaf=True) if has_won else late.cut_off():
+        await asyncio.sleep(1)
+        [other] = await cluster.start(Office, 1)
+        await asyncio.sleep(20)
+        assert [host for host, _ in cluster.begun] == [other]
+        assert [deaths for _, deaths, _ in tasks_on(other).deaths()] == [1 + has_won]
+    await asyncio.sleep(15)
+
+    assert [deaths for _, deaths, _ in tasks_on(other).deaths()] == [1]
+
+
 @pytest.mark.parametrize(("name", "count"), [("lone_job", 1), ("paced_job", 30)])
 @pytest.mark.parametrize("harm", ["kills", "freezes"])
 @scenario

@@ -21,6 +21,10 @@ prefix is followed by `[node, [ReportedOutcome, ...]]`.
 In a cluster, one node holds a lease to run tasks. Only a report about that lease names its node,
 and has a `LeaseReport` as a second item.
 """
+LEASE_GRANTED = b"granted"
+"""The answer to a report that has taken, renewed or given up the task lease, and so has stored its
+counts of deaths. No answer is stored.
+"""
 DEFERRED = 1
 """The verdict on an attempt that does not count as a failure, because it has raised `RetryAfter`,
 or has met an unfinished deploy or a blocked event loop.
@@ -127,6 +131,15 @@ class LeaseReport(NamedTuple):
             seen=deaths_in(report.seen),
             survived=[*map(task_key, report.survived)],
         )
+
+
+class ReportResult(NamedTuple):
+    """What applying a task runner's report has done."""
+
+    failed: dict[Any, StoredTask]
+    """The tasks that have failed for good, by their new keys."""
+    answer: bytes | None
+    """`LEASE_GRANTED`, or None for any other report."""
 
 
 def due_ms(key: Any) -> int:
