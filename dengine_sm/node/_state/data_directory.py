@@ -65,6 +65,7 @@ from dengine_sm.files import (
     write_file,
 )
 from dengine_sm.log._embedded import is_unfinished, segment_paths
+from dengine_sm.node._state.reuse import Files, why_not_kept, why_untrusted
 from dengine_sm.node._versions.replayed_answers import ANSWERS
 from dengine_sm.snapshots import SnapshotStore, unknown_version
 from dengine_sm.storage._descriptors import sync_state
@@ -371,31 +372,26 @@ class DataDirectory:
     def why_not_reusable(
         self, backend: str, survives: Survives, needs_identity: bool
     ) -> str | None:
-        """Return why the stored state must be rebuilt; None if it can be used."""
+        """Return why the stored state's files cannot be used; None if they can. See `reuse.py`."""
         record = self._record
-        if record is None:
-            return "there is none"
-        if not record.backend:
-            return "there is no record that it is sound"
-        if record.backend != backend:
-            return f"it was stored by the backend {record.backend!r}"
-        if survives is Survives.NOTHING:
-            return "it is kept in memory"
+        reason = why_not_kept(record.backend if record else None, backend, survives)
+        if record is None or reason:
+            return reason
+        return why_untrusted(self._files_of(record, needs_identity), survives)
+
+    def _files_of(self, record: _Record, needs_identity: bool) -> Files | None:
         path = self.path / record.name
         if not path.is_dir():
-            return "its directory is missing"
-        if is_copy(path) or (needs_identity and identity_of(path) is None):
-            return "its directory was copied, or has lost its identity"
-        if record.was_closed:
             return None
-        # The node crashed. Its files are consistent only if they are the very ones it wrote (a
-        # copy reads them at different times), and, without syncs, if the page cache has survived.
+
+        lacks_identity = is_copy(path) or (needs_identity and identity_of(path) is None)
         status = path.stat()
-        if (status.st_dev, status.st_ino) != (record.device, record.inode):
-            return "its directory was copied while it was in use"
-        if survives is Survives.KILL and (record.boot_id != _boot_id() or not record.boot_id):
-            return "the machine was restarted, and this backend may not survive that"
-        return None
+        return Files(
+            has_identity=not lacks_identity,
+            was_closed=bool(record.was_closed),
+            is_in_place=(status.st_dev, status.st_ino) == (record.device, record.inode),
+            is_same_boot=bool(record.boot_id) and record.boot_id == _boot_id(),
+        )
 
     def was_opened_since_boot(self) -> bool:
         """Tell whether a node has opened this state since the last boot, and has not closed it.
