@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from dengine_sm.errors import CorruptionError
-from dengine_sm.storage._machine import Storage
 from dengine_sm.storage._memory import MemoryEngine
+from dengine_sm.storage._storage import Storage
 from dengine_sm.storage._store import StoredEngine
 from dengine_sm.storage.engine import View
 
@@ -30,7 +30,7 @@ class ChunkStore:
     """
 
     def __init__(self, storage: Storage, most_rows: int | None) -> None:
-        engine: StoredEngine | MemoryEngine = storage.store
+        engine = storage.store
         self.pack = engine.pack
         self.get = engine.get
         # The values in memory are not copied, so their size does not matter.

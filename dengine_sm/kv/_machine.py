@@ -56,11 +56,12 @@ from dengine_sm.kv._state import (
 )
 from dengine_sm.plugins import Backend
 from dengine_sm.storage._deadlines import NEVER
-from dengine_sm.storage._machine import MachineOnEngine, Storage
+from dengine_sm.storage._machine import MachineOnEngine
 from dengine_sm.storage._optional import SupportsWriteInSteps
 from dengine_sm.storage._rows import STATE, Rows
 from dengine_sm.storage._snapshot_file import read_rows
-from dengine_sm.storage._store import refuse
+from dengine_sm.storage._storage import Storage
+from dengine_sm.storage._store import StoredEngine, refuse
 from dengine_sm.storage.engine import Engine, ExternalEngine, View
 
 _FEW = 16
@@ -161,6 +162,7 @@ class KeyValueStateMachine(MachineOnEngine):
             self._refuse_until_reset(name)
             return
         if self._external and not self._external.has_checksums:
+            assert isinstance(self._engine, StoredEngine)
             self._engine.check(self.directory, complete_rows)
         self._read_state()
         self.__delete_written_ahead()
@@ -275,11 +277,7 @@ class KeyValueStateMachine(MachineOnEngine):
     def _execute(self, chunk: Sequence[Entry], most_rows: int | None) -> Execution:
         store = ChunkStore(self._storage, most_rows)
         execution = Execution(store, self.__applied, self._answers_bytes)
-        if (server := self._storage.server) is None:
-            execution.run(EntryBlock.of(chunk))
-        else:
-            with server.confirmed_later():  # no result is given before the chunk's write
-                execution.run(EntryBlock.of(chunk))
+        self._storage.run_before_write(execution.run, EntryBlock.of(chunk))
         return execution
 
     async def apply_chunk(self, chunk: Sequence[Entry]) -> Sequence[ApplyResult]:

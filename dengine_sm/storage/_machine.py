@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing, contextmanager, nullcontext, suppress
+from contextlib import closing, nullcontext, suppress
 from pathlib import Path
-from typing import Any, NoReturn, TypeAlias
 
-from dengine_sm._base.library_errors import is_error
-from dengine_sm._base.shortage import is_shortage
 from dengine_sm._base.threads import awaited
 from dengine_sm._identity import is_copy
 from dengine_sm.contract import BaseStateMachine, LogId, SnapshotMetadata, destroy_method
@@ -17,16 +14,13 @@ from dengine_sm.errors import (
     CorruptionError,
     DEngineError,
     SnapshotError,
-    StorageError,
 )
 from dengine_sm.snapshots._crc import Hashed
 from dengine_sm.storage._descriptors import StateFiles
 from dengine_sm.storage._emptying import empty_directory
-from dengine_sm.storage._memory import MemoryEngine
 from dengine_sm.storage._replacement import Replacement
 from dengine_sm.storage._rows import STATE
 from dengine_sm.storage._seal_and_scrub import CompleteRows
-from dengine_sm.storage._server_store import ServerStore
 from dengine_sm.storage._snapshot_file import (
     AppliedIn,
     Snapshot,
@@ -36,74 +30,11 @@ from dengine_sm.storage._snapshot_file import (
     size_of_rows,
     write_snapshot,
 )
-from dengine_sm.storage._store import StoredEngine, engine_errors, refuse
-from dengine_sm.storage.engine import Engine, shared_reader_method
-
-Blame: TypeAlias = Callable[[Mapping[bytes, Any]], DEngineError | None]
+from dengine_sm.storage._storage import Storage
+from dengine_sm.storage._store import StoredEngine
+from dengine_sm.storage.engine import shared_reader_method
 
 _SCRUB_POLL_S = 0.05
-
-
-class Storage:
-    """Holds the engine of a state machine, whether it is open, and the error of a failed write.
-
-    Args:
-        directory: the machine's private directory.
-        engine: the storage engine, which is not open yet.
-        blame: gets the rows of a failed write, and returns an error if they caused the failure, as
-            a key does that is too long for the engine.
-    """
-
-    def __init__(self, directory: Path, engine: Engine, blame: Blame = lambda rows: None) -> None:
-        self.directory, self.engine, self.blame = directory, engine, blame
-        self.renew_store()
-        self.is_open = False
-        self.failure: BaseException | None = None
-        self.hashed: Hashed | None = None
-        """The checksum and CRC of the snapshot that was just written, for `take_hashed`."""
-
-    def renew_store(self) -> None:
-        """Wrap the closed engine anew; the previous wrapper refuses its readers for good."""
-        engine = self.engine
-        self.server: ServerStore | None = None
-        """The store again, if the engine's rows are on a server, which can go back in time."""
-        if isinstance(engine, MemoryEngine):
-            self.store: Any = engine
-        elif destroy_method(engine):
-            self.store = self.server = ServerStore(self.directory, engine)
-        else:
-            self.store = StoredEngine(engine)
-
-    @contextmanager
-    def errors(self, action: str, rows: Mapping[bytes, Any] = {}) -> Iterator[None]:
-        """Translate the engine's exceptions in the block into this package's errors.
-
-        `rows` are the rows that the block writes; `blame` may find the cause of a failure in them.
-        """
-        with engine_errors(self.directory, action):
-            try:
-                yield
-            except BaseException as exc:
-                is_of_engine = is_error(exc) and not isinstance(exc, DEngineError)
-                if is_of_engine and not is_shortage(exc) and (error := self.blame(rows)):
-                    raise error from exc
-                raise
-
-    def fail(self, cause: BaseException, rows: Mapping[bytes, Any]) -> NoReturn:
-        """Raise the error of a failed write, and refuse all chunks until the next start.
-
-        Applying cannot go on, because the engine may or may not have stored the rows.
-        """
-        self.failure = cause
-        with self.errors("apply", rows):
-            raise cause
-
-    def require_sound(self) -> None:
-        """Refuse a chunk while stopped, or after a write that failed (APPLY-3)."""
-        if self.failure is not None:
-            raise StorageError(f"stopped by an earlier failure: {self.failure}") from self.failure
-        if not self.is_open:
-            refuse()
 
 
 class MachineOnEngine(BaseStateMachine):
@@ -159,13 +90,15 @@ class MachineOnEngine(BaseStateMachine):
         self._files, self._storage.is_open = files, True
 
     def _open(self) -> StateFiles | None:
-        if isinstance(self._storage.store, StoredEngine):
+        store = self._storage.store
+        if isinstance(store, StoredEngine):
             self.directory.mkdir(exist_ok=True)
         files = StateFiles(self.directory) if shared_reader_method(self.storage_engine) else None
-        if self.storage_engine.has_checksums:
-            self._storage.store.open()
+
+        if isinstance(store, StoredEngine) and not self.storage_engine.has_checksums:
+            store.open_checked(self.directory, self._complete_rows)
         else:
-            self._storage.store.open_checked(self.directory, self._complete_rows)
+            store.open()
         return files
 
     def _begin(self) -> None:

@@ -1,0 +1,112 @@
+"""What a built-in machine knows of its engine: its store, whether it is open, and its failure.
+
+The *store* is the object through which the machine reads and writes rows. An engine in memory is
+its own store, and any other engine is wrapped in a `StoredEngine`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, NoReturn, TypeAlias, TypeVar, TypeVarTuple
+
+from dengine_sm._base.library_errors import is_error
+from dengine_sm._base.shortage import is_shortage
+from dengine_sm.contract import destroy_method
+from dengine_sm.errors import DEngineError, StorageError
+from dengine_sm.snapshots._crc import Hashed
+from dengine_sm.storage._memory import MemoryEngine
+from dengine_sm.storage._server_store import ServerStore
+from dengine_sm.storage._store import StoredEngine, engine_errors, refuse
+from dengine_sm.storage.engine import Engine
+
+T = TypeVar("T")
+Arguments = TypeVarTuple("Arguments")
+
+Store: TypeAlias = StoredEngine | MemoryEngine
+Blame: TypeAlias = Callable[[Mapping[bytes, Any]], DEngineError | None]
+
+
+class Storage:
+    """Holds the engine of a state machine, whether it is open, and the error of a failed write.
+
+    Args:
+        directory: the machine's private directory.
+        engine: the storage engine, which is not open yet.
+        blame: gets the rows of a failed write, and returns an error if they caused the failure, as
+            a key does that is too long for the engine.
+    """
+
+    def __init__(self, directory: Path, engine: Engine, blame: Blame = lambda rows: None) -> None:
+        self.directory = directory
+        self.engine = engine
+        self.blame = blame
+        self.store = self._new_store()
+
+        self.is_open = False
+        self.failure: BaseException | None = None
+        self.hashed: Hashed | None = None
+        """The checksum and CRC of the snapshot that was just written, for `take_hashed`."""
+
+    def renew_store(self) -> None:
+        """Wrap the closed engine anew; the previous wrapper refuses its readers for good."""
+        self.store = self._new_store()
+
+    def _new_store(self) -> Store:
+        if isinstance(self.engine, MemoryEngine):
+            return self.engine
+        if destroy_method(self.engine):
+            return ServerStore(self.directory, self.engine)
+        return StoredEngine(self.engine)
+
+    def run_confirmed(self, work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
+        """Call `work`, and raise `CorruptionError` if a server has given it rows that are too old.
+
+        The rows of any other engine cannot go back in time, and need no confirmation.
+        """
+        if not isinstance(self.store, ServerStore):
+            return work(*arguments)
+        with self.store.confirmed_at_end():
+            return work(*arguments)
+
+    def run_before_write(self, work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
+        """Call `work`, whose reads of a server the next write confirms, which saves a round trip.
+
+        The caller must not pass on any result of `work` before that write.
+        """
+        if not isinstance(self.store, ServerStore):
+            return work(*arguments)
+        with self.store.confirmed_later():
+            return work(*arguments)
+
+    @contextmanager
+    def errors(self, action: str, rows: Mapping[bytes, Any] = {}) -> Iterator[None]:
+        """Translate the engine's exceptions in the block into this package's errors.
+
+        `rows` are the rows that the block writes; `blame` may find the cause of a failure in them.
+        """
+        with engine_errors(self.directory, action):
+            try:
+                yield
+            except BaseException as exc:
+                is_of_engine = is_error(exc) and not isinstance(exc, DEngineError)
+                if is_of_engine and not is_shortage(exc) and (error := self.blame(rows)):
+                    raise error from exc
+                raise
+
+    def fail(self, cause: BaseException, rows: Mapping[bytes, Any]) -> NoReturn:
+        """Raise the error of a failed write, and refuse all chunks until the next start.
+
+        Applying cannot go on, because the engine may or may not have stored the rows.
+        """
+        self.failure = cause
+        with self.errors("apply", rows):
+            raise cause
+
+    def require_sound(self) -> None:
+        """Refuse a chunk while stopped, or after a write that failed (APPLY-3)."""
+        if self.failure is not None:
+            raise StorageError(f"stopped by an earlier failure: {self.failure}") from self.failure
+        if not self.is_open:
+            refuse()
