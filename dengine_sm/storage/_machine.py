@@ -61,7 +61,7 @@ class MachineOnEngine(BaseStateMachine):
         second reader of the state in this process could otherwise release the engine's locks.
         """
         self._complete_rows, self._applied_in = complete_rows, applied_in
-        self.__replacement = Replacement(self, self.__fill)
+        self.__replacement = Replacement(self, storage, self.__fill)
         # A node detects `SupportsDestroy` by the presence of `destroy_state`, so only an instance
         # whose engine can destroy its state gets that method.
         if (destroy := destroy_method(engine)) and not hasattr(self, "destroy_state"):

@@ -6,11 +6,11 @@ Only direct callers get here, because a node installs into a new machine.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from inspect import iscoroutinefunction
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from dengine_sm._base.loop_thread import run_in_new_loop
 from dengine_sm._base.threads import in_thread
@@ -18,18 +18,47 @@ from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import SnapshotError, SnapshotFormatError
 from dengine_sm.snapshots import PublishedSnapshot
 from dengine_sm.storage._memory import MemoryEngine
-from dengine_sm.storage._snapshot_file import Snapshot
+from dengine_sm.storage._snapshot_file import Snapshot, WriteRows
+from dengine_sm.storage._storage import Storage
 
-if TYPE_CHECKING:
-    from dengine_sm.storage._machine import MachineOnEngine
+
+class Replaceable(Protocol):
+    """What a `Replacement` uses of its machine, which documents each member.
+
+    Some names are private, because users subclass the built-in machines, and may use any public
+    name for a member of their own.
+    """
+
+    directory: Path
+    snapshot_format: str
+    readable_formats: Sequence[str]
+    _newest_snapshot: SnapshotMetadata | None
+
+    def start(self) -> None: ...
+    def stop(self) -> None: ...
+    async def reset(self) -> None: ...
+    def last_applied(self) -> LogId: ...
+
+    def _begin(self) -> None: ...
+    def _end(self) -> None: ...
+    def _read_state(self) -> None: ...
+    def _pass_snapshot_rows(self, snapshot: Snapshot, write: WriteRows) -> None: ...
 
 
 class Replacement:
-    """Replaces the state of one machine; `fill` writes a snapshot into its empty engine."""
+    """Replaces the state of one machine, and keeps its starts and stops out of the way meanwhile.
 
-    def __init__(self, machine: MachineOnEngine, fill: Callable[[Snapshot], None]) -> None:
+    Args:
+        machine: the machine whose state is replaced.
+        storage: holds that machine's engine.
+        fill: writes a snapshot into the empty engine.
+    """
+
+    def __init__(
+        self, machine: Replaceable, storage: Storage, fill: Callable[[Snapshot], None]
+    ) -> None:
         self._machine = machine
-        self._storage = machine._storage
+        self._storage = storage
         self._fill = fill
         self.incoming: Snapshot | None = None
         """The snapshot that replaces the state; `start` installs it before it allows reads."""
