@@ -59,6 +59,7 @@ from dengine_sm.storage._deadlines import NEVER
 from dengine_sm.storage._machine import MachineOnEngine
 from dengine_sm.storage._optional import SupportsWriteInSteps
 from dengine_sm.storage._rows import STATE, Rows
+from dengine_sm.storage._seal_and_scrub import check_rows
 from dengine_sm.storage._snapshot_file import read_rows
 from dengine_sm.storage._storage import Storage
 from dengine_sm.storage._store import StoredEngine, refuse
@@ -163,7 +164,7 @@ class KeyValueStateMachine(MachineOnEngine):
             return
         if self._external and not self._external.has_checksums:
             assert isinstance(self._engine, StoredEngine)
-            self._engine.check(self.directory, complete_rows)
+            check_rows(self.directory, self._engine, complete_rows)
         self._read_state()
         self.__delete_written_ahead()
         self._get, self._value = self._engine.get, self._engine.value

@@ -85,20 +85,15 @@ class MachineOnEngine(BaseStateMachine):
                     self.__fill(incoming)
                 self._begin()
             except BaseException:
-                self._storage.store.close()
+                self._storage.close_store()
                 raise
         self._files, self._storage.is_open = files, True
 
     def _open(self) -> StateFiles | None:
-        store = self._storage.store
-        if isinstance(store, StoredEngine):
+        if isinstance(self._storage.store, StoredEngine):
             self.directory.mkdir(exist_ok=True)
         files = StateFiles(self.directory) if shared_reader_method(self.storage_engine) else None
-
-        if isinstance(store, StoredEngine) and not self.storage_engine.has_checksums:
-            store.open_checked(self.directory, self._complete_rows)
-        else:
-            store.open()
+        self._storage.open_store(self._complete_rows)
         return files
 
     def _begin(self) -> None:
@@ -126,7 +121,7 @@ class MachineOnEngine(BaseStateMachine):
             self._end()
             try:
                 with self._storage.errors("close"):
-                    self._storage.store.close()
+                    self._storage.close_store()
             finally:
                 self._files = None
 
@@ -196,7 +191,7 @@ class MachineOnEngine(BaseStateMachine):
         # The log will be purged up to this snapshot, so the state has to pass the whole background
         # check first.
         if isinstance(store := self._storage.store, StoredEngine):
-            while store.is_scrubbing:
+            while self._storage.is_scrubbing:
                 await asyncio.sleep(_SCRUB_POLL_S)
                 if not self._storage.is_open:
                     raise SnapshotError(f"{self.directory}: stopped; no snapshot was written")

@@ -20,7 +20,9 @@ their progress every 5 s.
 
 from __future__ import annotations
 
+import logging
 import os
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
 from functools import partial
@@ -34,9 +36,12 @@ from dengine_sm._base.codec import encode
 from dengine_sm._base.forks import uninherited_file
 from dengine_sm._base.platform import lock
 from dengine_sm._base.signatures import offered
+from dengine_sm.errors import CorruptionError, DEngineError, NotRunningError
+from dengine_sm.storage._catalog import build_catalog, has_catalog
 from dengine_sm.storage._descriptors import opened
 from dengine_sm.storage._optional import SupportsLateCheck, SupportsLockFiles, SupportsSealing
 from dengine_sm.storage._rows import DATA, Block, Rows, blocks_of, look_up_all
+from dengine_sm.storage._store import StoredEngine, engine_errors
 from dengine_sm.storage.engine import Engine, View
 
 CompleteRows: TypeAlias = Callable[[Rows], Iterator[Block]]
@@ -50,6 +55,115 @@ _SEALED_BYTES = 16 << 20
 They spare the next start the wait for a check of all rows. For a smaller state, that check takes
 less than a second anyway.
 """
+
+
+logger = logging.getLogger("dengine_sm.storage")
+
+
+class SealAndScrub:
+    """Opens and closes the store of an engine without checksums, and checks it for lost rows.
+
+    Args:
+        directory: the engine's directory.
+        store: wraps the engine, and is not open.
+        complete_rows: yields all rows, and raises if some are missing.
+    """
+
+    def __init__(self, directory: Path, store: StoredEngine, complete_rows: CompleteRows) -> None:
+        self._directory = directory
+        self._store = store
+        self._engine = store.engine
+        self._complete_rows = complete_rows
+
+        self._may_seal = False
+        """Whether the engine supports sealing, and no check has failed."""
+        self._mark: FileIO | None = None
+        """The locked file `SEAL.open`, if there is one; see `mark_open`."""
+        self._scrubbing: threading.Thread | None = None
+
+    @property
+    def is_scrubbing(self) -> bool:
+        """Whether the background check may still find damage."""
+        thread = self._scrubbing
+        return thread is not None and thread.is_alive()
+
+    def open(self) -> None:
+        """Open the store, build the engine's catalog if it has none, and check all rows.
+
+        If the files are unchanged since the last stop or kill, a background thread checks the rows.
+        """
+        sealing = offered(self._engine, SupportsSealing)
+        checks_later = False
+        if sealing is not None:
+            checks_later = may_check_later(self._directory, self._engine)
+            unseal(self._directory)
+            if checks_later:
+                sealing.skip_next_check()
+
+        self._store.open()
+        try:
+            self._add_catalog(checks_later=checks_later)
+        except BaseException:
+            self._store.close()
+            raise
+
+        if sealing is not None:
+            self._may_seal = True
+            self._mark = mark_open(self._directory)
+        if checks_later:
+            name = "dengine-sm-scrub"
+            self._scrubbing = threading.Thread(target=self._scrub, name=name, daemon=True)
+            self._scrubbing.start()
+
+    def _add_catalog(self, *, checks_later: bool) -> None:
+        had_catalog = has_catalog(self._engine)
+        if not had_catalog:
+            check_rows(self._directory, self._store, self._complete_rows)
+            build_catalog(self._engine)
+
+        self._store.use_catalog()
+        if had_catalog and not checks_later:
+            check_rows(self._directory, self._store, self._complete_rows)
+
+    def _scrub(self) -> None:
+        store = self._store
+        try:
+            with engine_errors(self._directory, "check the state"):
+                if (late := offered(self._engine, SupportsLateCheck)) is not None:
+                    with store.kept_open():
+                        late.check_pages(store.is_closing)
+                scrub(store.view, self._complete_rows, self._directory)
+        except NotRunningError:
+            return
+        except DEngineError as exc:
+            logger.error("the background check of the state has failed: %s", exc)
+            self._may_seal = False
+            unseal(self._directory)
+            if isinstance(exc, CorruptionError):
+                store.damage = exc
+        else:
+            logger.info("%s: the background check has found all rows", self._directory)
+
+    def close(self) -> None:
+        """Close the store, and seal the files unless a check or a write has failed."""
+        self._store.end_use()
+        # The scrub may still find damage, so the decision to seal has to wait for its end.
+        if self._scrubbing is not None:
+            self._scrubbing.join()
+
+        if self._mark is not None:
+            unseal(self._directory)
+            self._mark.close()
+
+        self._engine.close()
+        if self._may_seal and not self._store.has_failed_write:
+            seal(self._directory, self._engine)
+
+
+def check_rows(directory: Path, store: StoredEngine, complete_rows: CompleteRows) -> None:
+    """Count all rows and look up every key; raise `CorruptionError` if a row is missing."""
+    with closing(store.view()) as view:
+        look_up_all(complete_rows(view), store.has_all, directory)
 
 
 def seal(directory: Path, engine: Engine) -> None:

@@ -17,6 +17,7 @@ from dengine_sm.contract import destroy_method
 from dengine_sm.errors import DEngineError, StorageError
 from dengine_sm.snapshots._crc import Hashed
 from dengine_sm.storage._memory import MemoryEngine
+from dengine_sm.storage._seal_and_scrub import CompleteRows, SealAndScrub
 from dengine_sm.storage._server_store import ServerStore
 from dengine_sm.storage._store import StoredEngine, engine_errors, refuse
 from dengine_sm.storage.engine import Engine
@@ -43,6 +44,8 @@ class Storage:
         self.engine = engine
         self.blame = blame
         self.store = self._new_store()
+        self._checks: SealAndScrub | None = None
+        """Checks the open store for lost rows; None if its engine notices damage itself."""
 
         self.is_open = False
         self.failure: BaseException | None = None
@@ -59,6 +62,33 @@ class Storage:
         if destroy_method(self.engine):
             return ServerStore(self.directory, self.engine)
         return StoredEngine(self.engine)
+
+    def open_store(self, complete_rows: CompleteRows) -> None:
+        """Open the store, and check its rows unless the engine notices damage itself."""
+        if self.engine.has_checksums or isinstance(self.store, MemoryEngine):
+            self.store.open()
+            return
+
+        checks = SealAndScrub(self.directory, self.store, complete_rows)
+        checks.open()
+        self._checks = checks
+
+    def close_store(self) -> None:
+        """Close the store, once the reads that are under way have ended."""
+        if self._checks is None:
+            self.store.close()
+            return
+
+        try:
+            self._checks.close()
+        finally:
+            self._checks = None
+
+    @property
+    def is_scrubbing(self) -> bool:
+        """Whether a check in the background may still find damage."""
+        checks = self._checks
+        return checks is not None and checks.is_scrubbing
 
     def run_confirmed(self, work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
         """Call `work`, and raise `CorruptionError` if a server has given it rows that are too old.

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import gc
-import logging
 import os
-import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import partial
-from io import FileIO
 from itertools import count
 from operator import itemgetter
 from pathlib import Path
@@ -24,26 +21,14 @@ from dengine_sm._base.codec import encode_large
 from dengine_sm._base.library_errors import LibraryError, is_error, raise_catchable
 from dengine_sm._base.os_errors import missing_feature_in
 from dengine_sm._base.shortage import raise_if_shortage
-from dengine_sm._base.signatures import offered
 from dengine_sm.errors import CorruptionError, DEngineError, NotRunningError, StorageError
 from dengine_sm.files import is_full_disk
 from dengine_sm.storage._catalog import (
     OTHER_ROWS,
     Cataloged,
     CatalogView,
-    build_catalog,
-    has_catalog,
 )
-from dengine_sm.storage._optional import SupportsLateCheck, SupportsSealing
-from dengine_sm.storage._rows import DATA, STATE, Block, blocks_of, look_up_all, rows_of
-from dengine_sm.storage._seal_and_scrub import (
-    CompleteRows,
-    mark_open,
-    may_check_later,
-    scrub,
-    seal,
-    unseal,
-)
+from dengine_sm.storage._rows import DATA, STATE, Block, blocks_of, rows_of
 from dengine_sm.storage.engine import Engine, View
 
 _RECENT_BYTES = 64 << 20
@@ -62,8 +47,6 @@ _COLLECT_AFTER_MS = 500
 
 A view that its reader has dropped may be held only by a reference cycle.
 """
-
-logger = logging.getLogger("dengine_sm.storage")
 
 _Generations: TypeAlias = tuple[dict[bytes, bytes | None], dict[bytes, bytes | None]]
 _OpenViews: TypeAlias = "dict[ref[_StoredView], View | None]"
@@ -140,7 +123,7 @@ class StoredEngine:
     """How many keys `get_leading` reads at a time; their sizes are known only afterwards."""
 
     def __init__(self, engine: Engine) -> None:
-        self._engine = engine
+        self.engine = engine
         self._rows: Engine | Cataloged = engine
         """The object that reads and writes go to: the engine, or the `Cataloged` that wraps it."""
         self._recent = _RecentRows()
@@ -160,103 +143,30 @@ class StoredEngine:
         """
         self._views: _OpenViews = {}
         self.max_key_bytes = engine.max_key_bytes
-        self._to_seal: Path | None = None
-        """The directory in which `close` writes the file `SEAL`, with checksums of the files.
-
-        It is None if the engine does not support sealing, or may be damaged.
-        """
-        self._mark: tuple[Path, FileIO] | None = None
-        """The engine's directory and the locked file `SEAL.open` in it; None if there is no such
-        file.
-
-        The lock tells readers in other processes that this node takes care of checking the state.
-        """
-        self._scrubbing: threading.Thread | None = None
+        self.has_failed_write = False
+        """Whether a write has failed since the engine was opened, so that it may be damaged."""
         self.damage: CorruptionError | None = None
         """The damage that the background check has found, or None.
 
         Once it is set, only reads of rows that are present still succeed.
         """
 
-    def open_checked(self, directory: Path, complete_rows: CompleteRows) -> None:
-        """Open the engine, build its catalog if it has none, and check all rows.
-
-        If the files are unchanged since the last stop or kill, a background thread checks the rows.
-        """
-        sealing = offered(self._engine, SupportsSealing)
-        checks_later = sealing is not None and may_check_later(directory, self._engine)
-        if sealing is not None:
-            unseal(directory)
-            if checks_later:
-                sealing.skip_next_check()
-        self.open()
-        try:
-            if not (had_catalog := has_catalog(self._engine)):
-                self.check(directory, complete_rows)
-                build_catalog(self._engine)
-            self._use(Cataloged(self._engine))
-            if had_catalog and not checks_later:
-                self.check(directory, complete_rows)
-        except BaseException:
-            self.close()
-            raise
-        if sealing is not None:
-            self._to_seal, mark = directory, mark_open(directory)
-            self._mark = None if mark is None else (directory, mark)
-        if checks_later:
-            self._scrubbing = threading.Thread(
-                target=self._scrub,
-                args=(directory, complete_rows),
-                name="dengine-sm-scrub",
-                daemon=True,
-            )
-            self._scrubbing.start()
-
-    def check(self, directory: Path, complete_rows: CompleteRows) -> None:
-        """Count all rows and look up every key; raise `CorruptionError` if a row is missing."""
-        with closing(self.view()) as view:
-            look_up_all(complete_rows(view), self.has_all, directory)
-
-    def _scrub(self, directory: Path, complete_rows: CompleteRows) -> None:
-        try:
-            with engine_errors(directory, "check the state"):
-                self._check_pages()
-                scrub(self.view, complete_rows, directory)
-        except NotRunningError:
-            return
-        except DEngineError as exc:
-            logger.error("the background check of the state has failed: %s", exc)
-            self._to_seal = None
-            unseal(directory)
-            if isinstance(exc, CorruptionError):
-                self.damage = exc
-        else:
-            logger.info("%s: the background check has found all rows", directory)
-
-    def _check_pages(self) -> None:
-        if (late := offered(self._engine, SupportsLateCheck)) is not None:
-            self._enter()
-            try:
-                late.check_pages(lambda: self._get is refuse)
-            finally:
-                self._users.pop()
-
-    @property
-    def is_scrubbing(self) -> bool:
-        """Whether the background check may still find damage."""
-        return (thread := self._scrubbing) is not None and thread.is_alive()
-
     def open(self) -> None:
         """Open the engine."""
-        self.damage = self._to_seal = None
-        self._engine.open()
+        self.damage = None
+        self.has_failed_write = False
+        self.engine.open()
         try:
-            with closing(self._engine.view()) as view:
+            with closing(self.engine.view()) as view:
                 self._recent = _RecentRows(is_complete=not any(view.scan(DATA, None)))
         except BaseException:
-            self._engine.close()
+            self.engine.close()
             raise
-        self._use(self._engine)
+        self._use(self.engine)
+
+    def use_catalog(self) -> None:
+        """Let reads and writes go through the catalog, which the open engine must have."""
+        self._use(Cataloged(self.engine))
 
     def _use(self, rows: Engine | Cataloged) -> None:
         """Let reads and writes go to the open engine, or to the catalog around it."""
@@ -264,6 +174,11 @@ class StoredEngine:
 
     def close(self) -> None:
         """Close the engine when nothing uses it any more."""
+        self.end_use()
+        self.engine.close()
+
+    def end_use(self) -> None:
+        """Refuse all further calls, and wait for the running ones and for the open views."""
         self._get = refuse
         self._readable = None
         for waited_ms in count():
@@ -276,16 +191,19 @@ class StoredEngine:
                 gc.collect()
             time.sleep(0.001)
         self._readable, self._recent = None, _RecentRows()  # a write may have ended meanwhile
-        if self._scrubbing is not None:
-            self._scrubbing.join()
-        directory, self._to_seal, self._scrubbing = self._to_seal, None, None
-        mark, self._mark = self._mark, None
-        if mark is not None:
-            unseal(mark[0])
-            mark[1].close()
-        self._engine.close()
-        if directory is not None:
-            seal(directory, self._engine)
+
+    def is_closing(self) -> bool:
+        """Tell whether the engine is closed, or about to be."""
+        return self._get is refuse
+
+    @contextmanager
+    def kept_open(self) -> Iterator[None]:
+        """Make `close` wait for a block that calls the engine directly."""
+        self._enter()
+        try:
+            yield
+        finally:
+            self._users.pop()
 
     def require_sound(self) -> None:
         """Raise `CorruptionError` if the background check has found damage."""
@@ -370,7 +288,7 @@ class StoredEngine:
 
         Only the thread that writes calls this.
         """
-        return all(self._engine.get_many(keys))
+        return all(self.engine.get_many(keys))
 
     def view(self) -> View:
         """Pin the present state."""
@@ -400,7 +318,7 @@ class StoredEngine:
             self._recent.add(rows)
             self._readable = self._recent.generations
         except BaseException:
-            self._to_seal = None
+            self.has_failed_write = True
             raise
         finally:
             self._users.pop()
@@ -417,11 +335,8 @@ class StoredEngine:
 
     def flush(self) -> None:
         """Make everything written durable."""
-        self._enter()
-        try:
-            self._engine.flush()
-        finally:
-            self._users.pop()
+        with self.kept_open():
+            self.engine.flush()
 
 
 class CheckedView:

@@ -20,6 +20,7 @@ from dengine_sm.kv import KeyValueStateMachine, Put, encode_command
 from dengine_sm.storage import _catalog, _journal, _pages
 from dengine_sm.storage._memory import MemoryEngine
 from dengine_sm.storage._rows import blocks_of
+from dengine_sm.storage._seal_and_scrub import SealAndScrub
 from dengine_sm.storage._store import StoredEngine
 
 ON_DISK = sorted({"lmdb", "sqlite"} & {*BACKENDS})
@@ -47,7 +48,7 @@ class Unchecked(MemoryEngine):
 
 def opened(engine, directory):
     store = StoredEngine(engine)
-    store.open_checked(directory, lambda rows: blocks_of(rows.scan(b"", None)))
+    SealAndScrub(directory, store, lambda rows: blocks_of(rows.scan(b"", None))).open()
     return store
 
 

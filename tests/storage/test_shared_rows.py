@@ -4,7 +4,7 @@ import asyncio
 import os
 import shutil
 import sys
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from random import Random
 
@@ -20,7 +20,7 @@ from dengine_sm.kv import MemoryEngine
 from dengine_sm.plugins import Backend, find
 from dengine_sm.storage import _catalog, _journal, _pages
 from dengine_sm.storage._rows import blocks_of
-from dengine_sm.storage._seal_and_scrub import may_check_later
+from dengine_sm.storage._seal_and_scrub import SealAndScrub, may_check_later
 from dengine_sm.storage._shared import CheckedReader
 from dengine_sm.storage._store import StoredEngine
 
@@ -35,10 +35,13 @@ def engine_of(backend, directory):
     return plug.create(directory, plug.options()).storage_engine
 
 
+@contextmanager
 def opened(engine, directory):
     store = StoredEngine(engine)
-    store.open_checked(directory, lambda rows: blocks_of(rows.scan(b"", None)))
-    return store
+    checks = SealAndScrub(directory, store, lambda rows: blocks_of(rows.scan(b"", None)))
+    checks.open()
+    with closing(checks):
+        yield store
 
 
 def all_rows(source):
@@ -131,7 +134,7 @@ def test_views_of_any_age_show_their_rows_and_miss_a_lost_one(tmp_path, backend,
     random, model, views = Random(seed), {}, []
     keys = [b"key-%d" % number for number in range(300)]
     with (
-        closing(opened(engine := engine_of(backend, tmp_path), tmp_path)) as store,
+        opened(engine := engine_of(backend, tmp_path), tmp_path) as store,
         closing(CheckedReader(tmp_path, engine_of(backend, tmp_path))) as reader,
     ):
         for _ in range(200):
@@ -153,7 +156,7 @@ def test_views_of_any_age_show_their_rows_and_miss_a_lost_one(tmp_path, backend,
 
 
 def test_a_view_outlives_its_reader_and_then_releases_all(tmp_path, backend):
-    with closing(opened(engine_of(backend, tmp_path), tmp_path)) as store:
+    with opened(engine_of(backend, tmp_path), tmp_path) as store:
         store.write({b"key": b"1"})
         reader = CheckedReader(tmp_path, engine_of(backend, tmp_path))
     closed, dropped = reader.view(), reader.view()
@@ -225,7 +228,7 @@ async def test_a_dropped_view_does_not_hold_up_close(tmp_path, monkeypatch, is_i
 
 def test_dropping_a_closed_view_runs_no_code_that_could_swallow_a_signal(tmp_path, backend):
     with (
-        closing(opened(engine_of(backend, tmp_path), tmp_path)) as store,
+        opened(engine_of(backend, tmp_path), tmp_path) as store,
         closing(CheckedReader(tmp_path, engine_of(backend, tmp_path))) as reader,
     ):
         views, events, before = [store.view(), reader.view()], [], sys.getprofile()

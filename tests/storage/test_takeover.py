@@ -17,7 +17,7 @@ from support.polling import until, until_async
 from dengine_sm.errors import DEngineError
 from dengine_sm.node._state import machine_manager as _machine_manager
 from dengine_sm.storage import _store
-from dengine_sm.storage._seal_and_scrub import may_check_later
+from dengine_sm.storage._seal_and_scrub import SealAndScrub, may_check_later
 
 sqlite = pytest.importorskip("dengine_sm_sqlite")
 pytestmark = pytest.mark.slow
@@ -79,14 +79,14 @@ def data(tmp_path, backend, victims):
 
 @pytest.fixture
 def scrub_may_begin(monkeypatch):
-    event, scrub = threading.Event(), _store.StoredEngine._scrub
+    event, scrub = threading.Event(), SealAndScrub._scrub
 
-    def held(store, *args):
-        while not event.wait(0.01) and store._get is not _store.refuse:
+    def held(checks):
+        while not event.wait(0.01) and not checks._store.is_closing():
             pass
-        scrub(store, *args)
+        scrub(checks)
 
-    monkeypatch.setattr(_store.StoredEngine, "_scrub", held)
+    monkeypatch.setattr(SealAndScrub, "_scrub", held)
     return event
 
 
@@ -206,8 +206,8 @@ async def test_an_idle_node_repairs_what_the_scrub_finds(data, damage, scrub_may
 
 async def test_no_snapshot_precedes_the_end_of_the_check(data, scrub_may_begin, monkeypatch):
     as_by_the_disk(miscount_free_pages, data)
-    waits = property(lambda store: scrub_may_begin.set() or store._scrubbing.is_alive())
-    monkeypatch.setattr(_store.StoredEngine, "is_scrubbing", waits)
+    waits = property(lambda checks: scrub_may_begin.set() or checks._scrubbing.is_alive())
+    monkeypatch.setattr(SealAndScrub, "is_scrubbing", waits)
 
     async with node_on(data, "sqlite") as node:
         with pytest.raises(DEngineError, match="is damaged"):
