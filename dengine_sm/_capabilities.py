@@ -16,18 +16,20 @@ from dengine_sm._base.signatures import (
     offered,
     stubs_in,
 )
-from dengine_sm.contract import (
+from dengine_sm._evaluation import (
     EvaluationContext,
     Evaluator,
+    SupportsEvaluation,
+    SupportsOperations,
+)
+from dengine_sm.contract import (
     ScanResult,
     StateMachine,
     SupportsAnswerLimit,
     SupportsDeadlines,
     SupportsDestroy,
     SupportsEngine,
-    SupportsEvaluation,
     SupportsGetMany,
-    SupportsOperations,
     SupportsPreparing,
     SupportsQueries,
     SupportsScan,

@@ -98,7 +98,7 @@ from __future__ import annotations
 import asyncio
 import enum
 import shutil
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, runtime_checkable
 
@@ -109,8 +109,18 @@ from dengine_sm._base.deprecation import loaded
 from dengine_sm._base.module_digests import note_definition
 from dengine_sm._base.signatures import attribute, mismatches
 from dengine_sm._base.threads import awaited
+
+# These serve only a `Machine`, but released programs import them from here.
+from dengine_sm._evaluation import EvaluationContext as EvaluationContext
+from dengine_sm._evaluation import EvaluationHost as EvaluationHost
+from dengine_sm._evaluation import Evaluator as Evaluator
+from dengine_sm._evaluation import SupportsEvaluation as SupportsEvaluation
+from dengine_sm._evaluation import SupportsOperations as SupportsOperations
+from dengine_sm._evaluation import SupportsTasks as SupportsTasks
+from dengine_sm._evaluation import TaskRunner as TaskRunner
 from dengine_sm._identity import is_copy
-from dengine_sm.errors import CorruptionError, NotRunningError
+from dengine_sm.errors import CorruptionError as CorruptionError
+from dengine_sm.errors import NotRunningError
 from dengine_sm.files import storage_errors, sync_tree
 
 _SyncOrAsync = Awaitable[None] | None
@@ -613,135 +623,6 @@ class SupportsEngine(Protocol):
     @property
     def storage_engine(self) -> Any:
         """The machine's `dengine_sm.kv.Engine`, which is not open before `start`."""
-        ...
-
-
-class EvaluationContext(Protocol):
-    """The parts of a node that an `Evaluator` uses."""
-
-    node: str
-    """This node's name among the nodes of its log; empty if there are no others."""
-    directory: Path
-    """The node's data directory, which outlasts a rebuilt state."""
-    max_entry_bytes: int
-    """The size of the largest entry that the log accepts."""
-
-    def machine(self) -> Any:
-        """Return the state machine in use; a rebuild replaces it."""
-        ...
-
-    def stamp(self) -> tuple[int, int]:
-        """Return `time_ms` and `elapsed_ms` of an entry that is appended now."""
-        ...
-
-    def append(self, entry: bytes) -> Awaitable[ApplyResult]:
-        """Commit and apply an entry. This raises the same errors as `Node.propose`."""
-        ...
-
-    def is_rebuilding(self) -> bool:
-        """Tell whether `machine` is about to be replaced."""
-        ...
-
-    async def wait_applied(self, index: int) -> None:
-        """Wait until `machine` has applied an index, and is not being replaced."""
-        ...
-
-    async def repair(self, damage: CorruptionError, machine: Any) -> None:
-        """Wait until the node has replaced a damaged machine."""
-        ...
-
-
-EvaluationHost = EvaluationContext
-"""The name of `EvaluationContext` until 0.3.0."""
-
-
-class Evaluator(Protocol):
-    """Turns clients' commands into log entries, on the node's event loop."""
-
-    async def start(self) -> int:
-        """Get ready, after the node has caught up with the log.
-
-        Returns:
-            A log index at which the node has to take a snapshot, or 0 if it needs none.
-        """
-        ...
-
-    def parse(self, command: bytes) -> Any:
-        """Turn a command into a request, or raise `TypeError` to refuse it."""
-        ...
-
-    async def commit(self, requests: Sequence[Any]) -> Sequence[Any]:
-        """Commit the first of the waiting requests. The node never calls this twice at a time.
-
-        After a wait, the method may commit no request. The node then calls it again, with all the
-        requests that are waiting by then.
-
-        Returns:
-            An outcome for each request that it took: the `ApplyResult` of a parsed command, or an
-            exception to raise.
-
-        Raises:
-            DEngineError: no request was committed, and all of them fail with this error.
-        """
-        ...
-
-    def idle_s(self) -> float:
-        """Return the seconds after which `commit` should be called even without requests."""
-        ...
-
-    def close(self) -> None:
-        """Release the evaluator's resources."""
-        ...
-
-
-class TaskRunner(Protocol):
-    """Does the work that committed commands have left, such as sending e-mail."""
-
-    async def run(self) -> None:
-        """Run tasks until this call is cancelled."""
-        ...
-
-    async def finish(self) -> None:
-        """Begin no more tasks, and wait briefly for the running ones; the node is stopping."""
-        ...
-
-
-@runtime_checkable
-class SupportsTasks(Protocol):
-    """An `Evaluator` whose commands may leave tasks."""
-
-    def open_tasks(self, commit: Callable[[Any], Awaitable[object]]) -> TaskRunner:
-        """Return the runner for one run of a node; `commit` hands a request to the evaluator."""
-        ...
-
-
-@runtime_checkable
-class SupportsEvaluation(Protocol):
-    """A machine that logs the effects of commands, so a client's bytes never become an entry."""
-
-    def open_evaluator(self, host: EvaluationContext) -> Evaluator:
-        """Return the evaluator for one run of a node."""
-        ...
-
-
-@runtime_checkable
-class SupportsOperations(SupportsEvaluation, Protocol):
-    """A machine with typed commands and queries, for `Node.execute` and `Node.query`."""
-
-    def machine_class(self) -> Any:
-        """Return the `Machine` class in force."""
-        ...
-
-    def request_for(self, call: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Return a request for the evaluator, whose outcome is the command's result."""
-        ...
-
-    def run_query(self, call: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Run a query on the state at one point in time. Any thread may call this."""
-        ...
-
-    def describe_machine(self) -> Mapping[str, Any]:
-        """Return JSON values for the node's status. Any thread may call this."""
         ...
 
 

@@ -19,15 +19,9 @@ from dengine_sm._base.loop_thread import run_in_new_loop
 from dengine_sm._base.scratch import temporary_directory
 from dengine_sm._base.signatures import attribute, offered
 from dengine_sm._base.threads import awaited, in_thread
+from dengine_sm._evaluation import SupportsEvaluation
 from dengine_sm._traits import traits_of
-from dengine_sm.contract import (
-    ApplyResult,
-    Entry,
-    StateMachine,
-    SupportsEvaluation,
-    SupportsUsers,
-    destroy_method,
-)
+from dengine_sm.contract import ApplyResult, Entry, StateMachine, SupportsUsers, destroy_method
 from dengine_sm.errors import UnsupportedError
 from dengine_sm.kv import CompareAndSwap, Delete, Put, decode_command, encode_command
 from dengine_sm.kv._commands import NO_USERS

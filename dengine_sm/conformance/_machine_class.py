@@ -15,6 +15,7 @@ import attrs
 
 from dengine_sm._base.format_names import MachineKind
 from dengine_sm._base.signatures import offered
+from dengine_sm._evaluation import SupportsOperations
 from dengine_sm._loader.load import backend_source, declared_survives
 from dengine_sm._loader.named_class import import_class, names_a_class
 from dengine_sm._loader.source import MachineSource
@@ -30,7 +31,7 @@ from dengine_sm.conformance._subject.subject import (
     key_reads,
     with_given_examples,
 )
-from dengine_sm.contract import SupportsOperations, Survives
+from dengine_sm.contract import Survives
 from dengine_sm.errors import ConfigError, ContractViolationError
 from dengine_sm.kv import KeyValueStateMachine
 from dengine_sm.plugins import GROUP, Backend, find

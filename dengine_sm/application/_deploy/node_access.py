@@ -6,11 +6,11 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Protocol, runtime_checkable
 
 from dengine_sm._base.signatures import offered
+from dengine_sm._evaluation import EvaluationContext
 from dengine_sm.application._deploy.inferred_deploy import DeployEvent
 from dengine_sm.application._deploy.inferred_role import LocalProcesses
 from dengine_sm.application._model.schema_change import Declarations
 from dengine_sm.application._runtime.state import ApplicationState, Maintenance
-from dengine_sm.contract import EvaluationContext
 
 
 class Processes(LocalProcesses, Protocol):
