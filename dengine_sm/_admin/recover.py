@@ -227,7 +227,9 @@ def _checked_source(config: NodeConfig, machine: Any) -> MachineSource:
             f"log engine {config.log.engine!r}: only the log in the data directory is recovered; "
             "start a new shared log with 'dengine-sm cluster seed'"
         )
-    source = NodeBuilder(config).state_machine(machine or config.state_machine.backend).source()
+    if machine is None or machine == "":
+        machine = config.state_machine.backend
+    source = NodeBuilder(config).state_machine(machine).source()
     directory = DataDirectory(config.node.data_dir)
     directory.refuse_empty()
     if not is_first_release(directory.path):

@@ -102,14 +102,14 @@ def optional(target: BackupTarget, protocol: Callable[..., T]) -> T | None:
 
 def list_from(target: BackupTarget, prefix: str, after: str) -> Sequence[str]:
     """Return the names with a prefix that are greater than `after`, from any target."""
-    if seeking := optional(target, SupportsListFrom):
+    if (seeking := optional(target, SupportsListFrom)) is not None:
         return seeking.list_from(prefix, after)
     return [name for name in target.list(prefix) if name > after]
 
 
 def delete_many(target: BackupTarget, names: Sequence[str]) -> None:
     """Delete objects in any order, from any target."""
-    if bulk := optional(target, SupportsBulkDelete):
+    if (bulk := optional(target, SupportsBulkDelete)) is not None:
         for at in range(0, len(names), MAX_DELETED_NAMES):
             bulk.delete_many(names[at : at + MAX_DELETED_NAMES])
     else:

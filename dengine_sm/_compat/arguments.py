@@ -54,7 +54,7 @@ def key_value_constructor(current: Callable[..., None]) -> Callable[..., None]:
 
             args, keywords = machine_arguments(*args, **keywords), {}
         current(self, *args, **keywords)
-        if self._external:
+        if self._external is not None:
             self.apply_chunk = MethodType(_apply_new, self)
 
     return construct

@@ -126,7 +126,7 @@ class OnServers:
         only_reads: bool = False,
     ) -> None:
         peeking = offered(store, SupportsPeek) if only_reads else None
-        self._find_end = peeking.peek_tail if peeking else partial(store.tail, Place())
+        self._find_end = peeking.peek_tail if peeking is not None else partial(store.tail, Place())
         self._store, self._run, self._format = store, loop.run_until_complete, format
         self._retry = RetryPolicy(_TIMEOUT_S)
         self._manifest, self._fetched = SnapshotManifest(store, self._retry), scratch / "fetched"

@@ -71,7 +71,7 @@ def _violation(name: str, findings: list[str], target: object = None) -> Contrac
     lines = [f"backup target {name!r} breaks the contract:"]
     for finding in findings:
         member = finding.partition(":")[0]
-        place = defined_at(target, member) if target else ""
+        place = defined_at(target, member) if target is not None else ""
         lines.append(finding + place)
 
     return ContractViolationError("\n  - ".join(lines), name=name, findings=findings)

@@ -155,7 +155,7 @@ def check_machine(
 
         subject = _Subject(create, survives, sample)
         machine_run = _MachineRun(subject, root / "machine")
-        if _engine_to_check(sample):
+        if _engine_to_check(sample) is not None:
             findings = _check_with_engine(subject, root, machine_run, is_thorough)
         else:
             findings = machine_run.check()
@@ -254,7 +254,7 @@ def no_data_advice(machine: StateMachine, commands: Sequence[bytes]) -> str:
 
 def _sees_entries(machine: StateMachine) -> bool:
     """Tell whether the author wrote `apply_chunk`, and not four methods or an engine."""
-    return not (isinstance(machine, Adapter) or _engine_to_check(machine))
+    return not isinstance(machine, Adapter) and _engine_to_check(machine) is None
 
 
 def _checksum_finding(machine: StateMachine, checksum: bytes, snapshot: Path) -> str:

@@ -151,7 +151,8 @@ class KeyValueStateMachine(MachineOnEngine):
     # Starting and stopping
 
     def _open(self) -> None:
-        if self._external:  # such an engine gets no catalog, and `_begin` checks its rows
+        # An external engine gets no catalog, and `_begin` checks its rows.
+        if self._external is not None:
             self._storage.store.open()
         else:
             self.directory.mkdir(exist_ok=True)  # also for an engine in memory
@@ -159,10 +160,10 @@ class KeyValueStateMachine(MachineOnEngine):
 
     def _begin(self) -> None:
         self._engine = self._storage.store
-        if self._external and (name := self._external.other_format()):
+        if self._external is not None and (name := self._external.other_format()):
             self._refuse_until_reset(name)
             return
-        if self._external and not self._external.has_checksums:
+        if self._external is not None and not self._external.has_checksums:
             assert isinstance(self._engine, StoredEngine)
             check_rows(self.directory, self._engine, complete_rows)
         self._read_state()

@@ -89,7 +89,7 @@ def place_of(store: LogStore) -> str:
     to notice processes that share one log by mistake.
     """
     placed = offered(store, SupportsPlace)
-    return placed.place if placed else ""
+    return placed.place if placed is not None else ""
 
 
 async def find_header(
@@ -194,4 +194,6 @@ def _setting(place: str) -> str:
 def own_log_hint(store: object) -> str:
     """Return how an application gets a log of its own, as the end of a sentence."""
     hinting = offered(store, SupportsOwnLogHint)
-    return hinting.own_log_hint if hinting else "name another log in its URL or [log.options]"
+    if hinting is None:
+        return "name another log in its URL or [log.options]"
+    return hinting.own_log_hint

@@ -41,7 +41,7 @@ async def purge(node: Node) -> node_pb.PurgeResponse:
 
 async def history_start(node: Node) -> node_pb.Moment | None:
     """Return the log index and time at which the retained history begins, or None if unknown."""
-    if log := core_of(node).log_abilities.cluster:
+    if (log := core_of(node).log_abilities.cluster) is not None:
         return node_pb.Moment(index=log.oldest.index, time_ms=log.oldest.time_ms)
     # The log may be of another kind than the embedded log, or it may be being purged.
     with suppress(DEngineError, OSError, IndexError):

@@ -39,9 +39,9 @@ class Retrying:
 
     def __init__(self, target: BackupTarget) -> None:
         self.target = target
-        if seeking := optional(target, SupportsListFrom):
+        if (seeking := optional(target, SupportsListFrom)) is not None:
             self.list_from = partial(self._repeat, lambda *at: [*seeking.list_from(*at)])
-        if bulk := optional(target, SupportsBulkDelete):
+        if (bulk := optional(target, SupportsBulkDelete)) is not None:
             self.delete_many = partial(self._repeat, bulk.delete_many)
 
     def _repeat(self, call: Callable[..., Any], *arguments: Any) -> Any:

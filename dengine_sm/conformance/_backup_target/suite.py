@@ -185,7 +185,7 @@ class BackupTargetTests(_LifeTests):
         for prefix in "", "log", "log/", "log/1", "log/2", "log/3", "none/", "og":
             expected = sorted(name for name in names if name.startswith(prefix))
             _expect(f"list({prefix!r})", expected, list(target.list(prefix)))
-            if seeking := optional(target, SupportsListFrom):
+            if (seeking := optional(target, SupportsListFrom)) is not None:
                 for after in "", "log/1", "log/10", "m":
                     later = [name for name in expected if name > after]
                     observed = list(seeking.list_from(prefix, after))
@@ -212,7 +212,7 @@ class BackupTargetTests(_LifeTests):
                 target.read(name)
         _expect("only the deleted object is gone", ["log/10"], list(target.list("")))
         target.create("log/1", b"again")
-        if bulk := optional(target, SupportsBulkDelete):
+        if (bulk := optional(target, SupportsBulkDelete)) is not None:
             target.create("last", b"x")
             unused = [f"never/{number}" for number in range(MAX_DELETED_NAMES - 2)]
             bulk.delete_many(["log/1", *unused, "last"])

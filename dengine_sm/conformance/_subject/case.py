@@ -96,10 +96,10 @@ class Case:
                     count, result = len(reference.entries), reference.evaluate(command)
                     *others, last = (entry.data for entry in reference.entries[count:])
                     self._commands |= {**dict.fromkeys(others), last: command.data}
-                    if model and result:
+                    if model is not None and result:
                         observed = result.outcome, result.value
                         self.expect("result of a command", model.apply(command), observed)
-                if model:
+                if model is not None:
                     due, state = model.state(), driver.state()
                     self.expect("the state", due, {name: state.get(name) for name in due})
                 self.chunks.append(EntryBlock.of(reference.entries[start:]))
@@ -410,10 +410,12 @@ class _OneByOne:
 
     def apply_all(self, entries: Sequence[Entry]) -> list[tuple[Outcome, bytes | None]]:
         results = [(one.outcome, one.value) for one in self.driver.apply(entries)]
-        return [*map(self.model.apply, entries)] if self.model else results
+        return [*map(self.model.apply, entries)] if self.model is not None else results
 
     def state(self) -> Mapping[str, Any]:
-        return {**self.driver.state(), **(self.model.state() if self.model else {})}
+        if self.model is None:
+            return {**self.driver.state()}
+        return {**self.driver.state(), **self.model.state()}
 
 
 def _words(result: ApplyResult) -> str:

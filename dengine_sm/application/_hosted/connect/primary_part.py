@@ -59,7 +59,8 @@ class MachinePrimaryPart:
 
     def is_deployed(self, node: Node) -> bool:
         """Tell whether this process's schema has taken effect."""
-        return bool((machine := machine_of(node)) and machine.state.is_deployed)
+        machine = machine_of(node)
+        return machine is not None and bool(machine.state.is_deployed)
 
     def deploy_check(self) -> Preparation:
         """Return a new check of this process's deploy, which runs before a takeover."""
