@@ -257,8 +257,8 @@ class SnapshotStore:
             undamaged snapshots, nothing is deleted and the result is 0.
         """
         for place, snapshot in enumerate(self.list()):
-            # The newest snapshot has just been verified. The oldest one that is kept is always
-            # read, because the log is purged up to it.
+            # The newest snapshot has just been verified. The last of the `count` is always read,
+            # because a rebuild falls back on it once the log before it is purged.
             skip = Skip.IF_UNCHANGED if place == 0 and count > 1 else Skip.NEVER
             try:
                 self.verify(snapshot, skip)
