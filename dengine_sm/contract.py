@@ -99,6 +99,7 @@ import asyncio
 import enum
 import shutil
 from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Mapping as Mapping  # `import *` has given it to released programs
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, runtime_checkable
 
