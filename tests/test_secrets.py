@@ -72,6 +72,17 @@ def test_show_hides_secrets_and_undeclared_options(file):
     assert "hunter2" not in show(file)
 
 
+@pytest.mark.parametrize("name", ["secret_key", "aws_access_key", "API_KEY", "db_encryption_key"])
+def test_show_hides_a_key_by_its_name(file, monkeypatch, name):
+    options = attrs.make_class("Options", [name, "partition_key"])
+    monkeypatch.setattr(plugins, "find", lambda _, one: plugins.LogBackend(one, print, options))
+    file.write_text(f'[log.options]\n{name} = "{SECRET}"\npartition_key = "id"')
+
+    shown = json.loads(show(file, "--json"))
+
+    assert shown["log"]["options"] == {name: "<hidden>", "partition_key": "id"}
+
+
 def test_show_hides_all_options_of_a_missing_plugin(file):
     assert set(json.loads(show(file, "--json"))["log"]["options"].values()) == {"<hidden>"}
 

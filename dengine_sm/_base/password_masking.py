@@ -25,7 +25,10 @@ from dengine_sm._base.location_text import may_hold_password
 # A configuration
 
 HIDDEN = "<hidden>"
-_SECRET_NAME = re.compile(r"(password|passwd|passphrase|secret|token|dsn)$", re.IGNORECASE)
+_SECRET_NAME = re.compile(
+    r"(password|passwd|passphrase|secret|token|dsn|(secret|access|api|encryption)_key)$",
+    re.IGNORECASE,
+)
 _CREDENTIALS = (
     r"(?<=://).+(?=@)",
     r"^[^\s:/@]+:(?!//).+(?=@)",

@@ -97,8 +97,9 @@ def config_show(file: Path | None, show_secrets: bool, as_json: bool) -> None:
     until you fill them in, or set the variables that a comment at its top names.
 
     The secrets are `root_token`, URLs with a login or parameters, options that a plugin declares
-    with `repr=False`, and options whose names end in password, passwd, passphrase, secret, token or
-    dsn. An option is also hidden if its plugin does not declare it, or is not installed.
+    with `repr=False`, and options whose names end in password, passwd, passphrase, secret, token,
+    dsn, secret_key, access_key, api_key or encryption_key. An option is also hidden if its plugin
+    does not declare it, or is not installed.
     """
     from dengine_sm.config import hidden_in, load_config, sections_to_toml
 
@@ -151,6 +152,8 @@ def _shown_options(options: dict[str, Any], kind: Any, name: str) -> dict[str, A
         # A `Machine` without `storage` has the options of the default storage.
         cls = (find(kind, "file") if getattr(plug, "on_engine", None) else plug).options
     except PluginError:
+        cls = NoOptions
+    if not attrs.has(cls):
         cls = NoOptions
     declared = {*attrs.fields_dict(cls), *getattr(cls, "_retired", ())}
     return {key: one if key in declared else HIDDEN for key, one in masked(options, cls).items()}
