@@ -5,11 +5,12 @@ cattrs is imported with the first table, because `import dengine_sm` can do with
 
 from __future__ import annotations
 
+import dataclasses
 import difflib
 import functools
 import re
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from datetime import time, timedelta
 from enum import Enum
@@ -18,8 +19,9 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import attrs
 
-from dengine_sm._base import inputs
+from dengine_sm._base import inputs, option_types
 from dengine_sm._base.deprecation import loaded
+from dengine_sm._base.option_types import Annotation, Hook, origin_of, parts_of
 from dengine_sm._base.password_masking import HIDDEN, observed_text, secrets_in
 from dengine_sm._base.retired_settings import remember, translate, warn_operator
 from dengine_sm.errors import ConfigError
@@ -42,8 +44,8 @@ def structure(cls: type[T], table: Mapping[str, Any], *, where: str) -> T:
     for a field with `metadata={"parse": function}` goes through that function first.
 
     Args:
-        cls: may have fields of plain types, paths, enums, lists, tuples, dicts and attrs classes;
-            a key that is left out takes the field's default.
+        cls: may have fields of plain types, paths, enums, lists, tuples, dicts, attrs classes, and
+            the types of `option_types.py`; a key that is left out takes the field's default.
         table: what the user wrote.
         where: the table's dotted name, such as `log.options`; empty for a whole file.
 
@@ -71,7 +73,9 @@ def structure(cls: type[T], table: Mapping[str, Any], *, where: str) -> T:
 def _converter() -> Any:
     from cattrs import Converter
 
-    converter: Any = Converter(forbid_extra_keys=True)
+    converter: Any = Converter(
+        forbid_extra_keys=True, structure_fallback_factory=lambda _: option_types.read_object
+    )
     for plain in (int, str, bytes):
         converter.register_structure_hook(plain, _expect)
     converter.register_structure_hook(float, lambda value, _: float(_expect(value, float, int)))
@@ -79,10 +83,64 @@ def _converter() -> Any:
     converter.register_structure_hook(Path, _path)
     converter.register_structure_hook_factory(_choices, _choice_hook)
     converter.register_structure_hook_factory(
-        lambda type_: _collection(type_) in (list, tuple), _sequence_hook
+        lambda type_: origin_of(type_) in (list, tuple), _sequence_hook
     )
     converter.register_structure_hook_factory(attrs.has, _class_hook)
+
+    register = converter.register_structure_hook_func
+    register(option_types.is_text_type, option_types.read_text_type)
+    register(lambda type_: origin_of(type_) in option_types.PATHS, _path)
+    read_union = functools.partial(option_types.read_union, converter.structure)
+    register(option_types.is_mixed_union, read_union)
+    converter.register_structure_hook_factory(
+        lambda type_: origin_of(type_) in option_types.COLLECTIONS, _collection_hook
+    )
+    converter.register_structure_hook_factory(_is_fixed_tuple, _fixed_tuple_hook)
     return converter
+
+
+def unreadable_fields(cls: type) -> dict[str, Annotation]:
+    """Return the fields of an attrs class that no file can set, each with the type at fault."""
+    _resolve_types(cls)
+
+    found = {}
+    for field in attrs.fields(cls):
+        if not field.init or field.converter or "parse" in field.metadata or field.type is None:
+            continue
+
+        # Another member of a union may have a form in a file.
+        is_union = option_types.is_mixed_union(field.type)
+        for part in () if is_union else parts_of(field.type):
+            if part is bytes or (part is not object and _has_no_hook(part)):
+                found[field.name] = part
+    return found
+
+
+def _resolve_types(cls: type) -> None:
+    if any(isinstance(field.type, str) for field in attrs.fields(cls)):
+        attrs.resolve_types(cls)
+
+
+def _has_no_hook(type_: Annotation) -> bool:
+    return _converter().get_structure_hook(type_) is option_types.read_object
+
+
+def _is_left_to_converter(field: attrs.Attribute[Any]) -> bool:
+    """Tell whether a field's own converter gets a value as it was written.
+
+    It does if cattrs itself cannot read the field's type, because released plugins parse such
+    values in their converters.
+    """
+    if field.converter is None or field.type is None or "parse" in field.metadata:
+        return False
+
+    return any(
+        option_types.is_text_type(part)
+        or option_types.is_mixed_union(part)
+        or origin_of(part) in (*option_types.PATHS, Collection, Iterable)
+        or _has_no_hook(part)
+        for part in parts_of(field.type)
+    )
 
 
 def _expect(value: Any, *types: type) -> Any:
@@ -128,22 +186,49 @@ def _choice_hook(type_: Any) -> Callable[[Any, Any], Any]:
     return hook
 
 
-def _collection(type_: Any) -> Any:
-    return typing.get_origin(type_) or type_
-
-
 def _sequence_hook(type_: Any, converter: Converter) -> Callable[[Any, Any], Any]:
     """Return a cattrs hook for a list or tuple that refuses a text instead of splitting it."""
     from cattrs.cols import list_structure_factory
 
     structure_items: Any = list_structure_factory(type_, converter)
-    collection = _collection(type_)
+    collection = origin_of(type_)
     return lambda value, _: collection(structure_items(_expect(value, list, tuple)))
+
+
+def _collection_hook(type_: Annotation, converter: Converter) -> Hook:
+    """Return a cattrs hook for a set or another collection, which refuses a text or a table."""
+    item_type = next(iter(typing.get_args(type_)), Any)
+    build = option_types.COLLECTIONS[origin_of(type_)]
+
+    def hook(value: Any, _: Annotation) -> object:
+        if not isinstance(value, Iterable) or (isinstance(value, str | Mapping) and value):
+            raise ValueError(f"expected list, {observed_text(value)}")
+        return build(converter.structure([*value], list[item_type]))  # type: ignore[valid-type]  # known at run time
+
+    return hook
+
+
+def _is_fixed_tuple(type_: Annotation) -> bool:
+    """Tell whether a tuple has a type for each item; `tuple[str]` is taken for any length."""
+    arguments = typing.get_args(type_)
+    return origin_of(type_) is tuple and len(arguments) > 1 and ... not in arguments
+
+
+def _fixed_tuple_hook(type_: Annotation, converter: Converter) -> Hook:
+    item_types = typing.get_args(type_)
+
+    def hook(value: Any, _: Annotation) -> object:
+        if len(_expect(value, list, tuple)) != len(item_types):
+            raise ValueError(f"expected {len(item_types)} items, {observed_text(value)}")
+        return tuple(map(converter.structure, value, item_types))
+
+    return hook
 
 
 def _class_hook(cls: Any, converter: Converter) -> Callable[[Any, Any], Any]:
     from cattrs.gen import make_dict_structure_fn, override
 
+    _resolve_types(cls)
     validated: dict[str, Any] = {
         field.name: override(struct_hook=functools.partial(_validated, converter, field))
         for field in attrs.fields(cls)
@@ -153,6 +238,11 @@ def _class_hook(cls: Any, converter: Converter) -> Callable[[Any, Any], Any]:
         field.name: override(struct_hook=functools.partial(_secret, converter, field))
         for field in attrs.fields(cls)
         if field.repr is False and field.init
+    }
+    validated |= {
+        field.name: override(struct_hook=lambda value, _: value)
+        for field in attrs.fields(cls)
+        if field.init and _is_left_to_converter(field)
     }
     structure_fields: Any = make_dict_structure_fn(cls, converter, **validated)
 
@@ -218,14 +308,23 @@ def _describe(exc: BaseException, _: Any) -> str:
 
     match exc:
         case ForbiddenExtraKeysError():
-            accepted = [field.name for field in attrs.fields(exc.cl)]
+            accepted = field_names(exc.cl)
             unknown = ", ".join(_unknown(name, accepted) for name in sorted(exc.extra_fields))
             return f"{unknown}; accepted: {', '.join(accepted)}"
         case KeyError():
             return "missing"
         case AttributeError():  # cattrs asked for the items of a dict
             return "expected a table"
-    return str(exc.args[0])
+    return str(exc.args[0]) if exc.args else f"refused with {type(exc).__name__}"
+
+
+def field_names(cls: type) -> list[str]:
+    """Return the names of the fields of an attrs class, a dataclass or a `TypedDict`."""
+    if attrs.has(cls):
+        return [field.name for field in attrs.fields(cls)]
+    if dataclasses.is_dataclass(cls):
+        return [field.name for field in dataclasses.fields(cls)]
+    return [*getattr(cls, "__annotations__", ())]
 
 
 def _unknown(name: str, accepted: list[str]) -> str:

@@ -13,7 +13,12 @@ from dengine_sm._base.source_lines import raised_at
 from dengine_sm._capabilities import engine_of
 from dengine_sm._loader.discovery import find, installed_spelling
 from dengine_sm._loader.hooks import Backend, LogBackend
-from dengine_sm._loader.options import structure_options
+from dengine_sm._loader.options import (
+    SetOptions,
+    set_options,
+    structure_options,
+    warn_of_unreadable,
+)
 from dengine_sm._loader.source import MachineSource, format_of
 from dengine_sm._loader.structure import check_instance, check_log
 from dengine_sm._loader.trial_run import check_machine
@@ -46,6 +51,7 @@ class _Configured(NamedTuple):
     options: object
     survives: Survives
     """Which crashes the state survives with these options."""
+    names: SetOptions
 
     def create(self, directory: Path) -> StateMachine:
         """Construct a machine of the backend."""
@@ -80,7 +86,10 @@ def backend_source(name: str, table: object = None, *, is_thorough: bool = False
         PluginError, ConfigError: see `NodeBuilder.build`.
     """
     configured = _configured(name, table)
-    source = MachineSource(name, configured.create, configured.survives)
+    if is_thorough:
+        warn_of_unreadable(configured.backend)
+
+    source = MachineSource(name, configured.create, configured.survives, options=configured.names)
     return _checked(source, is_thorough=is_thorough)
 
 
@@ -98,7 +107,9 @@ def _configured(name: str, table: object) -> _Configured:
 
     # In version 1 of the contract, what a state survives could depend on the options.
     survives_with = getattr(backend.factory, "survives_with", lambda _: backend.survives)
-    return _Configured(backend, options, survives_with(options))
+    return _Configured(
+        backend, options, survives_with(options), set_options(backend, table, options)
+    )
 
 
 def _checked(source: MachineSource, *, is_thorough: bool = False) -> MachineSource:
@@ -188,9 +199,11 @@ def machine_on_storage(
         return on_engine(directory, engine, storage.options)
 
     if storage_name in _DEFAULT_STORAGE:
-        return MachineSource(application.name, create, storage.survives)
+        return MachineSource(application.name, create, storage.survives, options=storage.names)
 
-    source = MachineSource(f"{name}{ON}{storage_name}", create, storage.survives)
+    source = MachineSource(
+        f"{name}{ON}{storage_name}", create, storage.survives, options=storage.names
+    )
     # This raises if the chosen backend has no engine. The check below would report that as a fault
     # of the plugin.
     source.formats()

@@ -1,14 +1,44 @@
-"""Configures a plugin with a table of the configuration."""
+"""Configures a plugin with a table of the configuration, and tells which options that has set."""
 
 from __future__ import annotations
 
-from typing import Any
+import dataclasses
+import logging
+import os
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, NoReturn
 
 import attrs
 
-from dengine_sm._base.structuring import structure
+from dengine_sm._base import inputs, option_types
+from dengine_sm._base.log_once import warn_once
+from dengine_sm._base.structuring import field_names, structure, unreadable_fields
 from dengine_sm._loader.hooks import Backend, LogBackend
-from dengine_sm.errors import ConfigError, ContractViolationError
+from dengine_sm.errors import ConfigError, ContractViolationError, DEngineError
+
+IS_LOGGED = "dengine_sm.is_logged"
+"""The key in a field's `metadata` that marks an option whose value the log keeps, such as a limit
+of the key-value store. A node or a tool that lacks such an option gives the same results.
+"""
+
+_LOCATION_NAME = re.compile(r"(.*_)?(url|dsn)")
+_VARIABLE = re.compile(r"\$(\w+)|\$\{(\w+)\}")
+_NO_ATTRS_CLASS = "expected an attrs class; write @attrs.frozen above it"
+
+logger = logging.getLogger("dengine_sm.node")
+
+
+@attrs.frozen
+class SetOptions:
+    """Which options of a backend are set, by their names; their values may be secrets."""
+
+    backend: str = ""
+    """The backend that gets the options; empty for a custom machine that the program gives."""
+    given: frozenset[str] = frozenset()
+    changed: frozenset[str] = frozenset()
+    """Those of the given options that have another value than their default."""
 
 
 def structure_options(plug: Backend | LogBackend, table: Any) -> Any:
@@ -18,20 +48,92 @@ def structure_options(plug: Backend | LogBackend, table: Any) -> Any:
 
     Raises:
         ConfigError: the table does not fit the options; the error lists every problem.
-        PluginError: the type of an option cannot be resolved.
+        PluginError: the options class is wrong, as when the type of an option cannot be resolved.
     """
-    if isinstance(table, plug.options):
+    cls = plug.options
+    if not isinstance(cls, type):
+        _refuse(plug, f"options: expected a class, observed an object of {type(cls).__name__}")
+
+    if isinstance(table, cls):
         return table
-    if attrs.has(type(table)) and issubclass(plug.options, type(table)):
-        return plug.options(**attrs.asdict(table, recurse=False))
+    if attrs.has(type(table)) and issubclass(cls, type(table)):
+        return cls(**attrs.asdict(table, recurse=False))
+
+    # A dataclass works as long as nobody sets an option.
+    if not attrs.has(cls) and (table or not dataclasses.is_dataclass(cls)):
+        _refuse(plug, f"{cls.__name__}: {_NO_ATTRS_CLASS}")
 
     where = "state_machine.options" if isinstance(plug, Backend) else "log.options"
-    if table and not attrs.fields(plug.options):
+    if table and not field_names(cls):
         raise ConfigError(f"{where}: {plug.name!r} takes no options, observed {', '.join(table)}")
 
     try:
-        return structure(plug.options, table or {}, where=where)
+        return structure(cls, _with_variables(table or {}), where=where)
+    except DEngineError:
+        raise
     except NameError as exc:
-        finding = f"{plug.options.__name__}: {exc}; import the types of options at run time"
-        text = f"the options of {plug.name!r} cannot be read: {finding}"
-        raise ContractViolationError(text, name=plug.name, findings=[finding]) from exc
+        _refuse(plug, f"{cls.__name__}: {exc}; import the types of options at run time")
+    except Exception as exc:  # a wrong value gives a `ConfigError`, so the class is at fault
+        _refuse(plug, f"{cls.__name__}: {type(exc).__name__}: {exc}; correct its annotations")
+
+
+def _refuse(plug: Backend | LogBackend, finding: str) -> NoReturn:
+    text = f"the options of {plug.name!r} cannot be read: {finding}"
+    raise ContractViolationError(text, name=plug.name, findings=[finding])
+
+
+def _with_variables(table: Any) -> Any:
+    """Expand each URL or DSN that is only `$NAME` or `${NAME}`, if that variable is set.
+
+    Any other text stays as it is, because a password may have a dollar sign.
+    """
+    if not isinstance(table, Mapping):
+        return table
+
+    expanded = dict(table)
+    for name, value in table.items():
+        if not (isinstance(value, str) and _LOCATION_NAME.fullmatch(str(name))):
+            continue
+        found = _VARIABLE.fullmatch(value)
+        if found is None:
+            continue
+
+        if text := os.environ.get(found[1] or found[2]):
+            expanded[name] = inputs.one_line(text)
+        else:
+            warning = "the option %s stays %s, because that variable is empty or not set"
+            warn_once(inputs.logger.name, warning, name, value)
+    return expanded
+
+
+def warn_of_unreadable(plug: Backend | LogBackend) -> None:
+    """Tell a plugin's author of each option that no configuration can set."""
+    cls = plug.options
+    if not attrs.has(cls):
+        logger.warning("nobody can set the options of %r: %s", plug.name, _NO_ATTRS_CLASS)
+        return
+
+    for name, type_ in unreadable_fields(cls).items():
+        logger.warning(
+            "no configuration can set the option %s of %r, because of the type %s; %s",
+            *(name, plug.name, option_types.name_of(type_), option_types.REMEDY),
+        )
+
+
+def set_options(backend: Backend, table: object, options: object) -> SetOptions:
+    """Return the names of the options that a table has set; `options` is its structured form."""
+    if not attrs.has(backend.options):
+        return SetOptions(backend.name)
+
+    fields = attrs.fields(backend.options)
+    names = {field.name for field in fields if field.init and not field.metadata.get(IS_LOGGED)}
+    given = names & {*table} if isinstance(table, Mapping) else names
+
+    changed = given  # that stays so if the class has no defaults to compare with
+    with suppress(Exception):
+        defaults = backend.options()
+        changed = {name for name in names if getattr(options, name) != getattr(defaults, name)}
+
+    if not isinstance(table, Mapping):
+        given = changed
+    return SetOptions(backend.name, frozenset(given | changed), frozenset(changed))

@@ -11,6 +11,7 @@ from dengine_sm._backup.targets import check_url
 from dengine_sm._loader.exits import refusing_exits
 from dengine_sm._loader.load import backend_source, survival_text
 from dengine_sm._loader.named_class import import_class, names_a_class
+from dengine_sm._loader.options import warn_of_unreadable
 from dengine_sm._loader.source import MachineSource
 from dengine_sm._loader.trial_run import check_machine
 from dengine_sm.cli import _exit_codes
@@ -26,7 +27,9 @@ from dengine_sm.plugins import (
     BackupBackend,
     Installed,
     LogBackend,
+    find,
     installed,
+    installed_spelling,
     without_secrets,
 )
 
@@ -113,6 +116,7 @@ def check(
                 backend_source(name, parse_options(options), is_thorough=True)
             else:
                 installed_log(name, options)
+                warn_of_unreadable(find(LogBackend, installed_spelling(LogBackend, name)))
                 check_url_options(name)
     except PluginError as exc:
         if as_json:

@@ -17,6 +17,7 @@ from dengine_sm._base.format_names import KEY_VALUE_FORMAT, MachineKind
 from dengine_sm._base.library_errors import catchable
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import in_thread
+from dengine_sm._loader.options import IS_LOGGED
 from dengine_sm._traits import Traits
 from dengine_sm.contract import (
     OLDEST_CONTRACT_VERSION,
@@ -93,16 +94,16 @@ class KeyValueOptions:
     for all replicas, from then on.
     """
 
-    max_key_bytes: int | None = None
+    max_key_bytes: int | None = attrs.field(default=None, metadata={IS_LOGGED: True})
     """Longer keys are rejected; None keeps what the state has, at first 65,536."""
-    max_value_bytes: int | None = None
+    max_value_bytes: int | None = attrs.field(default=None, metadata={IS_LOGGED: True})
     """Longer values are rejected; None keeps what the state has, at first 16 MiB.
 
     Through a server, `server.max_request_bytes` limits a value too.
     """
-    max_sessions: int | None = None
+    max_sessions: int | None = attrs.field(default=None, metadata={IS_LOGGED: True})
     """Most open sessions; None keeps what the state has, at first 65,536."""
-    history_bytes: int | None = None
+    history_bytes: int | None = attrs.field(default=None, metadata={IS_LOGGED: True})
     """Most that is kept of earlier changes; None keeps what the state has, at first 64 MiB."""
 
 
@@ -661,7 +662,7 @@ def key_value_backend(
             given = options(**attrs.asdict(given))
         arguments = () if options is KeyValueOptions else (given,)
         with catchable():
-            return KeyValueStateMachine(directory, engine(directory, *arguments), given)
+            return KeyValueStateMachine(directory, engine(directory, *arguments), _limits_in(given))
 
     return Backend(
         name,
@@ -671,6 +672,15 @@ def key_value_backend(
         summary=summary,
         contract_version=contract_version,
     )
+
+
+def _limits_in(options: object) -> KeyValueOptions:
+    """Return an engine's options as limits, also if their class has another base."""
+    if isinstance(options, KeyValueOptions):
+        return options
+
+    names = attrs.fields_dict(KeyValueOptions)
+    return KeyValueOptions(**{name: getattr(options, name, None) for name in names})
 
 
 loaded(__name__)

@@ -1,0 +1,189 @@
+"""An options class of ordinary types works, or an error names the field; nothing is misread."""
+
+import dataclasses
+import os
+import ssl
+from collections.abc import Collection, Sequence
+from datetime import date, timedelta
+from decimal import Decimal
+from pathlib import Path
+from typing import Literal
+from uuid import UUID
+
+import attrs
+import pytest
+from support.nodes import JournalEngine, put
+from support.wallets import node_of
+
+from dengine_sm import Backend, ConfigError, PluginError, Survives
+from dengine_sm._loader.options import set_options, warn_of_unreadable
+from dengine_sm.kv import KeyValueOptions, key_value_backend
+from dengine_sm.plugins import structure_options
+
+
+@dataclasses.dataclass
+class Pool:
+    size: int = 1
+
+
+def backend_with(type_, name="x", **settings):
+    field = attrs.field(default=None, type=type_, **settings)
+    return Backend("mine", print, options=attrs.make_class("Options", {name: field}, frozen=True))
+
+
+@pytest.mark.parametrize(
+    ("type_", "written", "expected"),
+    [
+        (str | Path, "ca.pem", "ca.pem"),
+        (str | os.PathLike[str] | None, Path("ca.pem"), Path("ca.pem")),
+        (int | Path, "ca.pem", Path("ca.pem")),
+        (int | str, 5, 5),
+        (int | str, "5", "5"),
+        (bool | float, 1, 1.0),
+        (bool | str, "yes", "yes"),
+        (int | Literal["auto"], "AUTO", "auto"),
+        (str | list[str], ["a"], ["a"]),
+        (timedelta, "1h30m", timedelta(minutes=90)),
+        (timedelta | None, timedelta(1), timedelta(1)),
+        (list[timedelta], ["500ms"], [timedelta(seconds=0.5)]),
+        (Decimal, 0.1, Decimal("0.1")),
+        (Decimal, "0.1234567890123456789", Decimal("0.1234567890123456789")),
+        (date, "2030-01-31", date(2030, 1, 31)),
+        (UUID, "0" * 31 + "7", UUID(int=7)),
+        (Sequence[str], ["ab"], ("ab",)),
+        (Collection[int], [1], (1,)),
+        (frozenset[str], {"ab"}, frozenset({"ab"})),
+        (tuple[str, int], ["db", 5432], ("db", 5432)),
+        (tuple[str], ["a", "b"], ("a", "b")),
+        (Pool, {"size": 2}, Pool(2)),
+        (range, range(3), range(3)),
+    ],
+)
+def test_an_option_gets_the_value_that_was_written(type_, written, expected):
+    backend = backend_with(type_)
+
+    observed = structure_options(backend, {"x": written}).x
+
+    assert (observed, type(observed)) == (expected, type(expected))
+    assert structure_options(backend, {}).x is None
+
+
+@pytest.mark.parametrize(
+    ("type_", "written", "expected"),
+    [
+        (Sequence[str], "db1", "expected list, observed 'db1'"),
+        (set[str], "db1", "expected list"),
+        (frozenset[str] | None, {"db1": 1}, "expected list"),
+        (tuple[str, int], ["db", "5432"], "expected int"),
+        (tuple[int, int], [1, 2, 3], "expected 2 items"),
+        (int | str, 1.5, "expected int or str, observed 1.5"),
+        (int | str, True, "expected int or str"),
+        (timedelta, 30, "expected a duration with a unit"),
+        (timedelta, "30", "expected a duration such as"),
+        (Decimal, 0.1234567890123456789, "in quotes if it is long"),
+        (Decimal, True, "expected a number"),
+        (date, "01/02/2030", "such as '2030-01-31'"),
+        (Pool, {"sise": 2}, "did you mean 'size'"),
+        (ssl.SSLContext, "ca.pem", r"can give a SSLContext; the plugin has to declare it as str"),
+    ],
+)
+def test_a_value_that_does_not_fit_is_refused_by_its_name(type_, written, expected):
+    with pytest.raises(ConfigError, match=rf"^state_machine\.options\.x.*{expected}"):
+        structure_options(backend_with(type_), {"x": written})
+
+
+@pytest.mark.parametrize("type_", [timedelta, list[Decimal], str | Path, ssl.SSLContext])
+def test_a_converter_still_gets_the_value_as_it_was_written(type_):
+    backend = backend_with(type_, converter=lambda value: ["converted", value])
+
+    assert structure_options(backend, {"x": 30}).x == ["converted", 30]
+
+
+@pytest.mark.parametrize(
+    ("backend", "expected"),
+    [
+        (backend_with(list[ssl.SSLContext] | None), "option x of 'mine', because of the type SSL"),
+        (backend_with(bytes), "because of the type bytes; declare it as str"),
+        (Backend("mine", print, options=Pool), "write @attrs.frozen above it"),
+        (backend_with(ssl.SSLContext, converter=ssl.create_default_context), ""),
+        (backend_with(dict[str, timedelta | None]), ""),
+        (backend_with(str | bytes), ""),
+        (backend_with(Literal["a", "b"]), ""),
+    ],
+)
+def test_check_names_an_option_that_nobody_can_set(backend, expected, caplog):
+    warn_of_unreadable(backend)
+
+    assert expected in caplog.text
+    assert bool(expected) == bool(caplog.text)
+
+
+@pytest.mark.parametrize(
+    ("backend", "expected"),
+    [
+        (Backend("mine", print, options=Pool), "Pool: expected an attrs class"),
+        (Backend("mine", print, options=range), "range: expected an attrs class"),
+        (Backend("mine", print, options=Pool()), "expected a class, observed an object of Pool"),
+        (backend_with("1 +"), "SyntaxError"),
+    ],
+)
+def test_a_wrong_options_class_is_the_plugins_mistake(backend, expected):
+    with pytest.raises(PluginError, match=expected):
+        structure_options(backend, {"x": 1})
+
+
+async def test_an_engines_options_need_not_derive_from_the_limits(tmp_path):
+    options = backend_with(int, "cache_bytes").options
+    backend = key_value_backend(
+        "mine", lambda path, _: JournalEngine(path), survives=Survives.KILL, options=options
+    )
+
+    async with node_of(lambda path: backend.create(path, options(1024)), tmp_path) as node:
+        await put(node, 0, 1)
+
+        assert await node.read(b"0") is not None
+
+
+@pytest.mark.parametrize(
+    ("name", "written", "expected"),
+    [
+        ("dsn", "$STATE_URL", "mine://u:p$w@db"),
+        ("url", "${STATE_URL}", "mine://u:p$w@db"),
+        ("replica_dsn", "$STATE_URL", "mine://u:p$w@db"),
+        ("cache_url", "$STATE_URL", "mine://u:p$w@db"),
+        ("url", "$STATE_URL/shop", "$STATE_URL/shop"),
+        ("url", "$NO_STATE_URL", "$NO_STATE_URL"),
+        ("curl", "$STATE_URL", "$STATE_URL"),
+        ("password", "$STATE_URL", "$STATE_URL"),
+    ],
+)
+def test_only_a_url_that_is_one_variable_is_expanded(name, written, expected, monkeypatch):
+    monkeypatch.setenv("STATE_URL", "mine://u:p$w@db")
+
+    options = structure_options(backend_with(str, name), {name: written})
+
+    assert getattr(options, name) == expected
+
+
+@attrs.frozen
+class Options(KeyValueOptions):
+    dsn: str = ""
+    hosts: list[str] = attrs.Factory(list)
+    file: Path = attrs.field(default="rows", converter=Path)
+
+
+@pytest.mark.parametrize(
+    ("table", "given", "changed"),
+    [
+        ({}, set(), set()),
+        ({"dsn": "db", "max_value_bytes": 9}, {"dsn"}, {"dsn"}),
+        ({"dsn": "", "hosts": [], "file": "rows"}, {"dsn", "hosts", "file"}, set()),
+        (Options(hosts=["a"]), {"hosts"}, {"hosts"}),
+    ],
+)
+def test_an_option_counts_as_changed_if_it_differs_from_its_default(table, given, changed):
+    backend = Backend("mine", print, options=Options)
+
+    names = set_options(backend, table, structure_options(backend, table))
+
+    assert (names.given, names.changed) == (given, changed)
