@@ -20,7 +20,13 @@ from dengine_sm.contract import StateMachine
 from dengine_sm.errors import ContractViolationError
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.log.store import LogStore
-from dengine_sm.storage.engine import SupportsSharedReaders
+from dengine_sm.storage.engine import (
+    Engine,
+    SupportsDestroy,
+    SupportsLateCheck,
+    SupportsSealing,
+    SupportsSharedReaders,
+)
 
 
 class _Requirement(NamedTuple):
@@ -50,6 +56,8 @@ _SNAPSHOT_METHODS = ("generate_snapshot_data", "apply_snapshot_from_file")
 _NEEDED: Mapping[type, Collection[str]] = {
     StateMachine: ("apply_chunk", "last_applied", *_SNAPSHOT_METHODS),
     SupportsSharedReaders: ("open_shared_reader",),
+    SupportsDestroy: ("destroy_state",),
+    SupportsLateCheck: ("check_pages",),
     CommitLog: ("append", "follow", "bytes_since"),
     SharedCommitLog: ("read_barrier",),
     LogStore: (
@@ -88,9 +96,34 @@ def check_and_warn(name: str, machine: object) -> list[str]:
         located = _located(finding, machine)
         logger.warning("the node ignores a method of the state machine %r: %s", name, located)
 
+    if (engine := storage_engine_of(machine)) is not None:
+        for finding in _optional_findings(engine):
+            located = _located(finding, engine)
+            logger.warning("the engine of %r has a wrong optional member: %s", name, located)
+
     findings = check_structure(machine)
     if not findings:
         _warn_of_stubs(machine, StateMachine)
+    return findings
+
+
+def storage_engine_of(machine: object) -> Engine | None:
+    """Return the storage engine of a machine that has not been checked yet, if it has one."""
+    engine: Engine = attribute(machine, "storage_engine")
+    is_engine = hasattr(engine, "max_key_bytes")  # the machine may mean something else by the name
+    return engine if is_engine else None
+
+
+def _optional_findings(engine: Engine) -> list[str]:
+    """Compare an engine with each optional protocol of which it has a member."""
+    findings = []
+    for protocol in (SupportsDestroy, SupportsSealing, SupportsLateCheck):
+        if any(attribute(engine, method) is not None for method in methods_of(protocol)):
+            findings += missing_in(engine, protocol)
+
+    lock_files = attribute(engine, "lock_files")
+    if isinstance(lock_files, str) or not isinstance(lock_files, Collection | None):
+        findings.append(f"lock_files: expected a tuple of names, observed {lock_files!r:.80}")
     return findings
 
 

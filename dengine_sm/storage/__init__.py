@@ -1,7 +1,7 @@
 """The storage layer under the key-value machine and applications.
 
 engine.py           what a storage plugin implements; `_memory.py` is the built-in engine
-_optional.py        the optional members of an engine
+_optional.py        the optional members that only bundled engines have
 _closable.py        a read view that may be closed while another thread still reads
 _model.py           compares an engine with a dict
 _scenarios.py       short series of calls that show an engine's ordinary mistakes

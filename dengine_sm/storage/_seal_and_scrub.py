@@ -39,10 +39,15 @@ from dengine_sm._base.signatures import offered
 from dengine_sm.errors import CorruptionError, DEngineError, NotRunningError
 from dengine_sm.storage._catalog import build_catalog, has_catalog
 from dengine_sm.storage._descriptors import opened
-from dengine_sm.storage._optional import SupportsLateCheck, SupportsLockFiles, SupportsSealing
 from dengine_sm.storage._rows import DATA, Block, Rows, blocks_of, look_up_all
 from dengine_sm.storage._store import StoredEngine, engine_errors
-from dengine_sm.storage.engine import Engine, View
+from dengine_sm.storage.engine import (
+    Engine,
+    SupportsLateCheck,
+    SupportsLockFiles,
+    SupportsSealing,
+    View,
+)
 
 CompleteRows: TypeAlias = Callable[[Rows], Iterator[Block]]
 """A function that yields `blocks_of` all rows, and raises `CorruptionError` if some are missing."""

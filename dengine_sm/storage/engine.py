@@ -5,6 +5,9 @@ rest: it locks the directory, records the format, guards against a half-written 
 a whole state. If an engine does not open, or finds damage, the node rebuilds the state from a
 snapshot and the log.
 
+The protocols whose names begin with `Supports` are optional. The node finds their members by name,
+so an engine does not inherit from them. The loader warns of a member that does not fit.
+
 Optional:
     SHARE-1: an engine's shared readers see each write whole and in order, from any process, and
         never wait for the writer or harm it; see `SupportsSharedReaders`.
@@ -13,9 +16,11 @@ Optional:
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Protocol, cast
+
+from dengine_sm.contract import SupportsDestroy as SupportsDestroy
 
 
 class Reader(Protocol):
@@ -70,16 +75,17 @@ class Engine(Reader, Protocol):
     readers before it closes the engine. It writes a chunk of the log and the id of its last entry
     in one `write`, so a replay always resumes at the right entry.
 
-    For a full disk or a lost connection, raise `StorageError` or an `OSError`. The node treats any
+    For a full disk, raise `OSError` with `errno.ENOSPC`, and the node waits for room. After any
+    other `OSError` or a `StorageError`, as for a lost connection, the node stops. It treats every
     other error as corruption, and rebuilds the state. That includes errors that derive only from
     `BaseException`, such as a panic in a PyO3 binding. An engine must not skip a damaged block,
     because a row's checksum cannot reveal that the row is missing.
 
     An engine on a server names its storage after `state_id(directory)`, and adds `destroy_state()`;
-    see `dengine_sm.contract.SupportsDestroy`. No call may show or change another directory's rows:
-    the loader refuses an engine that has rows in a new directory. The loader's check allows 20 s
-    for each call, and for each row of a scan. The node numbers the writes of such an engine in two
-    rows of its own, and rebuilds the state if the server loses one.
+    see `SupportsDestroy`. No call may show or change another directory's rows: the loader refuses
+    an engine that has rows in a new directory. The loader's check allows 20 s for each call, and
+    for each row of a scan. The node numbers the writes of such an engine in two rows of its own,
+    and rebuilds the state if the server loses one.
     """
 
     max_key_bytes: int | None = None
@@ -91,17 +97,7 @@ class Engine(Reader, Protocol):
 
     Otherwise the node adds a checksum to each row, and reads all rows at a start. It also lists all
     keys in rows that begin with two zero bytes, so that it can tell an absent key from a lost row.
-
-    An engine whose state is wholly in the files of its directory, without subdirectories, may add
-    a method `skip_next_check()`. A clean stop then records checksums of these files. If they match
-    at the next start, the node calls that method before `open`, which may omit its own checks, and
-    reads all rows in the background.
-
-    If such an engine also raises on any damaged page, and never crashes, it may add two more
-    methods, so that a start after a kill is as quick. The node calls `is_as_written()` before
-    `open`. That method tells in constant time whether only the engine has changed its files.
-    `check_pages(is_closing)` does the omitted checks in a thread beside the writes, and returns
-    early once `is_closing()` is true.
+    With `SupportsSealing`, a start need not wait until all rows are read.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -160,6 +156,45 @@ class Engine(Reader, Protocol):
         """
 
 
+class SupportsSealing(Protocol):
+    """An engine without `has_checksums` that starts quickly after a clean stop.
+
+    Its state has to be wholly in the files of its directory, without subdirectories. A clean stop
+    then records checksums of these files. If they match at the next start, the node serves at once,
+    and reads all rows in the background.
+    """
+
+    def skip_next_check(self) -> None:
+        """Let the next `open` omit its checks, because the files are as the engine left them."""
+
+
+class SupportsLateCheck(Protocol):
+    """An engine with `SupportsSealing` that starts as quickly after a kill. It needs both methods.
+
+    The node then uses the files before they are checked. So the engine has to raise an exception
+    for any damaged page that it reads, and must never crash the process.
+    """
+
+    def is_as_written(self) -> bool:
+        """Tell in constant time whether nothing but the engine has changed its files.
+
+        The node calls this before `open`.
+        """
+
+    def check_pages(self, is_closing: Callable[[], bool]) -> None:
+        """Run the checks that `open` has omitted, in a thread beside the writes.
+
+        Return early once `is_closing()` is true.
+        """
+
+
+class SupportsLockFiles(Protocol):
+    """An engine with `SupportsSealing`, whose shared readers change some of its files."""
+
+    lock_files: Collection[str]
+    """The names of those files. They hold no data, so the node records no checksums of them."""
+
+
 class SharedReader(Protocol):
     """Reads the rows that an engine in any process writes; see `SupportsSharedReaders`."""
 
@@ -194,8 +229,7 @@ class SupportsSharedReaders(Protocol):
         5. A view that is dropped without `close` is released with its last reference.
 
     Files with POSIX locks belong directly in the engine's directory, where the node takes care not
-    to release them. An engine with `skip_next_check` lists the names of files that readers change,
-    and that hold no data, in an attribute `lock_files`.
+    to release them. An engine with `SupportsSealing` lists them as in `SupportsLockFiles`.
 
     A subclass that overrides `view` loses the capability, unless it defines this method too.
     """
