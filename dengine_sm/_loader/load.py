@@ -19,6 +19,7 @@ from dengine_sm._loader.options import (
     structure_options,
     warn_of_unreadable,
 )
+from dengine_sm._loader.outage import mask_of
 from dengine_sm._loader.source import MachineSource, format_of
 from dengine_sm._loader.structure import check_instance, check_log
 from dengine_sm._loader.trial_run import check_machine
@@ -90,7 +91,7 @@ def backend_source(name: str, table: object = None, *, is_thorough: bool = False
         warn_of_unreadable(configured.backend)
 
     source = MachineSource(name, configured.create, configured.survives, options=configured.names)
-    return _checked(source, is_thorough=is_thorough)
+    return _checked(source, configured.options, is_thorough=is_thorough)
 
 
 def _configured(name: str, table: object) -> _Configured:
@@ -112,9 +113,13 @@ def _configured(name: str, table: object) -> _Configured:
     )
 
 
-def _checked(source: MachineSource, *, is_thorough: bool = False) -> MachineSource:
+def _checked(
+    source: MachineSource, options: object = None, *, is_thorough: bool = False
+) -> MachineSource:
     """Take the last two steps: check a machine's methods, and give it a trial run."""
-    observed = check_machine(source.name, source.create, source.survives, is_thorough=is_thorough)
+    observed = check_machine(
+        source.name, source.create, source.survives, is_thorough=is_thorough, mask=mask_of(options)
+    )
 
     return attrs.evolve(
         source,
@@ -207,7 +212,7 @@ def machine_on_storage(
     # This raises if the chosen backend has no engine. The check below would report that as a fault
     # of the plugin.
     source.formats()
-    return _checked(source)
+    return _checked(source, storage.options)
 
 
 def _storage_name(name: str, application: Backend, section: StateMachineSection) -> str:

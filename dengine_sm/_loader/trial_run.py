@@ -25,6 +25,7 @@ from dengine_sm._base.frames import current_frames
 from dengine_sm._base.library_errors import catchable
 from dengine_sm._base.loop_thread import run_in_new_loop
 from dengine_sm._base.os_errors import missing_feature_in
+from dengine_sm._base.password_masking import masked_urls
 from dengine_sm._base.platform import is_forked_child
 from dengine_sm._base.scratch import scratch_directory
 from dengine_sm._base.shortage import raise_if_shortage
@@ -33,8 +34,9 @@ from dengine_sm._base.source_lines import defined_at, raised_at, running_at
 from dengine_sm._base.threads import awaited
 from dengine_sm._capabilities import length_of
 from dengine_sm._identity import create_identity
+from dengine_sm._loader.outage import Mask, is_outage, outage_error
 from dengine_sm._loader.source import CreateMachine, format_of, install_into
-from dengine_sm._loader.structure import check_and_warn, missing_in, refuse
+from dengine_sm._loader.structure import check_and_warn, missing_in, refuse, storage_engine_of
 from dengine_sm._simple.adapter import Adapter
 from dengine_sm._simple.boundary import authors_object
 from dengine_sm._simple.plain import PlainAdapter
@@ -77,10 +79,12 @@ class Observations(NamedTuple):
 class _Subject(NamedTuple):
     """The state machine that a run checks."""
 
+    name: str
     create: CreateMachine
     survives: Survives
     sample: StateMachine
     """A machine from `create`, which is never started."""
+    mask: Mask
 
     @property
     def is_durable(self) -> bool:
@@ -119,6 +123,7 @@ _NO_DATA = (
     "advance last_applied() and return a result (APPLY-5)"
 )
 _BAD_COMMAND = "; if the command is bad, return Outcome.REJECTED instead of raising (APPLY-5)"
+_SERVER_DOWN = "; if the server is down, raise StorageError"
 _FORKED = (
     "; this process was forked, so it does not have the threads that the plugin or its database "
     "may have started in the parent: make no call before the fork"
@@ -133,6 +138,7 @@ def check_machine(
     survives: Survives,
     *,
     is_thorough: bool = False,
+    mask: Mask = masked_urls,
 ) -> Observations:
     """Check a state machine in temporary directories, and destroy the states that it made there.
 
@@ -143,17 +149,19 @@ def check_machine(
         is_thorough: whether an engine must also pass the scenarios of `storage/_scenarios.py`. A
             node starts with an engine that fails them, as earlier releases do, and runs them only
             to explain a refusal.
+        mask: hides the secrets in the plugin's errors.
 
     Raises:
         PluginError: `findings` has everything that was found.
+        StorageError: the machine's database is down, or the host lacks something.
     """
     with scratch_directory("dengine-sm-check-") as root:
-        sample = _checked_sample(name, create, root / "structure")
+        sample = _checked_sample(name, create, root / "structure", mask)
         if not _has_room(root):
             logger.info("%s: only its methods were checked: no temporary directory has room", name)
             return Observations()
 
-        subject = _Subject(create, survives, sample)
+        subject = _Subject(name, create, survives, sample, mask)
         machine_run = _MachineRun(subject, root / "machine")
         if _engine_to_check(sample) is not None:
             findings = _check_with_engine(subject, root, machine_run, is_thorough)
@@ -165,7 +173,7 @@ def check_machine(
     return Observations(machine_run.shares_state, machine_run.empty_len)
 
 
-def _checked_sample(name: str, create: CreateMachine, directory: Path) -> StateMachine:
+def _checked_sample(name: str, create: CreateMachine, directory: Path, mask: Mask) -> StateMachine:
     """Construct a machine, and return it if its methods fit the contract."""
     try:
         with catchable():
@@ -175,13 +183,22 @@ def _checked_sample(name: str, create: CreateMachine, directory: Path) -> StateM
         refuse("state machine", name, [str(exc)])
     except Exception as exc:
         raise_if_shortage(exc, _CANNOT_CHECK.format(name))
-        finding = f"constructing it: {type(exc).__name__}: {exc}{raised_at(exc)}"
+        if is_outage(exc, is_on_server=False):
+            raise outage_error(name, mask(_quoted(exc))) from None
+
+        finding = f"constructing it: {type(exc).__name__}: {mask(str(exc))}{raised_at(exc)}"
         if isinstance(exc, AttributeError) and exc.name in Engine.__annotations__:
             finding += "; subclass dengine_sm.kv.Engine, which supplies it"
         refuse("state machine", name, [finding])
 
     refuse("state machine", name, findings, sample)
     return sample
+
+
+def _quoted(error: BaseException) -> str:
+    """Return the text of an outage's error, with its class unless that is `StorageError`."""
+    is_plain = type(error) is StorageError
+    return str(error) if is_plain else f"{type(error).__name__}: {error}"
 
 
 def _has_room(root: Path) -> bool:
@@ -281,12 +298,8 @@ def _engine_to_check(machine: object) -> Any:
 
     An engine's class opts out with `skips_preflight`, as the in-memory engine does.
     """
-    engine = attribute(machine, "storage_engine")
-    is_engine = hasattr(engine, "max_key_bytes")  # the machine may mean something else by the name
-
-    if is_engine and not attribute(type(engine), "skips_preflight"):
-        return engine
-    return None
+    engine = storage_engine_of(machine)
+    return None if attribute(type(engine), "skips_preflight") else engine
 
 
 class _Run:
@@ -307,6 +320,11 @@ class _Run:
         self._engines: list[ModelledEngine] = []
         self._cleanup = ExitStack()
 
+        self._has_reached_storage = False
+        """Whether the plugin has read its storage once; until then, its database may be down."""
+        self._outage = ""
+        """The plugin's error, if it says that its database is down."""
+
         self._step = "starting"
         """The name of the present step, with which its findings begin."""
         self._steps_begun = 0
@@ -316,7 +334,18 @@ class _Run:
         """A phrase that ends the findings of the present step."""
 
     def check(self) -> list[str]:
-        """Run the check in a thread, and return the findings; a step that hangs is a finding."""
+        """Run the check, and return the findings.
+
+        Raises:
+            StorageError: the plugin's database is down.
+        """
+        findings = self._run_in_thread()
+        if self._outage:
+            raise outage_error(self._subject.name, self._outage)
+        return findings
+
+    def _run_in_thread(self) -> list[str]:
+        """Return the findings of a run in a thread; a step that hangs is a finding."""
         context = copy_context()  # the thread inherits context variables, as a node's threads do
         thread = threading.Thread(target=context.run, args=[self._run_and_clean_up], daemon=True)
         thread.start()
@@ -330,7 +359,13 @@ class _Run:
             if progress == self._progress():
                 self.hangs = True
                 hang = self._describe_hang(thread)
+                if self._destroys and self._is_first_failure():
+                    self._outage = hang
                 return [*self.findings, hang]
+
+    def _is_first_failure(self) -> bool:
+        """Tell whether the plugin has neither read its storage nor failed so far."""
+        return not (self._has_reached_storage or self.findings)
 
     def _progress(self) -> int:
         return self._steps_begun + sum(engine.rows_compared for engine in self._engines)
@@ -363,10 +398,17 @@ class _Run:
 
     def _report(self, error: BaseException) -> None:
         """Add an error to the findings, with the present step and the place in the plugin."""
-        problem = f"{type(error).__name__}: {error}"
+        mask = self._subject.mask
+        problem = f"{type(error).__name__}: {mask(str(error))}"
+
         if isinstance(error, MismatchError):
             _, expected, observed = error.args
             problem = f"expected {expected}, observed {observed}"
+        elif self._is_first_failure():
+            if is_outage(error, is_on_server=self._destroys):
+                self._outage = mask(_quoted(error))
+            elif self._destroys and type(error).__module__ != "builtins":  # a driver's error
+                self._advice = _SERVER_DOWN
 
         place = raised_at(error) or self._place()
         self.findings.append(f"{self._step}: {problem.removesuffix(place)}{place}{self._advice}")
@@ -517,6 +559,8 @@ class _EngineRun(_Run):
         view = engine.view()
         scan = engine.method(view.view, "scan", "b'', None")
         row = next(iter(scan(b"", None)), None)
+        self._has_reached_storage = True
+
         if row is not None:
             self.findings.append(
                 f"{self._step}: expected no rows, observed the key {brief(row[0])}; each directory "
@@ -625,6 +669,8 @@ class _MachineRun(_Run):
         self.shares_state = False
         self.empty_len: int | None = None
 
+        # An engine has passed its own run by now.
+        self._has_reached_storage = _engine_to_check(subject.sample) is not None
         self._running: list[StateMachine] = []
         self._snapshot = root / "snapshot"
 
@@ -647,6 +693,8 @@ class _MachineRun(_Run):
 
         await self._start(machine)
         applied = machine.last_applied()
+        self._has_reached_storage = True
+
         self._expect("APPLY-2", "last_applied() of a new machine", LogId.ZERO, applied)
         if applied != LogId.ZERO:
             return  # the machine ignores its directory, so its state may be real data
