@@ -23,6 +23,7 @@ from typing import Any
 
 import attrs
 
+from dengine_sm._admin.missing_options import MissingOptions, MissingOptionsError, source_for_tool
 from dengine_sm._base.deprecation import adapter
 from dengine_sm._base.scratch import temporary_directory
 from dengine_sm._base.shortage import is_shortage
@@ -43,12 +44,13 @@ from dengine_sm.errors import (
 from dengine_sm.files import is_elsewhere, make_directory, storage_errors, sync_path
 from dengine_sm.log._embedded import check_log, create_log, read_sound, segment_paths
 from dengine_sm.log._version_entries import first_change, split_by_version
-from dengine_sm.node._builder import NodeBuilder
 from dengine_sm.node._state.checks import check_formats
 from dengine_sm.node._state.data_directory import DataDirectory, hand_to_owner
 from dengine_sm.node._state.formats import EarlierDirectory, is_first_release, refuse_foreign
 from dengine_sm.node._state.rebuild import begin_state, versions_of
 from dengine_sm.node._state.session_table import SessionTable
+from dengine_sm.node._versions.replayed_answers import AnswerNotes
+from dengine_sm.node._versions.versions import Versions
 from dengine_sm.snapshots import SnapshotStore
 
 logger = logging.getLogger("dengine_sm.node")
@@ -97,6 +99,8 @@ async def survey(config: NodeConfig, machine: Any = None) -> Survey:
                     opened, _ = await restore(directory, source, DataDirectory(scratch))
                     found.append(opened.last_applied())
                     await in_thread(opened.stop)
+            except MissingOptionsError as exc:
+                found.append(str(exc))
             except ConfigError:
                 raise
             except DEngineError as exc:
@@ -114,6 +118,7 @@ async def go_on(config: NodeConfig, machine: Any = None, *, from_state: bool) ->
 
     Raises:
         DataLossError: there is nothing to recover from.
+        MissingOptionsError: `config` lacks a noted option, and would recover another state.
         StorageError: a node is running in the directory, or the disk refused.
     """
     source = _checked_source(config, machine)
@@ -122,6 +127,7 @@ async def go_on(config: NodeConfig, machine: Any = None, *, from_state: bool) ->
         try:
             if is_first_release(directory.path):
                 return await _recover_first_release(directory.path, source, from_state)
+            await in_thread(MissingOptions.of(directory.path, source).require_rows, directory)
             return await _recover(directory, source, from_state)
         finally:
             directory.discard_others(source.discard)
@@ -229,7 +235,7 @@ def _checked_source(config: NodeConfig, machine: Any) -> MachineSource:
         )
     if machine is None or machine == "":
         machine = config.state_machine.backend
-    source = NodeBuilder(config).state_machine(machine).source()
+    source = source_for_tool(config, machine)
     directory = DataDirectory(config.node.data_dir)
     directory.refuse_empty()
     if not is_first_release(directory.path):
@@ -248,6 +254,8 @@ async def _from_state(
     reason = directory.why_not_reusable(source.name, source.survives, source.destroys)
     if reason is not None or (path := directory.state) is None:
         raise DataLossError(f"{directory.path}: the stored state cannot be used: {reason}")
+    await in_thread(MissingOptions.of(directory.path, source).require_rows, directory)
+
     is_in_files = identity_of(path) is None  # else the state is on a server
     if work is not directory and is_in_files:
         await in_thread(copy_files, path, work.path / path.name)
@@ -279,24 +287,11 @@ async def _from_log(
     versions, store = versions_of(source, directory), SnapshotStore(directory.snapshots)
     machine, _, table = await begin_state(source, work, store, versions)
     try:
-        if versions is not None and machine.last_applied() == LogId.ZERO:
-            stored = (one for block in read_sound(directory.log, 1) for one in block.payloads)
-            versions.begin(change.old if (change := first_change(stored)) else None)
-        for block in read_sound(directory.log, machine.last_applied().index + 1):
-            skipped = machine.last_applied().index + 1 - block.first_index
-            if skipped < 0:
-                break
-            if skipped < len(block):
-                rest = EntryBlock.of(block[skipped:])
-                for part, unescaped, change in (
-                    split_by_version(rest) if versions else [(rest, rest, None)]
-                ):
-                    if versions is not None:
-                        versions.admit(unescaped, change)
-                    entries, verdicts = table.admit(part, unescaped)
-                    table.answer(await machine.apply_chunk(entries), verdicts)
-        if versions is not None:
-            versions.report_replay()
+        if versions is None:
+            await _replay(directory, machine, table)
+        else:
+            await _replay_custom(directory, source, machine, table, versions)
+
         if machine.last_applied() == LogId.ZERO:
             text = "neither a snapshot nor the log from entry 1 on is readable"
             raise DataLossError(f"{directory.path}: {text}")
@@ -304,3 +299,50 @@ async def _from_log(
         await in_thread(machine.stop)
         raise
     return machine, table
+
+
+def _blocks_after(directory: DataDirectory, machine: StateMachine) -> Iterator[EntryBlock]:
+    """Yield the sound entries that continue a machine's state; the caller applies each block."""
+    for block in read_sound(directory.log, machine.last_applied().index + 1):
+        skipped = machine.last_applied().index + 1 - block.first_index
+        if skipped < 0:
+            break
+        if skipped < len(block):
+            yield EntryBlock.of(block[skipped:])
+
+
+async def _replay(directory: DataDirectory, machine: StateMachine, table: SessionTable) -> None:
+    for block in _blocks_after(directory, machine):
+        entries, verdicts = table.admit(block, block)
+        table.answer(await machine.apply_chunk(entries), verdicts)
+
+
+async def _replay_custom(
+    directory: DataDirectory,
+    source: MachineSource,
+    machine: StateMachine,
+    table: SessionTable,
+    versions: Versions,
+) -> None:
+    """Replay the log by its version entries, and compare the answers with the acknowledged ones."""
+    if machine.last_applied() == LogId.ZERO:
+        stored = (one for block in read_sound(directory.log, 1) for one in block.payloads)
+        versions.begin(change.old if (change := first_change(stored)) else None)
+
+    may_omit_values = Capabilities.of(machine, source.name).limit_answers is not None
+    with temporary_directory() as scratch:
+        answers = AnswerNotes(scratch, versions.own, may_omit_values=may_omit_values)
+        answers.copy_from(directory.path)
+
+        with closing(answers):
+            for block in _blocks_after(directory, machine):
+                for part, unescaped, change in split_by_version(block):
+                    versions.admit(unescaped, change)
+                    entries, verdicts = table.admit(part, unescaped)
+                    results = await machine.apply_chunk(entries)
+                    if entries.format == versions.own:
+                        answers.add(entries, results, is_current=False)
+                    table.answer(results, verdicts)
+
+    versions.report_replay()
+    MissingOptions.of(directory.path, source).judge_replay(answers.difference)

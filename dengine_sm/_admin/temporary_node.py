@@ -19,20 +19,25 @@ from __future__ import annotations
 import math
 import shutil
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from typing import Any
 
 import attrs
 
+from dengine_sm._admin.missing_options import MissingOptions, source_for_tool
 from dengine_sm._admin.recover import scratch_for
+from dengine_sm._admin.stopped_copy import node_on_copy
 from dengine_sm._backup.ownership import read_note
 from dengine_sm._base.format_names import MachineKind, data_name_in, kind_of
 from dengine_sm._base.password_masking import HIDDEN, masked
+from dengine_sm._base.threads import in_thread
+from dengine_sm._loader.source import MachineSource
 from dengine_sm.config import HistorySection, NodeConfig
 from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.node._internal import build_as
 from dengine_sm.node._role import Role
+from dengine_sm.node._state.data_directory import DataDirectory
 
 TEMPORARY_NAME = "visitor"
 """The name of a temporary node's directory, which also becomes a part of the node's name."""
@@ -49,7 +54,7 @@ def machine_for(format: str) -> Any:
 
 @asynccontextmanager
 async def temporary_node(
-    config: NodeConfig, machine: Any, filled: Path | None = None
+    config: NodeConfig, machine: Any, filled: Path | None = None, original: Path | None = None
 ) -> AsyncIterator[Node]:
     """Yield a node that deploys nothing, runs no timers or tasks, and leaves no files behind.
 
@@ -57,32 +62,66 @@ async def temporary_node(
         config: names the log, which must exist.
         machine: as for `NodeBuilder.state_machine`.
         filled: a restored directory, which becomes the node's own.
+        original: the data directory from which `filled` was restored, if it was one.
+
+    Raises:
+        MissingOptionsError: the replay gives other answers, and `config` lacks a noted option.
     """
-    with scratch_for(NodeBuilder(config).state_machine(machine).source()) as scratch:
+    source = source_for_tool(config, machine)
+    with scratch_for(source) as scratch:
         if filled is not None:
             shutil.move(filled, scratch / TEMPORARY_NAME)
+
         section = attrs.evolve(config.node, name=TEMPORARY_NAME, data_dir=scratch / TEMPORARY_NAME)
         section = attrs.evolve(section, require_data=False)
         config = attrs.evolve(
             config, node=section, log=attrs.evolve(config.log, create=bool(filled))
         )
-        async with _build(config, machine) as node:
+
+        node = _build(config, source, original)
+        running = MissingOptions.of(original, source).replayed_by(node) if original else node
+        async with running:
             yield node
 
 
-def temporary_node_in_place(config: NodeConfig, machine: Any) -> Node:
-    """Return a temporary node that runs in the directory of a stopped node.
+@asynccontextmanager
+async def temporary_node_in_place(config: NodeConfig, machine: Any) -> AsyncIterator[Node]:
+    """Yield a temporary node that runs in the directory of a stopped node.
 
     The node deploys nothing, and runs no timers or tasks. It deletes history only in a purge, and
     continues the backup that the directory remembers.
+
+    Raises:
+        MissingOptionsError: `config` lacks a noted option, and the node would have another state.
     """
+    source = source_for_tool(config, machine)
+    await _require_same_state(config, source)
+
     remembered = read_note(config.node.data_dir).target
     has_its_secret = HIDDEN in remembered and masked(config.backup.target) == remembered
     backup = config.backup if has_its_secret else attrs.evolve(config.backup, target="")
     backup = attrs.evolve(backup, auto_restore=False)
+
     history = HistorySection(max_age_s=math.inf)
-    return _build(attrs.evolve(config, history=history, backup=backup), machine)
+    config = attrs.evolve(config, history=history, backup=backup)
+    async with _build(config, source) as node:
+        yield node
 
 
-def _build(config: NodeConfig, machine: Any) -> Node:
-    return build_as(Role(is_temporary=True), NodeBuilder(config).state_machine(machine))
+async def _require_same_state(config: NodeConfig, source: MachineSource) -> None:
+    missing = MissingOptions.of(config.node.data_dir, source)
+
+    if missing.may_change_server:
+        with closing(DataDirectory(config.node.data_dir)) as directory:
+            directory.open_to_read()
+            await in_thread(missing.require_rows, directory)
+
+    # A replay in the directory itself could replace the stored state before a difference shows.
+    if missing.may_change_replay:
+        async with node_on_copy(config, source):
+            pass
+
+
+def _build(config: NodeConfig, source: MachineSource, original: Path | None = None) -> Node:
+    role = Role(is_temporary=True, original=original)
+    return build_as(role, NodeBuilder(config), source)

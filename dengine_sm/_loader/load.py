@@ -39,7 +39,7 @@ from dengine_sm.log.contract import CommitLog
 ON = " on "
 """Joins the names of a `Machine` and its storage, in the status and in the data directory."""
 
-_DEFAULT_STORAGE = ("file", "memory", "machine")
+DEFAULT_STORAGE = ("file", "memory", "machine")
 """The backends that do not count as a choice of storage for a `Machine`, and need no check."""
 
 logger = logging.getLogger("dengine_sm.node")
@@ -203,7 +203,7 @@ def machine_on_storage(
             )
         return on_engine(directory, engine, storage.options)
 
-    if storage_name in _DEFAULT_STORAGE:
+    if storage_name in DEFAULT_STORAGE:
         return MachineSource(application.name, create, storage.survives, options=storage.names)
 
     source = MachineSource(
@@ -228,7 +228,7 @@ def _storage_name(name: str, application: Backend, section: StateMachineSection)
 
 def _storage_in_backend(name: str, application: Backend, setting: str) -> str:
     """Return the setting `backend` if it chooses a storage; empty if it does not."""
-    if setting in _DEFAULT_STORAGE:
+    if setting in DEFAULT_STORAGE:
         return ""
 
     backend = find(Backend, setting)

@@ -15,6 +15,7 @@ from dengine_sm.config import NodeConfig, StateMachineSection
 from dengine_sm.errors import ConfigError
 from dengine_sm.node._state.data_directory import stored_by
 from dengine_sm.node._state.formats import stored_formats
+from dengine_sm.node._state.noted_options import noted_in
 from dengine_sm.plugins import GROUP
 
 
@@ -45,12 +46,28 @@ def import_machine(place: str) -> Any:
     return found
 
 
+def with_noted_backend(config: NodeConfig) -> NodeConfig:
+    """Name the directory's backend, if the configuration has its options but names no backend.
+
+    That is so if variables set the options, and the node had its backend from `--backend`.
+    """
+    section = config.state_machine
+    if is_given(section.backend) or section.storage:
+        return config
+
+    noted = noted_in(config.node.data_dir)
+    if noted is None or noted.names.isdisjoint(section.options):
+        return config
+    return attrs.evolve(config, state_machine=attrs.evolve(section, backend=noted.backend))
+
+
 def machine_of_stopped(config: NodeConfig, machine: str | None) -> tuple[NodeConfig, Any]:
     """Return the configuration and the state machine with which a stopped node has run.
 
     The machine is the class of `--machine`, or else the backend that stored the state. The
     configured backend is only the last resort, because a different backend would replace the state.
     """
+    config = with_noted_backend(config)
     section, installed = config.state_machine, installed_entry_points(GROUP).names
     backend, _, storage = stored_by(config.node.data_dir).partition(ON)
     if storage in installed and storage not in (section.backend, section.storage):

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 import attrs
 import click
 
+from dengine_sm._admin.missing_options import source_for_tool
 from dengine_sm._admin.restore import restore_range
 from dengine_sm._admin.temporary_node import (
     TEMPORARY_NAME,
@@ -42,7 +43,12 @@ from dengine_sm._history.shared_log import OnServers, on_servers
 from dengine_sm._history.source import LogRange, range_of
 from dengine_sm._loader.load import ON
 from dengine_sm._locations.parsing import Kind, Location
-from dengine_sm.cli._import_class import MissingCodeError, import_machine, machine_of_stopped
+from dengine_sm.cli._import_class import (
+    MissingCodeError,
+    import_machine,
+    machine_of_stopped,
+    with_noted_backend,
+)
 from dengine_sm.cli._output import progress_bar
 from dengine_sm.cli._running import address_in, is_in_use, primary_address
 from dengine_sm.cli._target import Target, Use
@@ -217,7 +223,7 @@ def _machine_of(
     """
 
     def formats_of(chosen: Any) -> list[str]:
-        return NodeBuilder(config).state_machine(chosen).source().formats()
+        return source_for_tool(config, chosen).formats()
 
     if (machine := request.machine) is not None:
         chosen = import_machine(machine)
@@ -243,9 +249,12 @@ def _on_copy(request: _Request, config: NodeConfig) -> _NodeOrAnswer:
     neither locked nor changed.
     """
     data, scratch, stored = request.data, request.scratch, ""
-    if data.kind is Kind.DIRECTORY:
-        DataDirectory(data.path).refuse_moved()
-        stored = stored_by(data.path)
+    original = data.path if data.kind is Kind.DIRECTORY else None
+    if original is not None:
+        DataDirectory(original).refuse_moved()
+        stored = stored_by(original)
+        config = with_noted_backend(config)
+
     config = attrs.evolve(config, log=LogSection(), backup=BackupSection())
     with open_source(data, scratch) as source:
         present = range_of(source, None, None)
@@ -256,7 +265,7 @@ def _on_copy(request: _Request, config: NodeConfig) -> _NodeOrAnswer:
                 return Reached("", is_copy=True, answer=answer)
         with progress_bar("reading") as advance:
             restore_range(present, scratch / "copy", "", advance, Moment(present.last.index))
-    return temporary_node(config, chosen, filled=scratch / "copy")
+    return temporary_node(config, chosen, filled=scratch / "copy", original=original)
 
 
 def _in_place(request: _Request, config: NodeConfig, use: Use, has_settings: bool) -> _NodeOrAnswer:

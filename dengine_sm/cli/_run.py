@@ -30,6 +30,7 @@ from dengine_sm.cli._health_check import answering_health_checks
 from dengine_sm.cli._import_class import import_machine, machine_of_stopped
 from dengine_sm.cli._output import print_json, print_result
 from dengine_sm.cli._running import noting_address
+from dengine_sm.cli._stored_engine import kept_engine
 from dengine_sm.cli._systemd_and_logging import (
     LEVELS,
     feed_watchdog,
@@ -99,7 +100,7 @@ def _tls_option(field: str) -> Callable[[Function], Function]:
     "A data directory or the URL of a log; overrides [node] data_dir or [log] url.", "--data-dir"
 )
 @config_option("The settings, as a TOML file; `dengine-sm config show` prints one.")
-@backend_option("Overrides [state_machine] backend.")
+@backend_option("Overrides [state_machine] backend. Without both, a directory keeps its engine.")
 @click.option("--name", help="Overrides [node] name.")
 @click.option(
     "--backup",
@@ -187,15 +188,27 @@ def run(
     sys.setswitchinterval(_SWITCH_S)
     raise_descriptor_limit()  # each connection takes a descriptor
     with sharing_the_interpreter(), answering_health_checks(config.server):
-        run_async(_serve(config, machine, as_json))
+        run_async(_serve(target, config, machine, as_json))
 
 
-async def _serve(config: NodeConfig, machine: str | None, as_json: bool) -> None:
+def _node_to_run(target: Target, config: NodeConfig, machine: str | None) -> Node:
+    cls = None if machine is None else import_machine(machine)
 
-    builder = NodeBuilder(config)
-    if machine is not None:
-        builder.state_machine(import_machine(machine))
-    node: Node = build_as(Role(is_service=True, check_server=lambda: _check_server(node)), builder)
+    # A file without the key `backend` selects the default: people switch by deleting that line.
+    is_directory = target.kind is Kind.DIRECTORY or not config.log.url
+    kept = kept_engine(config, cls) if is_directory and target.config_file is None else None
+
+    builder = NodeBuilder(config if kept is None else kept.config)
+    if cls is not None:
+        builder.state_machine(cls)
+
+    role = Role(is_service=True, check_server=lambda: _check_server(node))
+    node: Node = build_as(role, builder, None if kept is None else kept.source)
+    return node
+
+
+async def _serve(target: Target, config: NodeConfig, machine: str | None, as_json: bool) -> None:
+    node = _node_to_run(target, config, machine)
     awaits_other_hosts = start_timeout_of(config.log) is not None
     try:
         with loop_ended_by_signals(OK) if awaits_other_hosts else contextlib.nullcontext():

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
+import click
+
+from dengine_sm._base.format_names import as_declared
 from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import command
 from dengine_sm.cli._node_client import Ask, node_options
 from dengine_sm.cli._output import print_flat
 from dengine_sm.cli._target import Use, json_option
+from dengine_sm.cli._types import as_typed
 
 
 @command("dengine-sm status --json", "dengine-sm status --target data/")
@@ -49,13 +53,20 @@ def status(ask: Ask, as_json: bool) -> None:
 
 
 def _status(ask: Ask) -> dict[str, Any]:
+    from dengine_sm._admin.missing_options import MissingOptionsError
     from dengine_sm.cli import _node_or_offline
     from dengine_sm.cli._import_class import MissingCodeError
+    from dengine_sm.node._state.formats import stored_formats
 
     try:
         found = ask(lambda client: client.status(), lambda data: data.status())
     except MissingCodeError as exc:
         return _unasked(_node_or_offline.describe(ask.target, exc.format))
+    except MissingOptionsError as exc:  # the rest of the status needs no replay
+        click.echo(f"warning: {as_typed(exc)}", err=True)
+        format = next(iter(stored_formats(ask.target.data().path).values()), "")
+        return _unasked(_node_or_offline.describe(ask.target, as_declared(format)))
+
     if found["machine"]:
         found["machine"] = _node_or_offline.with_starting_nodes(found["machine"], ask.target)
     if ask.has_read_copy:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 from typing import Protocol
 
 import attrs
@@ -61,6 +62,10 @@ class Role:
     runs this test before it makes this instance the backup's writer, which stops the previous
     instance.
     """
+    original: Path | None = None
+    """The data directory of which a tool has made the node's copy. A custom machine's answers in
+    the replay are compared with those that a node has acknowledged there.
+    """
     is_service: bool = False
     """Whether the node belongs to the long-running service, as after `serve()` or in
     `dengine-sm run`, and not to a short script.
@@ -105,6 +110,11 @@ class Role:
     """A cache of the machine sources that the loader has checked, by backend and storage. With it,
     a worker that builds several nodes checks its machine only once.
     """
+
+    @property
+    def notes_options(self) -> bool:
+        """Whether the directory notes this node's options; the node of a tool leaves the note."""
+        return not (self.is_temporary or self.is_copy or self.is_trial)
 
 
 DEFAULT_ROLE = Role()

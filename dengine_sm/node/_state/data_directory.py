@@ -8,6 +8,7 @@ RESTORING/     exists until `[backup] auto_restore` has filled the directory; ha
 STATES         the state directories that a node created; it deletes no others
 .backup        the target of the continuous backup; see `_backup/ownership.py`
 .answer-checksums  for a custom machine; see `_versions/replayed_answers.py`
+.options       which options of a plugin were set; see `noted_options.py`
 state-<n>/     private to the state machine
 log/           private to the commit log
 snapshots/     see `snapshots/__init__.py`
@@ -29,6 +30,7 @@ LOCK has the process id. These files are CBOR and a CRC-32:
     CLUSTER_ID  [1, id]; a node creates a random id if the file is missing or damaged. A cluster
                 derives its id from the name and the identity of its shared log.
     .backup     [1, {field: value}]: the target, and the identity of its writer
+    .options    [1, backend, [name, ...]], only for the backend of a plugin
     state-<n>/STATE_ID  [id, backend, device, inode], only for a state on a server
 
 Three files are hints that may be deleted. TIMER has the id of the running timer and its count of
@@ -72,6 +74,7 @@ from dengine_sm.storage._descriptors import sync_state
 
 MOVED = "MOVED"
 _RESTORING = "RESTORING"
+OPTIONS = ".options"
 DIVERGED = ".diverged"
 """The name of the file that records a diverged state. Its dot makes earlier releases ignore it."""
 
@@ -369,6 +372,13 @@ class DataDirectory:
         """
         return _reached(self._record)
 
+    def has_files_of_another(self, backend: str) -> bool:
+        """Tell whether another backend has stored a state, which a node with this one replaces."""
+        record = self._record
+        if record is None or record.backend in ("", backend):
+            return False
+        return bool(matching(self.path, f"{record.name}/*"))
+
     def why_not_reusable(
         self, backend: str, survives: Survives, needs_identity: bool
     ) -> str | None:
@@ -509,7 +519,7 @@ def hand_to_owner(data_dir: Path) -> None:
     digits = "[0-9]" * 20
     names = ["LOCK", "STATE", "STATES", ".backup", "log", "log/SYNCED", f"log/{digits}.log"]
     names += ["snapshots", f"snapshots/{digits}-{digits}", f"snapshots/{digits}-{digits}/*"]
-    for pattern in (*names, ANSWERS):
+    for pattern in (*names, ANSWERS, OPTIONS):
         for path in data_dir.glob(pattern):
             if not path.lstat().st_uid:
                 with storage_errors(path, "change the owner"):

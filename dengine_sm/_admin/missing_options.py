@@ -1,0 +1,164 @@
+"""Decides what a tool does if it lacks an option that the last node in a directory had set.
+
+| The tool                                                           | Does                   |
+|--------------------------------------------------------------------|------------------------|
+| would change a directory, and its server has none of its rows      | refuses                |
+| replays a custom machine, which gives other answers than before    | refuses                |
+| replays a custom machine otherwise                                 | goes on with a warning |
+| uses an engine in the directory or on a copy, or no plugin at all  | goes on                |
+
+No tool changes the directory's note; see `node/_state/noted_options.py`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncIterator, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from pathlib import Path
+from typing import Any
+
+import attrs
+
+from dengine_sm._base.library_errors import catchable
+from dengine_sm._identity import identity_of
+from dengine_sm._loader.source import MachineSource
+from dengine_sm._loader.structure import storage_engine_of
+from dengine_sm._traits import traits_of
+from dengine_sm.config import NodeConfig
+from dengine_sm.contract import LogId, StateMachine, destroy_method
+from dengine_sm.errors import ConfigError, ContractViolationError, StorageError
+from dengine_sm.node import Node, NodeBuilder
+from dengine_sm.node._state.data_directory import DataDirectory
+from dengine_sm.node._state.noted_options import NotedOptions, noted_in
+
+_REMEDY = "give the node's configuration file as --target"
+
+logger = logging.getLogger("dengine_sm.node")
+
+
+class MissingOptionsError(ConfigError):
+    """A tool would give a wrong result, because it lacks an option that the last node had set."""
+
+
+def source_for_tool(config: NodeConfig, machine: Any) -> MachineSource:
+    """Find and check a tool's state machine; a failure also names the options that the tool lacks.
+
+    `machine` is as for `NodeBuilder.state_machine`.
+    """
+    try:
+        return NodeBuilder(config).state_machine(machine).source()
+    except (ContractViolationError, StorageError) as exc:
+        noted = noted_in(config.node.data_dir)
+        table = config.state_machine.options  # a program may have given an object instead
+        if noted and isinstance(table, Mapping) and (missing := noted.without(table)):
+            exc.args = (f"{exc}\nThe last node had set {missing}; {_REMEDY}",)
+        raise
+
+
+@attrs.frozen
+class MissingOptions:
+    """The options that a directory has noted and a tool lacks; often there are none."""
+
+    _data_dir: Path
+    _source: MachineSource
+    _missing: NotedOptions | None
+
+    @classmethod
+    def of(cls, data_dir: Path, source: MachineSource) -> MissingOptions:
+        """Compare the machine of a tool with the note of a directory."""
+        noted = noted_in(data_dir)
+        return cls(data_dir, source, noted and noted.missing_in(source.options))
+
+    @property
+    def may_change_replay(self) -> bool:
+        """Whether an option is missing that could change what a custom machine does."""
+        return bool(self._missing) and traits_of(self._source.sample()).is_versioned_by_node
+
+    @property
+    def may_change_server(self) -> bool:
+        """Whether an option is missing that could name the server of the state."""
+        return bool(self._missing) and self._source.destroys
+
+    def require_rows(self, directory: DataDirectory) -> None:
+        """Raise `MissingOptionsError` if the state is on another server than the tool's.
+
+        The caller has locked the directory.
+        """
+        if self.may_change_server and not has_rows(self._source, directory.state):
+            raise self._refusal("its database has no rows of this state")
+
+    def judge_replay(self, difference: str) -> None:
+        """Raise `MissingOptionsError` if a replay has reported a difference, and else warn."""
+        if difference and self._missing:
+            raise self._refusal(difference)
+        self.warn()
+
+    def warn(self) -> None:
+        """Log a warning if a replay may give another state than the last node had."""
+        if self.may_change_replay:
+            logger.warning("%s", self._text("the state may differ from that node's"))
+
+    @asynccontextmanager
+    async def replayed_by(self, node: Node) -> AsyncIterator[Node]:
+        """Run a node on a copy of the directory during a block, unless its replay is refused."""
+        async with AsyncExitStack() as stack:
+            try:
+                await stack.enter_async_context(node)
+            except Exception:
+                self.warn()
+                raise
+
+            self.judge_replay(node.status().replay_difference)
+            yield node
+
+    def _refusal(self, consequence: str) -> MissingOptionsError:
+        return MissingOptionsError(self._text(consequence) + ". Nothing was changed")
+
+    def _text(self, consequence: str) -> str:
+        cause = f"the last node had set {self._missing}, which this command lacks"
+        return f"{self._data_dir}: {cause}, and {consequence}; {_REMEDY}"
+
+
+def has_rows(source: MachineSource, state: Path | None) -> bool:
+    """Tell whether the server of a machine has anything of the state in the directory `state`.
+
+    This writes no row, and removes the empty table that it may have created on another server.
+
+    Raises:
+        StorageError: the server does not answer.
+    """
+    # A copied directory has the identity of its original, whose state must not be opened.
+    if state is None or identity_of(state) is None:
+        return False
+
+    machine = source.create(state)
+    try:
+        with catchable():
+            is_filled = _is_filled(machine)
+    except StorageError:
+        raise
+    except Exception as exc:
+        raise StorageError(f"{state}: cannot read the state: {exc}", path=state) from exc
+
+    engine = storage_engine_of(machine)
+    destroy = destroy_method(machine if engine is None else engine)
+    if destroy is not None and not is_filled:
+        with suppress(Exception), catchable():
+            destroy()
+    return is_filled
+
+
+def _is_filled(machine: StateMachine) -> bool:
+    engine = storage_engine_of(machine)
+    if engine is None:
+        machine.start()
+        try:
+            return machine.last_applied() != LogId.ZERO
+        finally:
+            machine.stop()
+
+    # The engine is opened directly, because the start of its machine would write two rows.
+    engine.open()
+    with closing(engine), closing(engine.view()) as view:
+        return next(iter(view.scan(b"", None)), None) is not None

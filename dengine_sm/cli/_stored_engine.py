@@ -1,0 +1,114 @@
+"""Lets `run` keep the engine that has stored a directory's state, if no backend is named.
+
+A custom machine is never chosen so, because a replay with other options can lose commands for good.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import closing
+
+import attrs
+
+from dengine_sm._admin.missing_options import has_rows
+from dengine_sm._base.defaults import is_given
+from dengine_sm._base.format_names import MachineKind, kind_of
+from dengine_sm._loader.load import DEFAULT_STORAGE, ON
+from dengine_sm._loader.source import MachineSource
+from dengine_sm.config import NodeConfig, StateMachineSection
+from dengine_sm.errors import ConfigError, PluginError, StorageError, StorageLockedError
+from dengine_sm.node import NodeBuilder
+from dengine_sm.node._state.data_directory import DataDirectory, stored_by
+from dengine_sm.node._state.formats import stored_formats
+from dengine_sm.node._state.noted_options import noted_in
+
+logger = logging.getLogger("dengine_sm.node")
+
+
+@attrs.frozen
+class KeptEngine:
+    """A configuration that names the stored engine, and the machine that the loader has checked."""
+
+    config: NodeConfig
+    source: MachineSource
+
+
+def kept_engine(config: NodeConfig, machine: type | None) -> KeptEngine | None:
+    """Return the stored engine if the node can go on with it; otherwise it takes the default.
+
+    Args:
+        config: a configuration that does not come from a file.
+        machine: the class that `--machine` names.
+
+    Raises:
+        StorageError: the engine has all its options, but its database is down.
+    """
+    section = _with_stored_engine(config, machine)
+    if section is None:
+        return None
+
+    engine = section.storage or section.backend
+    try:
+        return _checked(attrs.evolve(config, state_machine=section), machine)
+    except (ConfigError, PluginError) as exc:
+        logger.warning(
+            "%s: the state was stored by the backend %r, but the node takes the default backend, "
+            "because %s. To keep %r, give the node's configuration file as --target",
+            *(config.node.data_dir, engine, exc, engine),
+        )
+        return None
+
+
+def _with_stored_engine(config: NodeConfig, machine: type | None) -> StateMachineSection | None:
+    """Return the section with the stored engine; None if a backend is named, or none is stored."""
+    section = config.state_machine
+    if is_given(section.backend) or section.storage:
+        return None
+
+    data_dir = config.node.data_dir
+    backend, _, storage = stored_by(data_dir).partition(ON)
+    if machine is not None:
+        is_on_engine = bool(storage) and hasattr(machine, "__backend__")
+        return attrs.evolve(section, storage=storage) if is_on_engine else None
+
+    if backend in ("", *DEFAULT_STORAGE):
+        return None
+    format = next(iter(stored_formats(data_dir).values()), "")
+    is_key_value = kind_of(format) is MachineKind.KEY_VALUE
+    return attrs.evolve(section, backend=backend) if is_key_value else None
+
+
+def _checked(config: NodeConfig, machine: type | None) -> KeptEngine:
+    """Load the engine; raise `ConfigError` or `PluginError` with the reason not to keep it."""
+    builder = NodeBuilder(config)
+    if machine is not None:
+        builder.state_machine(machine)
+
+    noted = noted_in(config.node.data_dir)
+    if noted is None:
+        return KeptEngine(config, _with_unknown_options(builder, config))
+
+    if missing := noted.without(config.state_machine.options):
+        raise ConfigError(f"it lacks {missing}, which the last node had set")
+    return KeptEngine(config, builder.source())
+
+
+def _with_unknown_options(builder: NodeBuilder, config: NodeConfig) -> MachineSource:
+    """Load an engine whose options are not noted, unless it would use another database."""
+    try:
+        source = builder.source()
+        has_state = not source.destroys or _has_rows(source, config)
+    except StorageLockedError:
+        raise
+    except StorageError as exc:
+        raise ConfigError(str(exc)) from None
+
+    if not has_state:
+        raise ConfigError("its database has no rows of this state")
+    return source
+
+
+def _has_rows(source: MachineSource, config: NodeConfig) -> bool:
+    with closing(DataDirectory(config.node.data_dir)) as directory:
+        directory.open_to_read()
+        return has_rows(source, directory.state)
