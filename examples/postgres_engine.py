@@ -30,7 +30,7 @@ PAGE_ROWS = 256
 class PostgresOptions(KeyValueOptions):
     """`[state_machine.options]` of the backend `postgres`."""
 
-    dsn: str = ""
+    dsn: str = attrs.field(default="", repr=False)
     """A libpq connection string; empty uses `PGHOST` and the other environment variables."""
 
 
