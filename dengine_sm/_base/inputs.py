@@ -38,6 +38,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from dengine_sm._base.import_output import importing
 from dengine_sm._base.log_once import warn_once
 
 _BOM = "\ufeff"
@@ -259,9 +260,10 @@ def import_object(place: str) -> Any:
     source, _, name = place.rpartition(":")
     search_first_in(Path.cwd())
     try:
-        if "/" in source or (source.endswith(".py") and os.path.isfile(source)):
-            place = f"{_import_file(Path(os.path.abspath(path(source))))}:{name}"
-        return pkgutil.resolve_name(place)
+        with importing(place):
+            if "/" in source or (source.endswith(".py") and os.path.isfile(source)):
+                place = f"{_import_file(Path(os.path.abspath(path(source))))}:{name}"
+            return pkgutil.resolve_name(place)
     except Exception as exc:  # the module may raise anything
         raise ValueError(f"{type(exc).__name__}: {exc}") from exc
 

@@ -21,6 +21,7 @@ from typing import Any
 from urllib.parse import unquote, urlsplit
 
 _CORE = "dengine-sm"
+BUILT_IN_MODULE = "dengine_sm.builtin"
 _BUILT_IN = ("file", "memory", "embedded")
 _UNREADABLE = OSError, TypeError, ValueError
 """What `importlib.metadata` raises for a file that is missing, cut short or no text."""
@@ -57,7 +58,7 @@ def installed_entry_points(group: str) -> EntryPoints:
 
 @lru_cache(maxsize=1)
 def _entry_points(group: str, _cache_key: object) -> EntryPoints:
-    points = [EntryPoint(name, "dengine_sm.builtin", group) for name in _BUILT_IN]
+    points = [EntryPoint(name, BUILT_IN_MODULE, group) for name in _BUILT_IN]
     seen = {"dengine_sm"}  # the core's own entry points are the built-in ones above
     for distribution, own in _by_precedence(group):
         if (name := _name_and_version(distribution)[0]) in seen:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import nullcontext
 from functools import partial
 from importlib.metadata import EntryPoint
 from importlib.util import find_spec
@@ -14,14 +15,14 @@ import attrs
 import pluggy
 
 from dengine_sm._base.defaults import keeps_defaults
-from dengine_sm._base.installation import (
-    distribution_label,
-)
+from dengine_sm._base.import_output import importing
+from dengine_sm._base.installation import BUILT_IN_MODULE, distribution_label
 from dengine_sm._base.signatures import signature_of
 from dengine_sm._base.source_lines import raised_at
 from dengine_sm._base.version import VERSION
 from dengine_sm._loader import hooks
 from dengine_sm._loader.hooks import GROUP, Backend, BackupBackend, CliCommand, LogBackend
+from dengine_sm._loader.origins import note_origin
 from dengine_sm.errors import (
     BackendLoadError,
     PluginError,
@@ -107,7 +108,11 @@ def load_plugs(point: EntryPoint, kind: type[Plug], reserved: _ReservedNames) ->
     A plug is left out if its name is `reserved` for another entry point.
     """
     hook = HOOKS[kind].name
-    plugs: list[Any] = _call_hook(point, hook)
+    is_built_in = point.module == BUILT_IN_MODULE
+
+    # A hook may import further modules of its plugin.
+    with nullcontext() if is_built_in else importing((point.value, hook)):
+        plugs: list[Any] = _call_hook(point, hook)
 
     for plug in plugs:
         if not isinstance(plug, kind):
@@ -115,7 +120,11 @@ def load_plugs(point: EntryPoint, kind: type[Plug], reserved: _ReservedNames) ->
             raise _load_error(point, problem)
 
     names = {point.name, *_names_without_entry_point(point, plugs, reserved)}
-    return [plug for plug in plugs if plug.name in names]
+    plugs = [plug for plug in plugs if plug.name in names]
+
+    for plug in plugs:
+        note_origin(point, kind, plug.name)
+    return plugs
 
 
 def _call_hook(point: EntryPoint, hook: str) -> list[Any]:
@@ -182,7 +191,7 @@ def distribution_of(point: EntryPoint) -> str:
     """Return the name and version of an entry point's distribution, or else its module."""
     if point.dist:
         return distribution_label(point.dist)
-    return f"dengine-sm {VERSION}" if point.module == "dengine_sm.builtin" else point.module
+    return f"dengine-sm {VERSION}" if point.module == BUILT_IN_MODULE else point.module
 
 
 def _load_error(point: EntryPoint, problem: str) -> PluginError:

@@ -19,6 +19,7 @@ from dengine_sm._loader.options import (
     structure_options,
     warn_of_unreadable,
 )
+from dengine_sm._loader.origins import origins_of
 from dengine_sm._loader.outage import mask_of
 from dengine_sm._loader.source import MachineSource, format_of
 from dengine_sm._loader.structure import check_instance, check_log
@@ -66,7 +67,8 @@ def named_machine(name: str, section: StateMachineSection) -> MachineSource:
     """Return the checked state machine that a plugin registers under a name."""
     backend = find(Backend, name)
     if backend.on_engine is not None:
-        return machine_on_storage(name, backend, section)
+        source = machine_on_storage(name, backend, section)
+        return attrs.evolve(source, plugins=origins_of(Backend, name) + source.plugins)
 
     if section.storage:
         raise ConfigError(
@@ -90,7 +92,13 @@ def backend_source(name: str, table: object = None, *, is_thorough: bool = False
     if is_thorough:
         warn_of_unreadable(configured.backend)
 
-    source = MachineSource(name, configured.create, configured.survives, options=configured.names)
+    source = MachineSource(
+        name,
+        configured.create,
+        configured.survives,
+        options=configured.names,
+        plugins=origins_of(Backend, name),
+    )
     return _checked(source, configured.options, is_thorough=is_thorough)
 
 
@@ -203,12 +211,17 @@ def machine_on_storage(
             )
         return on_engine(directory, engine, storage.options)
 
-    if storage_name in DEFAULT_STORAGE:
-        return MachineSource(application.name, create, storage.survives, options=storage.names)
-
+    is_default = storage_name in DEFAULT_STORAGE
     source = MachineSource(
-        f"{name}{ON}{storage_name}", create, storage.survives, options=storage.names
+        application.name if is_default else f"{name}{ON}{storage_name}",
+        create,
+        storage.survives,
+        options=storage.names,
+        plugins=origins_of(Backend, storage_name),
     )
+    if is_default:
+        return source
+
     # This raises if the chosen backend has no engine. The check below would report that as a fault
     # of the plugin.
     source.formats()

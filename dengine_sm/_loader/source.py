@@ -13,6 +13,7 @@ from dengine_sm._base.scratch import scratch_directory
 from dengine_sm._capabilities import Capabilities
 from dengine_sm._identity import create_identity, identity_of, states_under
 from dengine_sm._loader.options import SetOptions
+from dengine_sm._loader.origins import PluginStatus
 from dengine_sm._loader.structure import check_can_install
 from dengine_sm._simple.boundary import adapted
 from dengine_sm._traits import traits_of
@@ -57,6 +58,8 @@ class MachineSource:
     empty_len: int | None = None
     """The `len()` of a new machine, if the loader has seen it."""
     options: SetOptions = attrs.field(default=SetOptions(), kw_only=True)
+    plugins: tuple[PluginStatus, ...] = attrs.field(default=(), kw_only=True)
+    """The plugins that have the machine and its storage."""
 
     def sample(self) -> StateMachine:
         """Return a machine whose attributes may be inspected; it must not be started."""

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 import click
 
 from dengine_sm._base import inputs
+from dengine_sm._base.import_output import diverting_import_output
 from dengine_sm._base.os_errors import UNSUPPORTED
 from dengine_sm._base.scratch import no_temporary_directory
 from dengine_sm._base.shortage import is_shortage
@@ -37,6 +38,11 @@ _REFUSALS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOSPC, errno.EDQUOT)
 
 class CommandGroup(click.Group):
     """The built-in commands and those of plugins; each ends with a documented exit code."""
+
+    def main(self, *args: Any, **kwargs: Any) -> Any:
+        """Run the command line; what plugins print at their import goes to standard error."""
+        with diverting_import_output():
+            return super().main(*args, **kwargs)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Record the URLs on the command line, so that errors can mask their passwords."""

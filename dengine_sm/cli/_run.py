@@ -140,7 +140,7 @@ def _tls_option(field: str) -> Callable[[Function], Function]:
     type=click.Choice([*LEVELS, "warn"], case_sensitive=False),
     default="info",
     show_default=True,
-    help="The lowest level that is logged.",
+    help="The lowest level that the node and its plugins log.",
 )
 @click.option(
     "--log-format",

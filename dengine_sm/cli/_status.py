@@ -14,6 +14,8 @@ from dengine_sm.cli._output import print_flat
 from dengine_sm.cli._target import Use, json_option
 from dengine_sm.cli._types import as_typed
 
+_PLUGIN_LINE = "{kind} {name} ({distribution} {version})"
+
 
 @command("dengine-sm status --json", "dengine-sm status --target data/")
 @node_options(Use.READ)
@@ -31,7 +33,7 @@ def status(ask: Ask, as_json: bool) -> None:
     A node on a URL is named after its host, with a random suffix: `web-1/3fa9c1`, or
     `web-1/script-3fa9c1` for a client. `history.position` and `history.since` say where the history
     begins. `shared_log.divergence` reports replicas that differ, and `replay_difference` a replay
-    that gave another answer.
+    that gave another answer. `plugins` has the version of each plugin that the node has imported.
 
     With a continuous backup, a restore reaches at least the log index `backup.shipped_index`, which
     is 0 after a start until the target has answered. `backup.lag_s` and `backup.lag_entries` are
@@ -49,6 +51,8 @@ def status(ask: Ask, as_json: bool) -> None:
         machine["deploy_progress"] = [*map(_progress_line, machine["deploy_progress"])]
     for kind in () if as_json else machine.keys() & {"tasks", "timers"}:
         machine[kind] = _job_lines(machine[kind])
+    if found.get("plugins") and not as_json:
+        found["plugins"] = [_PLUGIN_LINE.format_map(one) for one in found["plugins"]]
     print_flat(found, as_json)
 
 
@@ -72,6 +76,7 @@ def _status(ask: Ask) -> dict[str, Any]:
     if ask.has_read_copy:
         return _unasked(_node_or_offline.of_copy(found, ask.target.data()))
     if ask.has_started_node:  # A temporary node has read the log only from the newest snapshot on.
+        found["plugins"] = None  # they are this command's, and not those of the service
         found["shared_log"] = (
             _node_or_offline.describe(ask.target, "")["shared_log"] | found["shared_log"]
         )

@@ -12,18 +12,29 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 
 from dengine_sm._base import inputs
+from dengine_sm._base.installation import installed_entry_points
 from dengine_sm._base.json_text import dumps
 
 LEVELS = ("debug", "info", "warning", "error")
 
 
 def set_up_logging(level: str, form: str) -> None:
-    """Log to standard error as `text` or `json`. Other libraries log only warnings and errors."""
+    """Log to standard error as `text` or `json`.
+
+    The level is also that of each plugin's package, unless its logger has a level of its own. Other
+    libraries log only warnings and errors.
+    """
     handler = logging.StreamHandler()
     text = "%(asctime)s %(levelname)s %(name)s: %(message)s"
     handler.setFormatter(_JsonFormatter() if form == "json" else _TextFormatter(text))
     logging.basicConfig(handlers=[handler])
     logging.getLogger("dengine_sm").setLevel(level.upper())
+
+    # A plugin that sets its level at its import does so later, and so keeps it too.
+    for point in installed_entry_points("dengine_sm"):
+        logger = logging.getLogger(point.module.partition(".")[0])
+        if logger.level == logging.NOTSET:
+            logger.setLevel(level.upper())
 
 
 class _TextFormatter(logging.Formatter):

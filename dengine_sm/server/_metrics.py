@@ -57,6 +57,12 @@ def _node_metrics(node: Node, is_ready: bool) -> Iterator[Metric]:
         "Always 1; its labels describe the node.",
         {"name": status.name, "backend": status.backend, "version": VERSION},
     )
+
+    plugins = InfoMetricFamily("dengine_sm_plugin", "Always 1; one for each plugin of the node.")
+    for plugin in status.plugins:
+        plugins.add_metric([], attrs.asdict(plugin))
+    yield plugins
+
     gauges = {
         "dengine_sm_up": ("Whether the node answers.", 1),
         "etcd_server_has_leader": ("1 while the node can commit, otherwise 0.", is_ready),

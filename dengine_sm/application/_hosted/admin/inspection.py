@@ -81,6 +81,7 @@ class Inspection:
             "history": {"position": log.oldest.index, "since": since},
             "failure": None,
             "replay_difference": None,
+            "plugins": None,
             "backup": None,
             "shared_log": log.describe(),
             "machine": machine,

@@ -1,0 +1,75 @@
+"""Keeps what a plugin prints at its import out of the JSON or TOML output of the command line.
+
+Only the command line turns this on; a program's standard output is its own.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Hashable, Iterator
+from contextlib import contextmanager, redirect_stdout, suppress
+
+_STDOUT, _STDERR = 1, 2
+
+_diverted: set[Hashable] | None = None
+"""What has been imported during the present command; None outside the command line."""
+
+
+@contextmanager
+def diverting_import_output() -> Iterator[None]:
+    """Let `importing` take effect during a block."""
+    global _diverted
+
+    before, _diverted = _diverted, set()
+    try:
+        yield
+    finally:
+        _diverted = before
+
+
+@contextmanager
+def importing(what: Hashable) -> Iterator[None]:
+    """Send the standard output of a block to standard error, if this first imports `what`.
+
+    A later block is left alone, because it may run in a thread while the command prints its result.
+    """
+    if _diverted is None or what in _diverted:
+        yield
+        return
+
+    _diverted.add(what)
+    with _diverted_descriptor() if _are_descriptors() else redirect_stdout(sys.stderr):
+        yield
+
+
+def _are_descriptors() -> bool:
+    """Tell whether Python's two streams are those of the process."""
+    with suppress(AttributeError, OSError, ValueError):
+        return (sys.stdout.fileno(), sys.stderr.fileno()) == (_STDOUT, _STDERR)
+    return False
+
+
+@contextmanager
+def _diverted_descriptor() -> Iterator[None]:
+    """Divert the output of native code too, and leave `sys.stdout`, which a plugin may keep."""
+    sys.stdout.flush()
+    original = os.dup(_STDOUT)
+    os.dup2(_STDERR, _STDOUT)
+
+    try:
+        yield
+    finally:
+        with suppress(OSError, ValueError):
+            sys.stdout.flush()
+        _flush_native_output()
+
+        os.dup2(original, _STDOUT)
+        os.close(original)
+
+
+def _flush_native_output() -> None:
+    with suppress(ImportError, OSError, AttributeError):  # a Python may lack ctypes
+        import ctypes
+
+        ctypes.CDLL(None).fflush(None)
