@@ -29,6 +29,7 @@ import click
 from prometheus_client.core import Metric
 
 from dengine_sm import Machine, NodeBuilder, after_commit, backup, command, config, contract, task
+from dengine_sm._loader.origins import PluginStatus
 from dengine_sm.application._code_warnings import WarningKind
 from dengine_sm.application._hosted.conformance.suite import MachineTests
 from dengine_sm.cli import _exit_codes, _index, main
@@ -39,6 +40,7 @@ from dengine_sm.conformance._log_store import suite as store_suite
 from dengine_sm.kv import KeyValueOptions
 from dengine_sm.log import store
 from dengine_sm.log._embedded.writer import FileLogOptions
+from dengine_sm.node._internal import core_of
 from dengine_sm.plugins import CliCommand, find
 from dengine_sm.server import _http, _metrics
 
@@ -298,6 +300,7 @@ async def _node_metrics(directory: Path) -> list[Metric]:
     )
     async with NodeBuilder(settings).state_machine(Example).build() as node:
         await node.execute(Example.touch)
+        core_of(node).plugins = (PluginStatus("backend", "example", "example", "1.0"),)
         return _metrics.node_families(node, True, await node.describe_machine())
 
 

@@ -116,7 +116,7 @@ class MissingOptions:
         return MissingOptionsError(self._text(consequence) + ". Nothing was changed")
 
     def _text(self, consequence: str) -> str:
-        cause = f"the last node had set {self._missing}, which this command lacks"
+        cause = f"the last node had set {self._missing}, which this command does not have"
         return f"{self._data_dir}: {cause}, and {consequence}; {_REMEDY}"
 
 

@@ -89,7 +89,7 @@ def _checked(config: NodeConfig, machine: type | None) -> KeptEngine:
         return KeptEngine(config, _with_unknown_options(builder, config))
 
     if missing := noted.without(config.state_machine.options):
-        raise ConfigError(f"it lacks {missing}, which the last node had set")
+        raise ConfigError(f"it does not have {missing}, which the last node had set")
     return KeptEngine(config, builder.source())
 
 

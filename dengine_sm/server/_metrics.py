@@ -58,10 +58,11 @@ def _node_metrics(node: Node, is_ready: bool) -> Iterator[Metric]:
         {"name": status.name, "backend": status.backend, "version": VERSION},
     )
 
-    plugins = InfoMetricFamily("dengine_sm_plugin", "Always 1; one for each plugin of the node.")
-    for plugin in status.plugins:
-        plugins.add_metric([], attrs.asdict(plugin))
-    yield plugins
+    if status.plugins:
+        plugins = InfoMetricFamily("dengine_sm_plugin", "Always 1; one for each plugin that runs.")
+        for plugin in status.plugins:
+            plugins.add_metric([], attrs.asdict(plugin))
+        yield plugins
 
     gauges = {
         "dengine_sm_up": ("Whether the node answers.", 1),

@@ -327,7 +327,7 @@ def test_run_keeps_the_engine_of_a_machine():
 @pytest.mark.parametrize(
     ("lose", "expected"),
     [
-        (lambda: None, "because it lacks the option database of 'server'"),
+        (lambda: None, "because it does not have the option database of 'server'"),
         (lambda: Path("data/.options").unlink(), "because its database has no rows"),
     ],
 )
