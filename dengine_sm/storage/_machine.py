@@ -17,7 +17,7 @@ from dengine_sm.errors import (
 )
 from dengine_sm.snapshots._crc import Hashed
 from dengine_sm.storage._descriptors import StateFiles
-from dengine_sm.storage._emptying import empty_directory
+from dengine_sm.storage._emptying import empty_directory, finish_emptying
 from dengine_sm.storage._replacement import Replacement
 from dengine_sm.storage._rows import STATE
 from dengine_sm.storage._seal_and_scrub import CompleteRows
@@ -79,6 +79,7 @@ class MachineOnEngine(BaseStateMachine):
             self._storage.renew_store()
 
         with self._storage.errors("open"):
+            finish_emptying(Path(self.directory))
             files = self._open()
             try:
                 if incoming is not None:
@@ -135,7 +136,8 @@ class MachineOnEngine(BaseStateMachine):
         """Stop, destroy the state, empty the machine's directory, and start again.
 
         A kill may leave the old files beside the directory, as `.NAME.deleted`. The next reset
-        deletes them, and so may you.
+        deletes them, and so may you. If the directory cannot be renamed, a kill may leave some old
+        files in it, which the next start deletes.
         """
         self.last_applied()
         await awaited(self.stop())  # type: ignore[func-returns-value]  # a subclass may be async
