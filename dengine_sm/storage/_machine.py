@@ -138,7 +138,16 @@ class MachineOnEngine(BaseStateMachine):
         A kill may leave the old files beside the directory, as `.NAME.deleted`. The next reset
         deletes them, and so may you. If the directory cannot be renamed, a kill may leave some old
         files in it, which the next start deletes.
+
+        If a later base class of a subclass has its own `reset`, that method does the work instead.
+        Its `super().reset()` deletes the files one by one, so a kill may leave some of them.
         """
+        # The install of a snapshot passes over that class: the snapshot may be among those files.
+        has_later_reset = getattr(super().reset, "__func__", None) is not BaseStateMachine.reset
+        if has_later_reset and self.__replacement.incoming is None:
+            await super().reset()
+            return
+
         self.last_applied()
         await awaited(self.stop())  # type: ignore[func-returns-value]  # a subclass may be async
 

@@ -11,7 +11,7 @@ import pytest
 from support.kv_machines import entries_of, snapshot_of
 from support.nodes import ENGINES, JournalEngine, source_of
 
-from dengine_sm import LogId
+from dengine_sm import BaseStateMachine, LogId
 from dengine_sm.errors import DEngineError
 from dengine_sm.kv import KeyValueStateMachine, Put, encode_command
 
@@ -174,3 +174,35 @@ async def test_a_snapshot_in_a_directory_of_an_image_stays(
 
     assert machine.get(b"key") == b"first"
     assert [*inside.parent.iterdir()] == [inside]
+
+
+class Recording(BaseStateMachine):
+    lengths = ()
+
+    async def reset(self):
+        self.lengths += (self.len(),)
+        await super().reset()
+        self.lengths += (self.len(),)
+
+
+class WithLaterReset(KeyValueStateMachine, Recording):
+    def __init__(self, directory):
+        super().__init__(directory, JournalEngine(directory))
+
+
+async def test_the_reset_of_a_later_base_class_is_called(filled):
+    machine = await filled(WithLaterReset)
+
+    await machine.reset()
+
+    assert machine.lengths == (1, 0)
+
+
+async def test_a_later_base_class_does_not_delete_an_incoming_snapshot(filled):
+    machine = await filled(WithLaterReset)
+    metadata = await snapshot_of(machine, machine.directory / "snapshot")
+    await machine.apply_chunk(LOG[1:])
+
+    await machine.apply_snapshot_from_file(metadata, machine.directory / "snapshot")
+
+    assert machine.get(b"key") == b"first"
