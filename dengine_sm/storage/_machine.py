@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, nullcontext, suppress
+from functools import partial
 from pathlib import Path
 
 from dengine_sm._base.threads import awaited
@@ -18,7 +19,7 @@ from dengine_sm.errors import (
 from dengine_sm.snapshots._crc import Hashed
 from dengine_sm.storage._descriptors import StateFiles
 from dengine_sm.storage._emptying import empty_directory, finish_emptying
-from dengine_sm.storage._replacement import Replacement
+from dengine_sm.storage._replacement import Handover, Replacement
 from dengine_sm.storage._rows import STATE
 from dengine_sm.storage._seal_and_scrub import CompleteRows
 from dengine_sm.storage._snapshot_file import (
@@ -61,19 +62,19 @@ class MachineOnEngine(BaseStateMachine):
         second reader of the state in this process could otherwise release the engine's locks.
         """
         self._complete_rows, self._applied_in = complete_rows, applied_in
-        self.__replacement = Replacement(self, storage, self.__fill)
+        self.__handover = Handover()
         # A node detects `SupportsDestroy` by the presence of `destroy_state`, so only an instance
         # whose engine can destroy its state gets that method.
         if (destroy := destroy_method(engine)) and not hasattr(self, "destroy_state"):
-            vars(self)["destroy_state"] = lambda: self._destroy(destroy)
+            vars(self)["destroy_state"] = partial(self._destroy, destroy)
 
     def start(self) -> None:
         """Open the engine, and check it if it does not notice damage itself."""
-        with self.__replacement.lock:
+        with self.__handover.lock:
             if self._storage.is_open:
                 return
         self._storage.failure = None
-        incoming = self.__replacement.take_incoming()
+        incoming = self.__handover.take_incoming()
         if incoming is not None:
             # A read that began before the stop may still reach the old store.
             self._storage.renew_store()
@@ -114,7 +115,7 @@ class MachineOnEngine(BaseStateMachine):
 
     def stop(self) -> None:
         """Close the engine."""
-        with self.__replacement.lock:
+        with self.__handover.lock:
             was_open = self._storage.is_open
             self._storage.is_open = False
 
@@ -144,7 +145,7 @@ class MachineOnEngine(BaseStateMachine):
         """
         # The install of a snapshot passes over that class: the snapshot may be among those files.
         has_later_reset = getattr(super().reset, "__func__", None) is not BaseStateMachine.reset
-        if has_later_reset and self.__replacement.incoming is None:
+        if has_later_reset and self.__handover.incoming is None:
             await super().reset()
             return
 
@@ -156,7 +157,7 @@ class MachineOnEngine(BaseStateMachine):
             if (destroy := destroy_method(self)) and not is_copy(self.directory):
                 self.__disown_rows()
                 destroy()
-            incoming = self.__replacement.incoming
+            incoming = self.__handover.incoming
             empty_directory(self.directory, keep=incoming and incoming.directory)
         self._newest_snapshot = None
 
@@ -231,9 +232,10 @@ class MachineOnEngine(BaseStateMachine):
             self._install(metadata, snapshot_path)
             self._read_state()  # in the thread, which goes on if the call is cancelled
 
+        replacement = Replacement(self, self._storage, self.__handover, self.__fill)
         with self._storage.errors("install a snapshot"):
-            if self.__replacement.is_needed():
-                await self.__replacement.run(metadata, snapshot_path)
+            if replacement.is_needed():
+                await replacement.run(metadata, snapshot_path)
             else:
                 await asyncio.to_thread(install)
 

@@ -45,31 +45,50 @@ class Replaceable(Protocol):
     def _pass_snapshot_rows(self, snapshot: Snapshot, write: WriteRows) -> None: ...
 
 
-class Replacement:
-    """Replaces the state of one machine, and keeps its starts and stops out of the way meanwhile.
+class Handover:
+    """What a `Replacement` shares with the `start`, `stop` and `reset` of its machine.
 
-    Args:
-        machine: the machine whose state is replaced.
-        storage: holds that machine's engine.
-        fill: writes a snapshot into the empty engine.
+    It does not refer to the machine, because a shallow copy of the machine has the same object.
     """
 
-    def __init__(
-        self, machine: Replaceable, storage: Storage, fill: Callable[[Snapshot], None]
-    ) -> None:
-        self._machine = machine
-        self._storage = storage
-        self._fill = fill
+    def __init__(self) -> None:
         self.incoming: Snapshot | None = None
         """The snapshot that replaces the state; `start` installs it before it allows reads."""
         self.lock = threading.RLock()
         """Held while the state is replaced, so that another thread's start or stop waits."""
+
+    def __reduce__(self) -> tuple[type[Handover], tuple[()]]:
+        """Give a pickled or deeply copied machine a lock of its own."""
+        return Handover, ()
 
     def take_incoming(self) -> Snapshot | None:
         """Return the snapshot that a start has to install, and forget it."""
         incoming = self.incoming
         self.incoming = None
         return incoming
+
+
+class Replacement:
+    """Replaces the state of one machine, and keeps its starts and stops out of the way meanwhile.
+
+    Args:
+        machine: the machine whose state is replaced.
+        storage: holds that machine's engine.
+        handover: belongs to that machine.
+        fill: writes a snapshot into the empty engine.
+    """
+
+    def __init__(
+        self,
+        machine: Replaceable,
+        storage: Storage,
+        handover: Handover,
+        fill: Callable[[Snapshot], None],
+    ) -> None:
+        self._machine = machine
+        self._storage = storage
+        self._handover = handover
+        self._fill = fill
 
     def is_needed(self) -> bool:
         """Tell whether the engine has any row; a partly installed state reports `LogId.ZERO`."""
@@ -112,7 +131,7 @@ class Replacement:
             raise error
 
     def _replace(self, snapshot: Snapshot) -> None:
-        with self.lock:
+        with self._handover.lock:
             self._machine.last_applied()  # a stop may have come during the verification
             if isinstance(self._storage.store, MemoryEngine):
                 self._overwrite(snapshot)
@@ -120,14 +139,14 @@ class Replacement:
                 run_in_new_loop(self._reset_to(snapshot))
 
     async def _reset_to(self, snapshot: Snapshot) -> None:
-        self.incoming = snapshot
+        self._handover.incoming = snapshot
         try:
             await self._machine.reset()
-            if self.incoming is not None:  # a subclass resets without a start
+            if self._handover.incoming is not None:  # a subclass resets without a start
                 self._fill(snapshot)
                 self._machine._read_state()
         finally:
-            self.incoming = None
+            self._handover.incoming = None
 
     def _overwrite(self, snapshot: Snapshot) -> None:
         """Replace the rows in memory by one write.

@@ -24,6 +24,10 @@ class _Batch(threading.local):
     is_open = False
     """Whether this thread's reads are confirmed later, all at once."""
 
+    def __reduce__(self) -> tuple[type[_Batch], tuple[()]]:
+        """Let a machine be pickled or copied; no thread has an open batch on the copy."""
+        return _Batch, ()
+
 
 class ServerStore(StoredEngine):
     """The `StoredEngine` of an engine with `destroy_state`.

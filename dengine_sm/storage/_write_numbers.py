@@ -75,7 +75,17 @@ class NumberedEngine(Engine):
 
     def __getattr__(self, name: str) -> object:
         """Keep the engine's optional members visible."""
+        if name == "__deepcopy__":  # the engine's own method would return no wrapper
+            raise AttributeError(name)
         return getattr(self._engine, name)
+
+    def __getstate__(self) -> dict[str, object]:
+        """Leave out the lock, so that a machine can be pickled or copied."""
+        return {name: value for name, value in vars(self).items() if name != "_writing"}
+
+    def __setstate__(self, state: dict[str, object]) -> None:
+        vars(self).update(state)
+        self._writing = threading.RLock()
 
     def open(self) -> None:
         """Open the engine; raise `CorruptionError` if rows were written on top of a lost write."""
