@@ -6,8 +6,8 @@ and `STATE` still change in one last write, and readers ignore the history above
 `STATE`, so the chunk stays atomic.
 
 Rows that were written ahead in vain are deleted before their revision is used again: after an
-undone transaction, after a failed chunk, and at a start. Overwriting them would not do, because a
-replay may divide the same records into other rows.
+undone transaction, after a failed or cancelled chunk, and at a start. Overwriting them would not
+do, because a replay may divide the same records into other rows.
 """
 
 from __future__ import annotations

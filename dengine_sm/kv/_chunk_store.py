@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import CancelledError
+from typing import TypeVar
 
 from dengine_sm.errors import CorruptionError
 from dengine_sm.storage._memory import MemoryEngine
 from dengine_sm.storage._storage import Storage
 from dengine_sm.storage._store import StoredEngine
 from dengine_sm.storage.engine import View
+
+T = TypeVar("T")
 
 _BYTES_OF_A_ROW = 16 << 10
 """A scanned row counts once more for each this many bytes."""
@@ -19,14 +24,14 @@ class LongChunkError(Exception):
 
 
 class ChunkStore:
-    """Reads the stored rows without the changes of a chunk, and writes its history ahead.
+    """Reads the stored rows without the changes of a chunk.
 
     A view of the engine is opened at the first scan.
 
     Args:
         storage: holds the open engine.
-        most_rows: None for a chunk in a thread. Otherwise `LongChunkError` is raised for a write,
-            and once scans have read more rows than this. Reads of single keys do not count.
+        most_rows: `LongChunkError` is raised once scans have read more rows than this. Reads of
+            single keys do not count. It is None for a chunk in a thread.
     """
 
     def __init__(self, storage: Storage, most_rows: int | None) -> None:
@@ -67,15 +72,8 @@ class ChunkStore:
             raise LongChunkError
 
     def write_ahead(self, rows: Mapping[bytes, bytes | None]) -> None:
-        """Set or delete rows of the history; after a failure, the machine refuses all chunks."""
-        if self._rows_left is not None:
-            raise LongChunkError  # `prepare` writes nothing, because its chunk may never commit
-
-        self._storage.require_sound()
-        try:
-            self._engine.write(rows)
-        except BaseException as exc:
-            self._storage.fail(exc, rows)
+        """Raise `LongChunkError`: `prepare` writes nothing, because its chunk may never commit."""
+        raise LongChunkError
 
     def written_ahead(self, key: bytes) -> bytes:
         """Return a row that `write_ahead` has set, which the view may be too old to show."""
@@ -88,3 +86,52 @@ class ChunkStore:
         """Close the view."""
         if self._view is not None:
             self._view.close()
+
+
+class LongChunkStore(ChunkStore):
+    """The store of a chunk that is executed in a thread, and may write its history ahead.
+
+    That thread can outlast a cancelled `apply_chunk`. So no other chunk may be executed before
+    `take_back` has returned.
+    """
+
+    def __init__(self, storage: Storage) -> None:
+        super().__init__(storage, None)
+        self._in_use = threading.Lock()
+        self._is_abandoned = False
+        self._keys_ahead: set[bytes] = set()
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether a thread is executing the chunk, or is taking back its rows."""
+        return self._in_use.locked()
+
+    def run(self, execute: Callable[[], T]) -> T:
+        """Call the function that executes the chunk on this store."""
+        with self._in_use:
+            if self._is_abandoned:  # the thread has begun only after its caller gave up
+                raise CancelledError
+            return execute()
+
+    def write_ahead(self, rows: Mapping[bytes, bytes | None]) -> None:
+        """Set or delete rows of the history; after a failure, the machine refuses all chunks."""
+        self._storage.require_sound()
+        self._keys_ahead.update(rows)
+        try:
+            self._engine.write(rows)
+        except BaseException as exc:
+            self._storage.fail(exc, rows)
+
+    def take_back(self) -> None:
+        """Wait for the execution's end, and delete the rows that it has written ahead, once."""
+        with self._in_use:
+            self._is_abandoned = True
+            if self._keys_ahead:
+                self.write_ahead(dict.fromkeys(self._keys_ahead))
+                self._keys_ahead.clear()
+
+    def abandon(self) -> None:
+        """Wait for the execution's end, and leave its rows for the next start to delete."""
+        with self._in_use:
+            self._is_abandoned = True
+            self._keys_ahead.clear()

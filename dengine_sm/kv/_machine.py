@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any, NoReturn, TypeGuard
@@ -25,13 +26,14 @@ from dengine_sm.contract import (
     Entry,
     LogId,
     ScanResult,
+    SnapshotMetadata,
     Survives,
 )
 from dengine_sm.entries import EntryBlock
-from dengine_sm.errors import ConfigError, RevisionError, StorageFormatError
+from dengine_sm.errors import ConfigError, DEngineError, RevisionError, StorageFormatError
 from dengine_sm.kv import _events, _reads
 from dengine_sm.kv._all_rows import complete_rows
-from dengine_sm.kv._chunk_store import ChunkStore, LongChunkError
+from dengine_sm.kv._chunk_store import ChunkStore, LongChunkError, LongChunkStore
 from dengine_sm.kv._commands import Configure, Limits, Range, Transaction, encode_command
 from dengine_sm.kv._execution import NOTHING_APPLIED, Applied, Execution
 from dengine_sm.kv._history import keys_written_ahead
@@ -146,6 +148,8 @@ class KeyValueStateMachine(MachineOnEngine):
 
         The second item is None if the chunk is so long that it has to run in a thread.
         """
+        self.__unfinished: LongChunkStore | None = None
+        """The store of a long chunk whose execution has not returned to `apply_chunk`."""
         self._answers_bytes = NEVER
         self._wary_chunks = 0
 
@@ -216,6 +220,15 @@ class KeyValueStateMachine(MachineOnEngine):
 
     def _end(self) -> None:
         self._get = self._value = refuse
+        # The thread of a cancelled chunk could otherwise write ahead after the next start.
+        if (unfinished := self.__unfinished) is not None:
+            unfinished.abandon()
+            self.__unfinished = None
+
+    def _install(self, metadata: SnapshotMetadata, directory: Path) -> None:
+        if (unfinished := self.__unfinished) is not None:
+            unfinished.take_back()  # the next chunk would otherwise delete rows of the snapshot
+        super()._install(metadata, directory)
 
     def _long_key_error(self, rows: Mapping[bytes, Any]) -> ConfigError | None:
         longest, key = self._engine.max_key_bytes, max(rows, key=len, default=b"")
@@ -241,6 +254,9 @@ class KeyValueStateMachine(MachineOnEngine):
     def prepare(self, chunk: Sequence[Entry]) -> None:
         """Execute entries that may be applied next; nothing is written."""
         self._prepared = None
+        if self.__unfinished is not None:  # its thread may still use the engine
+            return
+
         with suppress(Exception):  # `apply_chunk` executes the entries again, and reports the error
             execution = self._execute_short(chunk)
             if execution is not None and len(chunk) <= _FEW:
@@ -261,24 +277,31 @@ class KeyValueStateMachine(MachineOnEngine):
         return Renewals(self.__applied.state, self._engine.get)
 
     def _execute_short(self, chunk: Sequence[Entry]) -> Execution | None:
+        store = ChunkStore(self._storage, 0 if self._wary_chunks else _SHORT_ROWS)
         try:
-            return self._execute(chunk, 0 if self._wary_chunks else _SHORT_ROWS)
+            return self._execute(chunk, store)
         except LongChunkError:
             return None
 
     async def _execute_long(self, chunk: Sequence[Entry]) -> Execution:
+        store = LongChunkStore(self._storage)
+        self.__unfinished = store
         try:
             with self._storage.errors("apply"):
-                execution = await in_thread(self._execute, chunk, None)
-        except asyncio.CancelledError as exc:
-            self._storage.fail(exc, {})  # the next start deletes the rows that were written ahead
+                execution = await in_thread(store.run, partial(self._execute, chunk, store))
+        except asyncio.CancelledError:
+            # After a second cancellation, the thread may go on. The next chunk then waits for it.
+            if not store.is_in_use:
+                with suppress(DEngineError):  # the next chunk reports the failure
+                    await in_thread(store.take_back)
+            raise
+        self.__unfinished = None
 
         is_huge = len(execution.rows) >= _HUGE_ROWS
         self._wary_chunks = _WARY_CHUNKS if is_huge else max(0, self._wary_chunks - 1)
         return execution
 
-    def _execute(self, chunk: Sequence[Entry], most_rows: int | None) -> Execution:
-        store = ChunkStore(self._storage, most_rows)
+    def _execute(self, chunk: Sequence[Entry], store: ChunkStore) -> Execution:
         execution = Execution(store, self.__applied, self._answers_bytes)
         self._storage.run_before_write(execution.run, EntryBlock.of(chunk))
         return execution
@@ -286,6 +309,11 @@ class KeyValueStateMachine(MachineOnEngine):
     async def apply_chunk(self, chunk: Sequence[Entry]) -> Sequence[ApplyResult]:
         """Execute entries, and write what they change at once; a long chunk in a thread."""
         self._storage.require_sound()
+        if (unfinished := self.__unfinished) is not None:
+            await in_thread(unfinished.take_back)
+            self.__unfinished = None
+            self._storage.require_sound()  # the machine may have stopped meanwhile
+
         prepared, execution = self._prepared or (None, None)
         self._prepared = None
         if prepared is not chunk:

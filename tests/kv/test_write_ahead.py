@@ -320,26 +320,96 @@ async def test_a_failed_write_ahead_refuses_chunks_until_a_start(tmp_path):
     machine.stop()
 
 
-async def test_a_cancelled_chunk_ends_its_writes_and_refuses_the_next(tmp_path):
-    machine, engine = observed_machine(tmp_path)
+async def held_in_a_write(machine, chunk):
+    """Begin to apply a chunk; return its task, and an event that lets its first write return."""
+    is_writing = threading.Event()
+    release = threading.Event()
+    machine.storage_engine.after_write = lambda rows: (is_writing.set(), release.wait(60))
+
+    applying = asyncio.ensure_future(machine.apply_chunk(chunk))
+    await asyncio.to_thread(is_writing.wait, 60)
+    return applying, release
+
+
+async def cancel_until_done(task):
+    while task.cancel():
+        await asyncio.sleep(0)
+
+
+async def assert_applies_another_chunk(machine, tmp_path):
+    """Apply other commands in place of the cancelled one, and compare with a new machine."""
+    log = entries(*FILL, Delete(KEYS[0]), Delete(b"k", b"k09"))
+    single = machine_on("file", tmp_path / "single")
+    await single.apply_chunk(log)
+
+    machine.prepare(chunk := log[24:])
+    await machine.apply_chunk(chunk)
+
+    assert machine.events(0) == single.events(0)
+    assert await snapshot_of(machine, tmp_path / "a") == await snapshot_of(single, tmp_path / "b")
+    assert rows_ahead(machine) == []
+    machine.stop()
+
+
+async def test_a_cancelled_chunk_takes_back_what_was_written_ahead(tmp_path):
+    machine, _ = observed_machine(tmp_path)
     log = entries(*FILL, EVERYTHING)
     await machine.apply_chunk(log[:-1])
-    is_writing, release = threading.Event(), threading.Event()
-    engine.after_write = lambda rows: (is_writing.set(), release.wait(60))
+    applying, release = await held_in_a_write(machine, log[-1:])
 
-    applying = asyncio.ensure_future(machine.apply_chunk(log[-1:]))
-    await asyncio.to_thread(is_writing.wait, 60)
     applying.cancel()
     release.set()
     await asyncio.wait([applying])
 
     assert applying.cancelled()
-    with pytest.raises(StorageError, match="an earlier failure"):
-        await machine.apply_chunk(log[-1:])
+    assert (machine.len(), rows_ahead(machine)) == (24, [])
+    await assert_applies_another_chunk(machine, tmp_path)
+
+
+async def test_a_chunk_waits_for_the_thread_of_one_that_was_cancelled_twice(tmp_path):
+    machine, _ = observed_machine(tmp_path)
+    log = entries(*FILL, EVERYTHING)
+    await machine.apply_chunk(log[:-1])
+    applying, release = await held_in_a_write(machine, log[-1:])
+
+    await cancel_until_done(applying)
+    asyncio.get_running_loop().call_soon(release.set)
+
+    await assert_applies_another_chunk(machine, tmp_path)
+
+
+async def test_a_chunk_that_was_cancelled_twice_writes_nothing_after_a_restart(tmp_path):
+    machine, _ = observed_machine(tmp_path)
+    log = entries(*FILL, EVERYTHING)
+    await machine.apply_chunk(log[:-1])
+    applying, release = await held_in_a_write(machine, log[-1:])
+    await cancel_until_done(applying)
+    release.set()
+
     machine.stop()
     machine.start()
-    assert (machine.len(), rows_ahead(machine)) == (24, [])
+
+    assert rows_ahead(machine) == []
+    await assert_applies_another_chunk(machine, tmp_path)
+
+
+async def test_a_snapshot_keeps_the_rows_that_a_cancelled_chunk_had_written_too(tmp_path):
+    source, _ = observed_machine(tmp_path / "source")
+    log = entries(*FILL, EVERYTHING, Put(b"a", b""))
+    await source.apply_chunk(log[:-1])
+    metadata = await snapshot_of(source, tmp_path / "snapshot")
+    await source.apply_chunk(log[-1:])
+    machine, _ = observed_machine(tmp_path / "state")
+    applying, release = await held_in_a_write(machine, log[:-1])
+    await cancel_until_done(applying)
+    release.set()
+
+    await machine.apply_snapshot_from_file(metadata, tmp_path / "snapshot")
+    await machine.apply_chunk(log[-1:])
+
+    assert machine.events(0) == source.events(0)
     machine.stop()
+    source.stop()
 
 
 async def test_large_chunks_delete_as_much_history_as_they_add(tmp_path):
