@@ -1,7 +1,8 @@
 """Hands the changes of the key-value store to watchers.
 
 One delete can have more previous values than fit in memory. The feed gets its events abridged, and
-a watcher that wants those values reads them from the history, a part at a time.
+a watcher that wants those values reads them a part at a time. It reads them from a copy, which is
+made before it gets the first event; see `previous_values.py`.
 """
 
 from __future__ import annotations
@@ -9,21 +10,22 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left
 from collections import defaultdict, deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from itertools import chain, islice, takewhile
 from operator import itemgetter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from dengine_sm._base.lazy import LazyModule
 from dengine_sm._capabilities import Capabilities
+from dengine_sm._server_parts.previous_values import Copies, Copy
 from dengine_sm.contract import ReadConsistency
 from dengine_sm.errors import NotRunningError, RevisionError
 from dengine_sm.kv import Event, Range
 from dengine_sm.kv._commands import is_in_range
-from dengine_sm.kv._events import AbridgedEvent
+from dengine_sm.kv._events import AbridgedEvent, ReadPrevious, completed, size_of
 from dengine_sm.node import Node
-from dengine_sm.node._internal import core_of
+from dengine_sm.node._internal import core_of, machine_of
 from dengine_sm.node._key_value_methods import follow_events
 
 # The server of a custom state machine does not load the key-value store.
@@ -80,6 +82,11 @@ class Watcher:
         self._unread_bytes = 0
         self.incomplete: deque[Event] = deque()
         """The rest of a large revision, which follows `unread` once it has its previous values."""
+        self.postponed: list[Event] = []
+        """The changes of the revisions after `incomplete`."""
+        self._postponed_bytes = 0
+        self.copies: dict[int, Copy] = {}
+        """The copy of the previous values for each revision that has abridged events here."""
         self.wake = wake
         self.with_previous = with_previous
         self._format: object = type(self), with_previous
@@ -90,7 +97,7 @@ class Watcher:
     @property
     def needs_history(self) -> bool:
         """Whether the changes after `unread` have to come from `Feed.catch_up`."""
-        return self.is_behind or bool(self.incomplete)
+        return self.is_behind or bool(self.incomplete or self.postponed)
 
     def encode(self, event: Event) -> bytes:
         """Return a change as the client gets it. This base class only waits, and sends nothing."""
@@ -113,21 +120,45 @@ class Watcher:
             self.is_behind = True
             self.revision = event.revision
             return False
+
+        self._queue(event, encoded)
+        return True
+
+    def _queue(self, event: Event, encoded: dict[object, bytes]) -> None:
+        if self.postponed or (self.incomplete and event.revision > self.incomplete[-1].revision):
+            self.postponed.append(event)
+            self._postponed_bytes += size_of(event)
+            return
         if self.incomplete or self.lacks_value(event):
             self.incomplete.append(event)
-            return True
+            return
 
         change = encoded.get(self._format)
         if change is None:
             change = encoded[self._format] = self.encode(event)
         self.unread.append((event.revision, change))
         self._unread_bytes += len(change)
-        return True
 
     def _is_full_before(self, revision: int) -> bool:
+        # The incomplete revision does not count. Otherwise any later change would leave the watcher
+        # behind, and a compaction would end the watch after that revision.
+        if self.postponed:
+            return self._postponed_bytes > _UNREAD_BYTES and revision > self.postponed[-1].revision
         if self.incomplete:
-            return revision > self.incomplete[-1].revision
+            return False
         return self._unread_bytes > _UNREAD_BYTES and revision > self.unread[-1][0]
+
+    def queue_postponed(self) -> None:
+        """Go on with the postponed changes, now that `incomplete` is empty."""
+        events, self.postponed = self.postponed, []
+        self._postponed_bytes = 0
+        for event in events:
+            self._queue(event, {})
+
+    def hold(self, copy: Copy) -> None:
+        """Keep a copy open until this watcher has completed that revision, or is removed."""
+        copy.hold()
+        self.copies[copy.revision] = copy
 
     def lacks_value(self, event: Event) -> bool:
         """Tell whether a change has come without a previous value that this watcher wants."""
@@ -154,6 +185,21 @@ class Watcher:
         return revision, changes
 
 
+class _Abridged(NamedTuple):
+    """Tells how the watchers get the previous values that a page lacks."""
+
+    copy: Copy
+    holders: Collection[Watcher]
+    """The watchers that need the copy. It has every value that they lack in the page."""
+
+
+class _Page(NamedTuple):
+    revision: int
+    """The last revision that was read."""
+    events: Sequence[Event]
+    abridged: _Abridged | None
+
+
 class Feed:
     """Reads each new change of the store once, and hands it to all watchers of its key.
 
@@ -171,6 +217,8 @@ class Feed:
         self._users: list[Callable[[], None]] = []
         self._of_keys: dict[bytes, list[Watcher]] = {}
         self._of_ranges: list[Watcher] = []
+        self._with_previous: set[Watcher] = set()
+        self._copies = Copies(node.config.node.data_dir)
 
     @asynccontextmanager
     async def use(self, wake: Callable[[], None]) -> AsyncIterator[None]:
@@ -180,6 +228,8 @@ class Feed:
             async with self._starting:
                 if self._task is None:
                     await self._skip()
+                    self._copies = Copies(self._copies.directory)
+                    self._notice_purge()
                     self._failure, self._task = None, asyncio.create_task(self._run())
             yield
         finally:
@@ -195,13 +245,19 @@ class Feed:
                 watcher.is_behind = watcher.was_skipped = True
                 watcher.revision = max(watcher.revision, self.revision + 1)
                 watcher.wake()
+        self._notice_purge()
         self.revision = revision
+
+    def _notice_purge(self) -> None:
+        """Close the copies of erased values; this has to precede each advance of `revision`."""
+        self._copies.erase(_kv.last_purge(machine_of(self._node), self.revision))
 
     def _stop(self, failure: Exception | None) -> None:
         task, self._task = self._task, None
         self._failure = failure
         if task is not None:
             task.cancel()
+        self._copies.close()  # a feed that has stopped would miss a purge
         for wake in self._users:
             wake()
 
@@ -214,58 +270,93 @@ class Feed:
         """Stop the feed, which ends the calls that use it with a `NotRunningError`."""
         self._stop(NotRunningError("the server stops"))
 
-    def _pages(
-        self, revision: int, key: bytes, end: bytes, *, is_live: bool
-    ) -> AsyncGenerator[tuple[int, Sequence[Event]]]:
-        """Do what `Node.events` does, but abridge the events of a large revision."""
-        max_bytes = _PAGE_BYTES if is_live else _UNREAD_BYTES
+    async def _pages(self, revision: int, watcher: Watcher | None) -> AsyncGenerator[_Page]:
+        """Do what `Node.events` does, but abridge the events of a large revision.
+
+        The pages are for a watcher that catches up, or else for the feed itself. A page's copy is
+        released at the next page, so a watcher has to hold it by then.
+        """
+        key = b"" if watcher is None else watcher.key
+        end = b"\0" if watcher is None else watcher.end
+        max_bytes = _PAGE_BYTES if watcher is None else _UNREAD_BYTES
+        copy = Copy(self._copies)
+        abridged: _Abridged | None = None
+
+        def copy_values(events: list[Event], read_previous: ReadPrevious) -> None:
+            nonlocal abridged
+            if watcher is None:
+                # The event loop may change the set while this thread reads it.
+                offered = _handed_out(events, self._with_previous.copy())
+            else:
+                offered = {watcher: range(len(events))}
+
+            holders, lacking = _lacking(events, offered)
+            if lacking:
+                copy.fill(lacking, read_previous)
+            abridged = _Abridged(copy, holders)
 
         def read(can: Capabilities, start: int) -> tuple[int, list[Event]]:
+            nonlocal abridged
+            abridged = None
             if _kv.can_abridge(can.machine):
-                return _kv.abridged_page(can.machine, start, key, end, max_bytes)
-            if is_live:
+                return _kv.abridged_page(can.machine, start, key, end, max_bytes, copy_values)
+            if watcher is None:
                 return can.events(start, key, end)
             return can.events_page(start, key, end, max_bytes)
 
-        return follow_events(core_of(self._node), revision, key, end, read)
+        pages = follow_events(core_of(self._node), revision, key, end, read)
+        try:
+            async with aclosing(pages):
+                async for reached, events in pages:
+                    yield _Page(reached, events, abridged)
+                    abridged = None
+                    if copy.revision:
+                        copy.release()
+                        copy = Copy(self._copies)
+        finally:
+            copy.release()
 
     async def _run(self) -> None:
         try:
             while True:
                 with suppress(RevisionError):  # the history was compacted before the feed read it
-                    pages = self._pages(self.revision + 1, b"", b"\0", is_live=True)
-                    async with aclosing(pages) as changes:
-                        async for revision, events in changes:
-                            if len(events) > _MANY_EVENTS:
-                                await self._hand_out_many(revision, events)
+                    async with aclosing(self._pages(self.revision + 1, None)) as pages:
+                        async for page in pages:
+                            self._notice_purge()
+                            if page.abridged is not None or len(page.events) > _MANY_EVENTS:
+                                await self._hand_out_many(page)
                             else:
-                                self.revision = revision
-                                self._hand_out(events)
+                                self.revision = page.revision
+                                self._hand_out(page.events)
                 await self._skip()
         except Exception as exc:
             self._stop(exc)
 
-    async def _hand_out_many(self, revision: int, events: Sequence[Event]) -> None:
+    async def _hand_out_many(self, page: _Page) -> None:
         """Hand a large batch of events to the watchers, by a binary search for each one's range.
 
         A watcher with more than `_MANY_EVENTS` changes falls behind, and reads them from the
-        history.
+        history. So does a watcher that lacks values, but has come too late for the page's copy.
         """
+        revision, events, abridged = page
         keys, order = await asyncio.to_thread(_sorted_by_key, events)
         watchers = [*self._of_ranges, *chain(*self._of_keys.values())]
         encoded: defaultdict[int, dict[object, bytes]] = defaultdict(dict)
         first, self.revision = self.revision + 1, revision
         for watcher in watchers:
-            end = watcher.end or watcher.key + b"\0"
-            start = bisect_left(keys, watcher.key)
-            stop = len(keys) if watcher.end == b"\0" else bisect_left(keys, end)
+            start, stop = _span_of(watcher, keys)
             if watcher.is_behind or watcher.revision > revision or stop <= start:
                 continue
             if stop - start > _MANY_EVENTS:
                 watcher.is_behind, watcher.revision = True, max(watcher.revision, first)
+            elif _is_late(watcher, page, order[start:stop]):
+                watcher.is_behind = True
+                watcher.revision = max(watcher.revision, first)
             else:
                 for at in sorted(order[start:stop]):
                     watcher.receive(events[at], encoded[at])
+                if abridged is not None and watcher in abridged.holders and not watcher.is_behind:
+                    watcher.hold(abridged.copy)
             watcher.wake()
 
     def _hand_out(self, events: Sequence[Event]) -> None:
@@ -290,9 +381,16 @@ class Feed:
         watcher.is_behind = watcher.revision <= self.revision
         watchers = self._of_ranges if watcher.end else self._of_keys.setdefault(watcher.key, [])
         watchers.append(watcher)
+        if watcher.with_previous:
+            self._with_previous.add(watcher)
 
     def remove(self, watcher: Watcher) -> None:
         """Forget a watcher."""
+        self._with_previous.discard(watcher)
+        while watcher.copies:
+            _, copy = watcher.copies.popitem()
+            copy.release()
+
         if watcher.end:
             self._of_ranges.remove(watcher)
             return
@@ -304,8 +402,8 @@ class Feed:
     async def catch_up(self, watcher: Watcher) -> None:
         """Queue the next changes from the history for a watcher that needs them.
 
-        If the watcher is within a large revision, queue the next part of that instead. Otherwise it
-        must have no unread changes.
+        If the watcher is within a large revision, queue the next part of that instead, and after
+        the last part the postponed changes. Otherwise it must have no unread changes.
 
         Raises:
             RevisionError: the history does not reach back so far.
@@ -313,12 +411,17 @@ class Feed:
         if watcher.incomplete:
             await self._complete_part(watcher)
             return
+        if watcher.postponed:
+            watcher.queue_postponed()
+            return
 
         start = watcher.revision
         try:
-            pages = self._pages(start, watcher.key, watcher.end, is_live=False)
-            async with aclosing(pages) as changes:
-                revision, events = await anext(changes)
+            async with aclosing(self._pages(start, watcher)) as pages:
+                revision, events, abridged = await anext(pages)
+                # A watcher that was removed during the read would never release the copy.
+                if abridged is not None and abridged.holders and watcher in self._with_previous:
+                    watcher.hold(abridged.copy)
         except RevisionError:
             now = await self._node.range(Range(watcher.key))
             is_old = now.entries and now.entries[0].mod_revision < start
@@ -341,16 +444,30 @@ class Feed:
     async def _complete_part(self, watcher: Watcher) -> None:
         """Queue the first of a watcher's incomplete changes, with their previous values."""
         events = [*islice(watcher.incomplete, _MANY_EVENTS)]
+        revision = events[0].revision
 
-        def read(can: Capabilities) -> list[tuple[int, bytes]]:
+        def encode(whole: list[Event]) -> list[tuple[int, bytes]]:
+            return [(revision, watcher.encode(event)) for event in whole]
+
+        def read_copy(copy: Copy) -> list[tuple[int, bytes]]:
+            return encode(completed(events, copy.read, _UNREAD_BYTES))
+
+        def read_history(can: Capabilities) -> list[tuple[int, bytes]]:
             assert _kv.can_abridge(can.machine)
-            whole = _kv.completed_events(can.machine, events, _UNREAD_BYTES)
-            return [(one.revision, watcher.encode(one)) for one in whole]
+            return encode(_kv.completed_events(can.machine, events, _UNREAD_BYTES))
 
-        changes = await core_of(self._node).reads.run(ReadConsistency.EVENTUAL, read)
+        changes = None
+        if revision in watcher.copies:
+            with suppress(OSError):  # there was no room for the copy, or a purge has closed it
+                changes = await asyncio.to_thread(read_copy, watcher.copies[revision])
+        if changes is None:
+            changes = await core_of(self._node).reads.run(ReadConsistency.EVENTUAL, read_history)
+
         watcher.keep(changes)
         for _ in changes:
             watcher.incomplete.popleft()
+        if not watcher.incomplete and revision in watcher.copies:
+            watcher.copies.pop(revision).release()
 
     async def wait(
         self, watcher: Watcher, woken: asyncio.Event, timeout_s: float | None = None
@@ -379,3 +496,49 @@ def _sorted_by_key(events: Sequence[Event]) -> tuple[list[bytes], list[int]]:
     keys = [event.key for event in events]
     order = sorted(range(len(keys)), key=keys.__getitem__)
     return [keys[at] for at in order], order
+
+
+def _span_of(watcher: Watcher, keys: list[bytes]) -> tuple[int, int]:
+    """Return the start and the stop of a watcher's range in a sorted list of keys."""
+    end = watcher.end or watcher.key + b"\0"
+    stop = len(keys) if watcher.end == b"\0" else bisect_left(keys, end)
+    return bisect_left(keys, watcher.key), stop
+
+
+def _handed_out(events: list[Event], watchers: set[Watcher]) -> dict[Watcher, Sequence[int]]:
+    """Return the indexes of the events that `_hand_out_many` would now give to each watcher."""
+    if not watchers:
+        return {}
+
+    keys, order = _sorted_by_key(events)
+    offered: dict[Watcher, Sequence[int]] = {}
+    for watcher in watchers:
+        start, stop = _span_of(watcher, keys)
+        if not watcher.is_behind and stop - start <= _MANY_EVENTS:
+            offered[watcher] = order[start:stop]
+    return offered
+
+
+def _lacking(
+    events: list[Event], offered: dict[Watcher, Sequence[int]]
+) -> tuple[set[Watcher], list[AbridgedEvent]]:
+    """Return the watchers that lack values of the events offered to them, and those events."""
+    watchers: set[Watcher] = set()
+    lacking: dict[int, AbridgedEvent] = {}
+    for watcher, indexes in offered.items():
+        for at in indexes:
+            event = events[at]
+            if isinstance(event, AbridgedEvent) and watcher.with_previous and watcher.wants(event):
+                watchers.add(watcher)
+                lacking[at] = event
+
+    return watchers, [lacking[at] for at in sorted(lacking)]
+
+
+def _is_late(watcher: Watcher, page: _Page, indexes: list[int]) -> bool:
+    """Tell whether a watcher lacks values of some events, and the page's copy is not for it."""
+    if page.abridged is None or watcher in page.abridged.holders:
+        return False
+
+    events = (page.events[at] for at in indexes)
+    return any(watcher.lacks_value(event) and watcher.wants(event) for event in events)

@@ -266,7 +266,7 @@ class WatchStream:
 
         for response in self._responses(watch):
             await self._call.send(response)
-        if (watch.unread or watch.is_behind) and self._watches.get(watch_id) is watch:
+        if (watch.unread or watch.needs_history) and self._watches.get(watch_id) is watch:
             self._ready[watch_id] = watch
 
     async def _complete_revision(self, watch_id: int, watch: _Watch) -> None:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import TypeAlias
 
 import attrs
 
@@ -35,6 +36,21 @@ class AbridgedEvent(Event):
     """An event of a large revision, whose `previous` lacks its value; see `completed`."""
 
     place: Place
+    row_bytes: int
+    """The size of the whole previous row."""
+
+
+ReadPrevious: TypeAlias = Callable[[AbridgedEvent], bytes]
+"""A function that returns the whole previous row of an event."""
+
+
+def size_of(event: Event) -> int:
+    """Return the rough size of an event with both its values, even if it is abridged."""
+    size_bytes = _OVERHEAD_BYTES + len(event.key)
+    for version in (event.entry, event.previous):
+        if version is not None:
+            size_bytes += len(version.value)
+    return size_bytes + event.row_bytes if isinstance(event, AbridgedEvent) else size_bytes
 
 
 @attrs.define
@@ -47,6 +63,8 @@ class _Change:
     after: bytes | None = None
     place: Place | None = None
     """Where the history has the whole previous row, if `before` is only its header."""
+    row_bytes: int = 0
+    """The size of the row at `place`."""
 
     def size_bytes(self) -> int:
         return _OVERHEAD_BYTES + len(self.stored) + len(self.before or b"") + len(self.after or b"")
@@ -57,7 +75,7 @@ class _Change:
         previous = None if self.before is None else key_value(self.stored, self.before)
         if self.place is None:
             return Event(self.revision, key, entry, previous)
-        return AbridgedEvent(self.revision, key, entry, previous, self.place)
+        return AbridgedEvent(self.revision, key, entry, previous, self.place, self.row_bytes)
 
 
 class _Page:
@@ -124,6 +142,7 @@ class _Page:
         if may_abridge and before is not None and self._size_bytes > self._most_bytes:
             change.before = before[:HEADER_BYTES]
             change.place = Place(revision, number, stored)
+            change.row_bytes = len(before)
 
         present = self._rows.get(stored)
         if present is not None and revision_in(present) <= revision:
@@ -180,6 +199,7 @@ def events_page(
 
     Revisions are never split. With `abridges`, the later changes of a revision that is far too
     large are `AbridgedEvent`s, so the page needs memory for their keys, but not for their values.
+    Such a page has no other revision.
 
     Raises:
         Refused: the history does not reach back so far.
@@ -210,14 +230,19 @@ def few_events(
     return events if page.last_revision is None else None
 
 
-def completed(rows: Rows, state: State, events: Sequence[Event], max_bytes: int) -> list[Event]:
-    """Return about `max_bytes` of the first of one revision's events, none of them abridged.
+def history_reader(rows: Rows, state: State, revision: int) -> ReadPrevious:
+    """Return a function that reads the previous rows of a revision from the history.
 
     Raises:
         Refused: the history no longer has that revision.
     """
-    _require_kept(state, events[0].revision)
+    _require_kept(state, revision)
     history = PreviousRows(rows)
+    return lambda event: history.get(event.place)
+
+
+def completed(events: Sequence[Event], read: ReadPrevious, max_bytes: int) -> list[Event]:
+    """Return about `max_bytes` of the first of one revision's events, none of them abridged."""
     whole: list[Event] = []
 
     for event in events:
@@ -225,7 +250,7 @@ def completed(rows: Rows, state: State, events: Sequence[Event], max_bytes: int)
             whole.append(event)
             continue
 
-        row = history.get(event.place)
+        row = read(event)
         previous = key_value(event.place.stored, row)
         whole.append(Event(event.revision, event.key, event.entry, previous))
         max_bytes -= len(row)

@@ -46,6 +46,7 @@ from dengine_sm.kv._state import (
     HEADER_BYTES,
     LEASE,
     PLAIN,
+    PURGE_KEY,
     ROW_OVERHEAD_BYTES,
     USER,
     Refused,
@@ -86,6 +87,17 @@ For example, RocksDB takes 0.4 s to scan a range with a million deleted rows, un
 them.
 """
 _KEY_OVERHEAD_BYTES = ROW_OVERHEAD_BYTES + len(USER)
+_STORED_PURGE_KEY = stored_key(PURGE_KEY)
+
+
+@attrs.define
+class _Purges:
+    """What a machine has seen of purges. It is no part of the state."""
+
+    known_since: int = 0
+    """The revision of the state that the machine has opened or installed."""
+    latest: int = 0
+    """The revision at which a purge has last changed its key."""
 
 
 @attrs.frozen
@@ -140,6 +152,7 @@ class KeyValueStateMachine(MachineOnEngine):
         self._get: Callable[[bytes], bytes | None] = refuse
         self._value: Callable[[bytes, int], bytes | None] = refuse
         self.__applied = NOTHING_APPLIED
+        self.__purges__ = _Purges()
         self._has_expired_keys = False
         """Whether the stored state, or the one that is being written, may have expired keys."""
         self._prepared: tuple[Sequence[Entry], Execution | None] | None = None
@@ -215,6 +228,7 @@ class KeyValueStateMachine(MachineOnEngine):
     def _read_state(self) -> None:
         with closing(self._engine.view()) as view:
             self.__applied = Applied.read(view)
+        self.__purges__ = _Purges(known_since=self.__applied.state.revision)
         self._has_expired_keys = self.__applied.has_expired_keys
         self._prepared = None
 
@@ -288,7 +302,8 @@ class KeyValueStateMachine(MachineOnEngine):
         self.__unfinished = store
         try:
             with self._storage.errors("apply"):
-                execution = await in_thread(store.run, partial(self._execute, chunk, store))
+                execute = partial(self._execute, chunk, store)
+                execution: Execution = await in_thread(store.run, execute)
         except asyncio.CancelledError:
             # After a second cancellation, the thread may go on. The next chunk then waits for it.
             if not store.is_in_use:
@@ -325,6 +340,9 @@ class KeyValueStateMachine(MachineOnEngine):
         is_long = execution is None
         if execution is None:
             execution = await self._execute_long(chunk)
+
+        if _STORED_PURGE_KEY in execution.rows:
+            self.__purges__.latest = execution.state.revision
 
         # The flag is set before the write, because readers in other threads have to filter out
         # expired keys while either the old or the new state has some.
@@ -616,11 +634,26 @@ def can_abridge(machine: object) -> TypeGuard[KeyValueStateMachine]:
 
 
 def abridged_page(
-    machine: KeyValueStateMachine, revision: int, key: bytes, end: bytes, max_bytes: int
+    machine: KeyValueStateMachine,
+    revision: int,
+    key: bytes,
+    end: bytes,
+    max_bytes: int,
+    copy_values: Callable[[list[Event], _events.ReadPrevious], None] | None = None,
 ) -> tuple[int, list[Event]]:
-    """Do what `events_page` does, but leave out the previous values of a large revision."""
+    """Do what `events_page` does, but leave out the previous values of a large revision.
+
+    If any are left out, `copy_values` gets the events and a function that reads those values. It
+    runs within the view of the page, so that no compaction comes between the two.
+    """
     with machine._view() as (view, state):
-        return _events.events_page(view, state, revision, key, end, max_bytes, abridges=True)
+        reached, events = _events.events_page(
+            view, state, revision, key, end, max_bytes, abridges=True
+        )
+        is_abridged = any(isinstance(event, _events.AbridgedEvent) for event in events)
+        if is_abridged and copy_values is not None:
+            copy_values(events, _events.history_reader(view, state, events[0].revision))
+        return reached, events
 
 
 def completed_events(
@@ -628,7 +661,23 @@ def completed_events(
 ) -> list[Event]:
     """Return about `max_bytes` of the first of one revision's events, with previous values."""
     with machine._view() as (view, state):
-        return _events.completed(view, state, events, max_bytes)
+        read = _events.history_reader(view, state, events[0].revision)
+        return _events.completed(events, read, max_bytes)
+
+
+def last_purge(machine: object, seen_revision: int) -> int:
+    """Return the revision up to which a purge, on any host, may have erased the history; or 0.
+
+    A machine knows only of the purges that it has applied. If it has begun with a state after the
+    caller's `seen_revision`, as from another host's snapshot, that state may hide a purge.
+    """
+    if not isinstance(machine, KeyValueStateMachine):
+        return 0
+
+    purges = machine.__purges__
+    if purges.known_since > seen_revision:
+        return max(purges.latest, purges.known_since)
+    return purges.latest
 
 
 def _applied_in(row: bytes | None) -> LogId:

@@ -46,6 +46,8 @@ DEADLINES = Deadlines(DUE)
 USER = DATA
 PLAIN = b"\x02"
 """A user's key that sorts at or after this byte is stored as it is, without the prefix `USER`."""
+PURGE_KEY = b"\0dengine-sm purge"
+"""The key that a purge puts and deletes, just before it compacts the whole history."""
 
 ROW_OVERHEAD_BYTES = len(ATTACHED) + 8
 """The most bytes that the key of a bookkeeping row adds to a user's stored key."""
