@@ -10,12 +10,13 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import asynccontextmanager, closing
 
 import pytest
 from support.effort import EFFORT
 from support.kv_machines import entries_of, machine_on, snapshot_of
 from support.nodes import BACKENDS, JournalEngine, source_of
+from support.polling import until_async
 
 from dengine_sm.conformance._subject.key_value_model import KeyValueModel
 from dengine_sm.contract import ApplyResult
@@ -33,7 +34,9 @@ from dengine_sm.kv import (
     Transaction,
     encode_command,
 )
+from dengine_sm.kv._chunk_store import LongChunkStore
 from dengine_sm.kv._events import AbridgedEvent
+from dengine_sm.kv._execution import Execution
 from dengine_sm.kv._history import history_key
 from dengine_sm.kv._machine import abridged_page, completed_events
 from dengine_sm.kv._state import AFTER_HISTORY, HISTORY
@@ -378,33 +381,58 @@ async def test_a_chunk_waits_for_the_thread_of_one_that_was_cancelled_twice(tmp_
     await assert_applies_another_chunk(machine, tmp_path)
 
 
-async def test_a_chunk_that_was_cancelled_twice_writes_nothing_after_a_restart(tmp_path):
-    machine, _ = observed_machine(tmp_path)
-    log = entries(*FILL, EVERYTHING)
-    await machine.apply_chunk(log[:-1])
-    applying, release = await held_in_a_write(machine, log[-1:])
-    await cancel_until_done(applying)
-    release.set()
+@asynccontextmanager
+async def cancelled_before_its_writes(machine, chunk, monkeypatch):
+    """Cancel a chunk twice. Its thread goes on once the machine waits for it, or the block ends."""
+    stores = []
+    release = threading.Event()
+    delete = Execution._delete
 
-    machine.stop()
-    machine.start()
+    def wait_and_delete(execution, *arguments):
+        if isinstance(execution._store, LongChunkStore):
+            stores.append(execution._store)
+            release.wait(60)
+        delete(execution, *arguments)
+
+    def releasing(wait):
+        return lambda store: (release.set(), wait(store))
+
+    monkeypatch.setattr(Execution, "_delete", wait_and_delete)
+    for name in ("take_back", "abandon"):
+        monkeypatch.setattr(LongChunkStore, name, releasing(getattr(LongChunkStore, name)))
+    applying = asyncio.ensure_future(machine.apply_chunk(chunk))
+    await until_async(lambda: stores)
+    await cancel_until_done(applying)
+
+    yield
+
+    release.set()
+    await until_async(lambda: not stores[0].is_in_use)
+
+
+async def test_a_cancelled_chunk_writes_nothing_after_a_restart(tmp_path, monkeypatch):
+    machine, _ = observed_machine(tmp_path)
+    log = entries(*FILL, *map(Delete, KEYS))  # these open no view, for which a stop would wait
+    await machine.apply_chunk(log[:24])
+
+    async with cancelled_before_its_writes(machine, log[24:], monkeypatch):
+        machine.stop()
+        machine.start()
 
     assert rows_ahead(machine) == []
     await assert_applies_another_chunk(machine, tmp_path)
 
 
-async def test_a_snapshot_keeps_the_rows_that_a_cancelled_chunk_had_written_too(tmp_path):
+async def test_a_cancelled_chunk_leaves_a_later_snapshot_alone(tmp_path, monkeypatch):
     source, _ = observed_machine(tmp_path / "source")
     log = entries(*FILL, EVERYTHING, Put(b"a", b""))
     await source.apply_chunk(log[:-1])
     metadata = await snapshot_of(source, tmp_path / "snapshot")
     await source.apply_chunk(log[-1:])
     machine, _ = observed_machine(tmp_path / "state")
-    applying, release = await held_in_a_write(machine, log[:-1])
-    await cancel_until_done(applying)
-    release.set()
 
-    await machine.apply_snapshot_from_file(metadata, tmp_path / "snapshot")
+    async with cancelled_before_its_writes(machine, log[:-1], monkeypatch):
+        await machine.apply_snapshot_from_file(metadata, tmp_path / "snapshot")
     await machine.apply_chunk(log[-1:])
 
     assert machine.events(0) == source.events(0)

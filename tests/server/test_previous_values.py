@@ -169,7 +169,6 @@ async def test_a_compaction_does_not_end_a_watch_within_a_revision(store, comman
         store.go_on.set()
 
         assert await previous_values_of(call) == VALUES
-        await store.until_no_copies()
 
 
 @pytest.mark.parametrize("many_events", [5000, 10])
@@ -256,6 +255,18 @@ async def test_the_changes_after_a_large_revision_outlast_the_compaction_too(sto
         await store.until_no_copies()
 
 
+async def test_a_watch_of_one_key_passes_two_large_revisions_in_order(store):
+    async with store.watch(key=KEYS[-1], range_end=b"") as call:
+        for commands in ([DELETE], PUTS, [DELETE], [Put(KEYS[-1], b"new")]):
+            await store.propose(*commands)
+            await store.until_handed_out()
+
+        store.go_on.set()
+
+        assert await previous_values_of(call, 4) == [VALUES[-1], b"", VALUES[-1], b""]
+        await store.until_no_copies()
+
+
 async def test_a_stalled_watch_queues_only_a_few_later_changes(store):
     async with store.watch() as call:
         await store.propose(DELETE)
@@ -282,6 +293,19 @@ async def test_watches_share_a_copy_of_only_their_values_until_the_last_has_left
         await store.compact()
         store.go_on.set()
         assert await previous_values_of(call, 1) == VALUES[-1:]
+
+
+async def test_a_copy_goes_with_its_last_event_and_the_watch_goes_on(store):
+    async with store.watch() as call:
+        await store.propose(DELETE)
+        await store.until_stalled()
+        await store.propose(Put(KEYS[0], b"new"))
+        await store.until_handed_out()
+
+        store.go_on.set()
+
+        assert await previous_values_of(call, 41) == [*VALUES, b""]
+        await store.until_no_copies()
 
 
 async def test_a_copy_goes_with_its_watcher(store):
