@@ -801,17 +801,23 @@ class BaseStateMachine:
         machine = _running(self)
         await awaited(machine.stop())
 
-        # If the directory is a copy, the data outside it belongs to the original.
-        destroy = destroy_method(machine)
-        if destroy and not is_copy(machine.directory):
-            destroy()
-
-        if machine.directory.exists():
-            shutil.rmtree(machine.directory)
-            machine.directory.mkdir()
+        erase = getattr(type(machine), "__erase__", _erase)  # a built-in machine has a safer way
+        erase(machine)
         machine._newest_snapshot = None
 
         await awaited(machine.start())
+
+
+def _erase(machine: BaseStateMachine) -> None:
+    """Destroy the state of a stopped machine, and empty its directory."""
+    # If the directory is a copy, the data outside it belongs to the original.
+    destroy = destroy_method(machine)
+    if destroy and not is_copy(machine.directory):
+        destroy()
+
+    if machine.directory.exists():
+        shutil.rmtree(machine.directory)
+        machine.directory.mkdir()
 
 
 def _whole(machine: BaseStateMachine) -> BaseStateMachine:

@@ -8,7 +8,6 @@ from contextlib import closing, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 
-from dengine_sm._base.threads import awaited
 from dengine_sm._identity import is_copy
 from dengine_sm.contract import BaseStateMachine, LogId, SnapshotMetadata, destroy_method
 from dengine_sm.errors import (
@@ -139,29 +138,22 @@ class MachineOnEngine(BaseStateMachine):
         A kill may leave the old files beside the directory, as `.NAME.deleted`. The next reset
         deletes them, and so may you. If the directory cannot be renamed, a kill may leave some old
         files in it, which the next start deletes.
-
-        If a later base class of a subclass has its own `reset`, that method does the work instead.
-        Its `super().reset()` deletes the files one by one, so a kill may leave some of them.
         """
-        # The install of a snapshot passes over that class: the snapshot may be among those files.
-        has_later_reset = getattr(super().reset, "__func__", None) is not BaseStateMachine.reset
-        if has_later_reset and self.__handover.incoming is None:
+        if self.__handover.incoming is None:
             await super().reset()
-            return
+        else:  # a later base class could delete the incoming snapshot with its own files
+            await BaseStateMachine.reset(self)
 
-        self.last_applied()
-        await awaited(self.stop())  # type: ignore[func-returns-value]  # a subclass may be async
-
+    def __erase__(self) -> None:
+        """Erase the state for `BaseStateMachine.reset`, so that a kill leaves all of it or none."""
         with self._storage.errors("reset"):
             # If the directory is a copy, the data outside it belongs to the original.
             if (destroy := destroy_method(self)) and not is_copy(self.directory):
                 self.__disown_rows()
                 destroy()
+
             incoming = self.__handover.incoming
             empty_directory(self.directory, keep=incoming and incoming.directory)
-        self._newest_snapshot = None
-
-        await awaited(self.start())  # type: ignore[func-returns-value]  # a subclass may be async
 
     def __disown_rows(self) -> None:
         """Delete the row `STATE`, so that a half-destroyed state reports `LogId.ZERO`.

@@ -198,6 +198,18 @@ async def test_the_reset_of_a_later_base_class_is_called(filled):
     assert machine.lengths == (1, 0)
 
 
+async def test_a_later_base_class_still_resets_a_linked_directory(filled, tmp_path):
+    (await filled(WithLaterReset)).stop()
+    (tmp_path / "link").symlink_to("state")
+    machine = WithLaterReset(tmp_path / "link")
+    machine.start()
+
+    await machine.reset()
+
+    assert machine.lengths == (1, 0)
+    machine.stop()
+
+
 async def test_a_later_base_class_does_not_delete_an_incoming_snapshot(filled):
     machine = await filled(WithLaterReset)
     metadata = await snapshot_of(machine, machine.directory / "snapshot")
