@@ -294,6 +294,15 @@ def test_a_damaged_note_is_unknown_and_written_again(caplog):
     assert not caplog.text
 
 
+def test_the_note_of_an_earlier_backend_is_ignored():
+    run(configure("server", database="shop-db"), PUT)
+    note = Path("data/.options").read_bytes()
+    run(configure("local"))
+    Path("data/.options").write_bytes(note)  # as a switch by 0.13.0 leaves it
+
+    assert backend_of_run() == "local"
+
+
 def test_the_note_of_deleted_data_is_ignored(caplog):
     run(configure("local", pool=5), PUT)
     note = Path("data/.options").read_bytes()
