@@ -112,6 +112,8 @@ class ModelledEngine:
         self.rows: dict[bytes, bytes] = {}
         self.written: set[bytes] = set()
         """The keys of all writes, including the writes that failed."""
+        self.written_bytes = 0
+        """The size of the keys and values in all writes that have succeeded, across restarts."""
         self.note = note
         self.rows_compared = 0
         """The number of rows compared so far; by it, a watchdog tells a slow engine from a hung
@@ -213,6 +215,7 @@ class ModelledEngine:
         if self._is_strict and given != rows:  # a state machine uses the rows after the write
             observed = f"changed{defined_at(*self.called)}"
             raise MismatchError("the argument of Engine.write()", "unchanged", observed)
+        self.written_bytes += sum(len(key) + len(value or b"") for key, value in rows.items())
         self.rows.update(rows)  # type: ignore[arg-type]  # None is removed below
         for key in deleted:
             del self.rows[key]

@@ -30,6 +30,9 @@ _OF_OTHERS = {
         "a chain of {:,} items", "a longer chain", "a chain in which each item names the previous"
     ),
     "keys": _Figure("{:,} keys in the engine", "more keys in its direct tests"),
+    "written_mib": _Figure(
+        "{:,} MiB written to one engine", "a rollover or compaction that needs more bytes"
+    ),
     "key_bytes": _Figure("keys of up to {:,} bytes", "a longer key"),
     "steps": _Figure("{:,} steps and faults in one history of nodes", "a longer history"),
 }

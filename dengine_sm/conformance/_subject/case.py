@@ -145,6 +145,7 @@ class Case:
             self.trial.note_reach("entries", driver.applied)
         for engine in self._engines:
             self.trial.note_reach("keys", len(engine.written))
+            self.trial.note_reach("written_mib", engine.written_bytes >> 20)
             self.trial.note_reach("key_bytes", max(map(len, engine.written), default=0))
 
     def open(
