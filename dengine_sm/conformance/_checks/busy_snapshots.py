@@ -24,7 +24,7 @@ from dengine_sm.conformance._subject.shapes import coroutine_of, results_of, ret
 from dengine_sm.conformance._subject.shared_histories import changes
 from dengine_sm.conformance._subject.subject import key_reads
 from dengine_sm.conformance._subject.trial import Trial
-from dengine_sm.contract import ApplyResult, SnapshotMetadata
+from dengine_sm.contract import ApplyResult, Entry, SnapshotMetadata
 from dengine_sm.entries import EntryBlock
 
 _IS_SNAPSHOT = ContextVar("is_snapshot", default=False)
@@ -101,7 +101,7 @@ class Delay:
                 self._released.set()
 
     async def snapshot(
-        self, machine: Any, directory: Path, meanwhile: Sequence[EntryBlock], flushes: bool
+        self, machine: Any, directory: Path, meanwhile: Sequence[Sequence[Entry]], flushes: bool
     ) -> tuple[SnapshotMetadata, list[ApplyResult]]:
         """Write a snapshot while chunks are applied; return its metadata, and their results."""
         last, context, results = machine.last_applied(), copy_context(), []
@@ -155,8 +155,9 @@ def overtake(
     driver.note(f"generate_snapshot_data(at {driver.last_applied()}) begins")
     driver.note("  its remaining work waits for the next chunk" + "s and a flush" * is_heavy)
     case.note_log(chunks)
+    blocks = [*map(driver.with_format, chunks)]
     try:
-        metadata, results = driver.run(delay.snapshot(driver.machine, directory, chunks, is_heavy))
+        metadata, results = driver.run(delay.snapshot(driver.machine, directory, blocks, is_heavy))
     except Exception:
         if delay.chunks == len(chunks):  # a finding is named after the last call of its history
             driver.note("generate_snapshot_data(continued)")

@@ -32,6 +32,7 @@ from dengine_sm.contract import (
     StateMachine,
     SupportsScan,
 )
+from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import StorageError
 from dengine_sm.kv import Range
 
@@ -115,6 +116,20 @@ class Driver:
         """Add the line for applying a chunk to the history, without applying the chunk."""
         self.note(ChunkCall.of(entries, self.has_four_methods))
 
+    def with_format(self, entries: Sequence[Entry]) -> Sequence[Entry]:
+        """Give a block the format of a class with four methods, as a node does.
+
+        Otherwise each read of `self.entry` copies the entry in order to add that format, which
+        makes a loop over the state several times as slow as on a node.
+        """
+        if not (self.has_four_methods and isinstance(entries, EntryBlock)) or entries.format:
+            return entries
+
+        # A machine of another version may get the same block.
+        block = EntryBlock(entries.first_index, entries.term, entries.times, entries.payloads)
+        block.format = self.machine.snapshot_format
+        return block
+
     def apply(self, entries: Sequence[Entry]) -> list[ApplyResult]:
         """Apply a chunk."""
         self.note_chunk(entries)
@@ -123,6 +138,7 @@ class Driver:
     def apply_unnoted(self, entries: Sequence[Entry]) -> list[ApplyResult]:
         """Apply a chunk without adding a line to the history."""
         self.applied += len(entries)
+        entries = self.with_format(entries)
         method = self.machine.apply_chunk
         if getattr(method, "__func__", None) is Adapter.apply_chunk:
             runner = method.__self__.runner  # a turn of the event loop costs more than `apply`
@@ -215,7 +231,7 @@ class Driver:
         await asyncio.sleep(0)
         for chunk in meanwhile:
             self.note_chunk(chunk)
-            await coroutine_of(self.machine, "apply_chunk", chunk)
+            await coroutine_of(self.machine, "apply_chunk", self.with_format(chunk))
         name = getattr(self.machine, "snapshot_format", "")
         return SnapshotMetadata(last, returned(self.machine, method, await writing), name)
 
