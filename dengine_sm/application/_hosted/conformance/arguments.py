@@ -45,11 +45,14 @@ Choose: TypeAlias = Callable[[str, Collection[Any], Any], Any]
 _Resize: TypeAlias = Callable[[list[Any], Callable[[Choose, Any], Any]], list[Any]]
 """Returns the items for a container, given its items and a function that varies one of them."""
 
+LARGEST_INTEGER = 12
+"""The largest integer that is drawn by default."""
+
 # Each type has few values, so that different commands use the same items.
 _VALUES: Strategies = {
     str: st.sampled_from(["a", "b", "c", "d", ""]),
     bytes: st.sampled_from([b"a", b"b", b""]),
-    int: st.integers(-2, 12),
+    int: st.integers(-2, LARGEST_INTEGER),
     float: st.sampled_from([0.0, 0.1, -1.5, 1e300]),
     Decimal: st.sampled_from([Decimal(text) for text in ("0", "0.10", "-1.5", "12")]),
     UUID: st.sampled_from([UUID(int=1), UUID(int=2)]),
