@@ -83,7 +83,8 @@ class ApplyChecks:
         The check also builds a large state with the workload's `grow`: 2,600 items in `quick`
         (1,300 in a key-value machine), 12,000 in `standard` and 70,000 in `deep`. One long chunk,
         chunks of 100 and over a thousand single entries must agree. `len`, `get` and the pages of
-        `scan_prefix` must miss no item.
+        `scan_prefix` must miss no item. Here and in the other checks, a machine whose commands get
+        slower as its state grows may get fewer items, which the summary then says.
 
         It prints the apply rate near the first and the last item, as the median of three chunks of
         100 entries. The rate never fails the check, but a steep drop suggests that each chunk

@@ -113,6 +113,8 @@ def _grow(trial: Trial, growth: Growth, size: int, lengths: _Lengths) -> int:
             replicas.apply(chunk)
 
         size = _fill_and_reload(case, replicas, commands[:size], work_s() + budget_s)
+        if size < len(commands) // 2:
+            trial.note_reach("cut_log", size)
 
         until_s = work_s() + budget_s
         added = size
@@ -129,6 +131,9 @@ def _grow(trial: Trial, growth: Growth, size: int, lengths: _Lengths) -> int:
             is_late = work_s() > until_s and added > size * 1.05
             if case.findings or added >= 2 * size or is_late:
                 break
+
+        if added < 2 * size:
+            trial.note_reach("cut_log", added)
         replicas.compare()
 
     def run_within_capacity(case: Case, replicas: Replicas) -> None:

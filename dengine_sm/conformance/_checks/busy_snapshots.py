@@ -20,6 +20,7 @@ from dengine_sm.conformance._subject.divergence import blame_the_snapshot
 from dengine_sm.conformance._subject.driver import Driver, Reads
 from dengine_sm.conformance._subject.example_commands import in_chunks_of
 from dengine_sm.conformance._subject.large_states import keys_in, noise
+from dengine_sm.conformance._subject.long_logs import SMALL_BUDGET_S
 from dengine_sm.conformance._subject.shapes import coroutine_of, results_of, returned
 from dengine_sm.conformance._subject.shared_histories import changes
 from dengine_sm.conformance._subject.subject import key_reads
@@ -128,7 +129,8 @@ def snapshot_under_load(trial: Trial) -> None:
     The snapshot's worker threads are held back while about a thousand chunks or more are applied.
     These replace every item, and add megabytes.
     """
-    count, growth = trial.if_fast(trial.effort(1100, 2600, 20_000)), trial.growth
+    count = trial.affordable(trial.if_fast(trial.effort(1100, 2600, 20_000)), SMALL_BUDGET_S)
+    growth = trial.growth
     before = [*trial.large_sample(count), *trial.sample(50)]
     meanwhile = [*in_chunks_of(1, changes(trial, trial.rng, count, count))]
     for size in 40, 4000:

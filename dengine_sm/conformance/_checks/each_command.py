@@ -94,7 +94,8 @@ class _Search:
                 yield _in_groups(commands)
         shared = [*long_texts(trial)]
         if growth := trial.growth:
-            items, own = trial.if_fast(trial.effort(1100, 2600, 12_000)), [*dict(examples)]
+            items = trial.affordable(trial.if_fast(trial.effort(1100, 2600, 12_000)))
+            own = [*dict(examples)]
             later = [*own, *own[::-1], *changes(trial, trial.rng, items, trial.effort(5, 60, 500))]
             shared.append(([*growth.earlier, *growth.commands(items)], later))
         for earlier, later in shared:

@@ -11,6 +11,7 @@ from typing import NamedTuple, TypeVar
 
 from dengine_sm.conformance._subject.case import Case, Chunks
 from dengine_sm.conformance._subject.example_commands import at_once
+from dengine_sm.conformance._subject.long_logs import affordable_length
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.storage._store import directory_bytes
 
@@ -40,7 +41,7 @@ def files_stay_small(trial: Trial) -> None:
         _compare(trial, (), partial(_peak_of_engine, rows * 64))
     elif trial.subject.is_durable:
         # SQLite's write-ahead log has up to 1,000 pages anyway, and a chunk adds at least one.
-        count = trial.if_fast(trial.effort(2600, 5000, 50_000))
+        count = affordable_length(trial, None, trial.if_fast(trial.effort(2600, 5000, 50_000)))
         chunks = at_once(*zip(trial.rng.choices(trial.commands, k=count)))
         _compare(trial, chunks, _peak_of_machine)
 

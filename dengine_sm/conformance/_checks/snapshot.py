@@ -44,6 +44,7 @@ from dengine_sm.snapshots import checksum_of, refuse_reserved_names
 from dengine_sm.storage._model import brief
 
 _ITEM_BYTES = (64 << 10, 4 << 10, 400)
+_FILL_BUDGET_S = 4.0
 _LONG_TEXT = "let Workload.grow store a text of 400 characters, if an item can hold one"
 
 
@@ -87,7 +88,7 @@ class SnapshotChecks:
             each_command.snapshot_before_each_command(trial)
         # The views of an engine have been tested on larger states already.
         count = trial.effort(200 if trial.is_only_an_engine else 1000, 3000, 50_000)
-        large = trial.large_sample(count)
+        large = trial.large_sample(trial.affordable(count))
         if not trial.findings:
             trial.attempt(run, [*large, *trial.sample(50)], [*trial.sample(100), *large])
         if not (trial.findings or is_ours):
@@ -203,11 +204,17 @@ class SnapshotChecks:
             return
         growth, item_bytes = items
         size = trial.effort(24, 64, 512) << 20
+        count = size // item_bytes
+        # A smaller state would hide a copy of itself among the buffers, so it is not measured.
+        if not trial.has_engine and trial.affordable(count, _FILL_BUDGET_S) < count:
+            what = f"the memory for a snapshot of {count:,} items, which take too long to add"
+            trial.partly_tested(what, "let Workload.grow store a longer text, or speed up commands")
+            return
         with trial.case() as case:
             directory = trial.directory()
             first = Case(trial, trial.with_settings(at_once(growth.earlier))).chunks
             command = None if trial.workload.grow else growth.command  # a lambda is not pickled
-            process = trial.spawn(_fill, directory, first, command, size // item_bytes, item_bytes)
+            process = trial.spawn(_fill, directory, first, command, count, item_bytes)
             # Allow as much growth as applying has caused, because a snapshot fills the same buffers
             # of the engine.
             most = _growth(process) + size * 2 // 3
@@ -257,7 +264,7 @@ class SnapshotChecks:
             case.expect("last_applied() after that", LogId.ZERO, other.last_applied())
 
         count = trial.effort(1200 if trial.is_only_an_engine else 3000, 12_000, 120_000)
-        trial.attempt(run, trial.large_sample(trial.if_fast(count)))
+        trial.attempt(run, trial.large_sample(trial.affordable(trial.if_fast(count))))
 
 
 def has_its_checksum(case: Case, metadata: SnapshotMetadata, directory: Path) -> bool:

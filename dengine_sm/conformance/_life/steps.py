@@ -80,7 +80,12 @@ class Script:
         """
         fields = (field for one in trial.workload.queries for field in fields_of(one))
         self._query_fields = [field for field in fields if field.form != "raw"]
-        self._items = trial.effort(1100, 2600 if trial.is_key_value else 12_000, 70_000)
+
+    @property
+    def _items(self) -> int:
+        """The number of items in a large state."""
+        trial = self._trial
+        return trial.affordable(trial.effort(1100, 2600 if trial.is_key_value else 12_000, 70_000))
 
     def actions(self, history: Sequence[Step]) -> Iterator[Action]:
         """Yield the actions of all steps, with actions between them that read the state."""

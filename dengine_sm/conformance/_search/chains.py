@@ -5,25 +5,35 @@ Code that follows such a chain by recursion raises `RecursionError` on every nod
 
 from __future__ import annotations
 
+import ast
+import math
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from functools import partial
+from graphlib import CycleError, TopologicalSorter
 from itertools import chain, compress, permutations
 
 import attrs
 
 from dengine_sm.conformance._commands.messages import values_of
 from dengine_sm.conformance._commands.variations import renamed, values_in, with_texts
+from dengine_sm.conformance._harness.budgets import ITEMS_IN_A_STEP, Pace
+from dengine_sm.conformance._subject.authors_code import AuthorsCode
 from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.example_commands import at_once
 from dengine_sm.conformance._subject.shared_histories import are_accepted
 from dengine_sm.conformance._subject.trial import Trial
-from dengine_sm.contract import Entry
+from dengine_sm.entries import EntryBlock
 
 LENGTH = 1100
 """The number of links in a chain, which exceeds Python's usual limit on recursion."""
 _SHORT = 3
 _MOST_VALUES = 5
 _MOST_CANDIDATES = 60
+_BUDGET_S = 1.5
+"""The budget of a `Pace` for building one chain, which is then replayed twice."""
+_LENIENT_BUDGET_S = 0.25
+"""The same for a lenient link, since most of those link nothing."""
 
 
 @attrs.frozen
@@ -47,9 +57,15 @@ class Link:
     """The accepted examples up to that one, which is the last."""
     old: str
     new: str | int
+    is_lenient: bool = False
+    """Whether the command also accepts an unknown item in place of the previous one."""
 
-    def build(self, trial: Trial, length: int) -> Chain:
-        """Return a chain of `length` links; a shorter one if the machine rejects a link."""
+    def build(self, trial: Trial, length: int, budget_s: float = math.inf) -> Chain:
+        """Return a chain of `length` links.
+
+        It is shorter if the machine rejects a link, or gets so slow that it would exceed
+        `budget_s`; see `Pace`.
+        """
         commands = [*self.earlier]
         names = [self.old]
         link = commands[-1:]
@@ -60,21 +76,24 @@ class Link:
             answer = driver.apply_all(case.chunks)[-1].value
             last = case.log[-1]
             name = self.new if isinstance(self.new, str) else _value_at(self.new, answer)
+            pace = Pace(trial.profile, budget_s)
 
             while name and name not in names[-2:]:
                 names.append(name)
                 if len(names) > length:
                     break
 
+                if len(names) % ITEMS_IN_A_STEP == 0:
+                    pace.note_step()
+                if pace.must_stop(len(names), length):
+                    trial.note_reach("cut_chain", len(names))
+                    break
+
                 name, link = self._next(names)
                 first_index = last.index + 1 + len(commands) - len(self.earlier)
                 commands += link
-                *_, result = driver.apply(
-                    [
-                        Entry(index, last.term, last.time_ms, last.elapsed_ms, command)
-                        for index, command in enumerate(link, first_index)
-                    ]
-                )
+                times = [(last.time_ms, last.elapsed_ms)] * len(link)
+                *_, result = driver.apply(EntryBlock(first_index, last.term, times, link))
                 if not result.succeeded:
                     break
                 if isinstance(self.new, int):
@@ -113,8 +132,35 @@ def links_in(trial: Trial, examples: Sequence[bytes]) -> Iterator[Link]:
         if not are_accepted(trial, [*link.earlier, *short.last_link])[-1]:
             yield link
         elif _may_be_alias(link, accepted):
-            lenient.append(link)
+            lenient.append(attrs.evolve(link, is_lenient=True))
     yield from lenient
+
+
+def budget_for(trial: Trial, link: Link) -> float:
+    """Return the budget in seconds for building a chain.
+
+    A shortened chain cannot exceed the limit on recursion, so recursive code gets the whole chain.
+    """
+    if _is_recursive(trial.probes.code):
+        return math.inf
+    return _LENIENT_BUDGET_S if link.is_lenient else _BUDGET_S
+
+
+def _is_recursive(code: AuthorsCode) -> bool:
+    """Tell whether a function, or a method through `self`, calls itself, also by way of others."""
+    called: dict[str, set[str]] = defaultdict(set)
+    for node in (node for file in code.files for top in file.reached for node in ast.walk(top)):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            is_method = any(parameter.arg == "self" for parameter in node.args.args)
+            name = f"self.{node.name}" if is_method else node.name
+            calls = (part for part in ast.walk(node) if isinstance(part, ast.Call))
+            called[name].update(ast.unparse(call.func) for call in calls)
+
+    try:
+        TopologicalSorter(called).prepare()
+    except CycleError:
+        return True
+    return False
 
 
 def _candidates(trial: Trial, examples: Sequence[bytes]) -> Iterator[Link]:

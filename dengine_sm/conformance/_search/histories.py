@@ -21,7 +21,7 @@ from dengine_sm.conformance._commands.variations import (
     values_in,
 )
 from dengine_sm.conformance._harness.findings import Steps
-from dengine_sm.conformance._search.chains import LENGTH, links_in, visits
+from dengine_sm.conformance._search.chains import LENGTH, budget_for, links_in, visits
 from dengine_sm.conformance._subject.shared_histories import NamePool, are_accepted, joined_names
 from dengine_sm.conformance._subject.tally import Tally
 from dengine_sm.conformance._subject.trial import Trial
@@ -123,7 +123,7 @@ class Histories:
         trial.note_reach("chain", 0)
 
         for link in islice(links_in(trial, examples), trial.if_fast(trial.effort(3, 8, 32))):
-            built = link.build(trial, LENGTH)
+            built = link.build(trial, LENGTH, budget_for(trial, link))
             trial.note_reach("chain", len(built.names))
 
             # An example may remove the chain, so each of its ends gets a history of its own.

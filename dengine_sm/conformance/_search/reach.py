@@ -36,6 +36,8 @@ _OF_OTHERS = {
     "key_bytes": _Figure("keys of up to {:,} bytes", "a longer key"),
     "steps": _Figure("{:,} steps and faults in one history of nodes", "a longer history"),
 }
+_CUTS = {"cut_chain": "a chain at {:,} items", "cut_log": "a long log at {:,} commands"}
+"""The words for what a budget has shortened. Only a check that was cut reports such a figure."""
 _NEXT_PROFILE = {"quick": "standard", "standard": "deep"}
 
 
@@ -70,8 +72,11 @@ def lines(figures: Mapping[str, int], profile: str, *, is_command: bool) -> list
 
     if not any(reached):
         return []
+
+    cuts = [text.format(figures[name]) for name, text in _CUTS.items() if name in figures]
+    note = f"; because commands got slow, a budget cut short {' and '.join(cuts)}" if cuts else ""
     return [
-        f"reached: {', '.join(filter(None, reached))}",
+        f"reached: {', '.join(filter(None, reached))}{note}",
         f"never reached: {', '.join(filter(None, missed))}",
         f"to go further: {further}",
     ]

@@ -12,6 +12,7 @@ objects.py             the Python objects of a machine, to find the items that a
 observers.py           threads that read while entries are applied
 example_commands.py    the fields and kinds of the workload's commands
 large_states.py        the commands that add items to the state
+long_logs.py           shortens a long log if commands get slower as the state grows
 shared_histories.py    changes of many items, long texts and related names, for all checks
 key_value_workload.py  the commands and reads for key-value machines
 key_value_model.py     the expected results of those commands

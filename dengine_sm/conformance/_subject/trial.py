@@ -40,6 +40,7 @@ from dengine_sm.conformance._subject.example_commands import (
 )
 from dengine_sm.conformance._subject.key_value_workload import key_value_workload
 from dengine_sm.conformance._subject.large_states import Growth, find_growth
+from dengine_sm.conformance._subject.long_logs import BUDGET_S, affordable_length
 from dengine_sm.conformance._subject.probes import Probes
 from dengine_sm.conformance._subject.source import clause_of_hang, source_of
 from dengine_sm.conformance._subject.subject import Subject, engine_of
@@ -101,10 +102,21 @@ class Trial(BaseTrial):
         self._seeded: dict[int, ForkServer] = {}
         self._processes: list[Process] = []
         self._states: set[Path] = set()
+        self._affordable: dict[tuple[int, float], int] = {}
 
     def if_fast(self, count: int) -> int:
         """Return `count`, or a fifth of it for a slow machine, so that a check ends in time."""
         return max(count // 5, 1) if self._is_slow else count
+
+    def affordable(self, count: int, budget_s: float = BUDGET_S) -> int:
+        """Return `count`, or less if so long a `large_sample` exceeds `budget_s`; see `Pace`.
+
+        The answer stays the same throughout a check, so that a history can be shrunk.
+        """
+        if (count, budget_s) not in self._affordable:
+            length = affordable_length(self, self.growth, count, budget_s)
+            self._affordable[count, budget_s] = length
+        return self._affordable[count, budget_s]
 
     @functools.cached_property
     def _is_slow(self) -> bool:

@@ -1,0 +1,93 @@
+"""Shortens the long logs of a machine whose commands get slower as its state grows.
+
+If each command looks at all items, the time for a log grows with the square of its length. A check
+replays its log on several machines and in other processes, so it needs the length beforehand. A
+scratch machine therefore applies the log first, until its `Pace` is clear.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from typing import TYPE_CHECKING
+
+from dengine_sm.conformance._commands.times import FIRST_TIME_MS
+from dengine_sm.conformance._harness.budgets import FEWEST_ITEMS, ITEMS_IN_A_STEP, Pace
+from dengine_sm.conformance._subject.case import Case
+from dengine_sm.conformance._subject.effect_log import EffectLog
+from dengine_sm.conformance._subject.large_states import Growth
+from dengine_sm.conformance._subject.size_limits import size_limits
+from dengine_sm.entries import EntryBlock
+
+if TYPE_CHECKING:
+    from dengine_sm.conformance._subject.trial import Trial
+
+BUDGET_S = 0.4
+"""The usual budget of a `Pace` for one run of a log, which a check repeats a few times."""
+SMALL_BUDGET_S = 0.15
+"""The budget for a check that goes on with thousands of commands on the large state."""
+_STEADY = 1.5
+"""A machine that has slowed by less than this factor after `_STEADY_ITEMS` gets the whole log."""
+_STEADY_ITEMS = 2 * FEWEST_ITEMS
+
+
+def affordable_length(
+    trial: Trial, growth: Growth | None, wanted: int, budget_s: float = BUDGET_S
+) -> int:
+    """Return how many of `wanted` commands a log may have, and note a cut for the summary.
+
+    The commands are those of `growth`, or else random ones. A log is not cut before a size limit
+    in the author's code that it would pass, since that is where mistakes are likely.
+    """
+    # The library runs the commands on an engine, and takes no longer as the state grows.
+    if wanted <= FEWEST_ITEMS or trial.is_only_an_engine:
+        return wanted
+
+    # An exception leaves the log whole, so that the check meets it too, and reports it.
+    with Case(trial) as case, _scratch_machine(case) as apply:
+        apply([command for chunk in trial.with_settings([]) for command, _ in chunk])
+        apply(growth.earlier if growth else [])
+        command_for = _commands_of(trial, growth, wanted)
+        pace = Pace(trial.profile, budget_s)
+
+        for length in range(ITEMS_IN_A_STEP, wanted, ITEMS_IN_A_STEP):
+            apply([*map(command_for, range(length - ITEMS_IN_A_STEP, length))])
+            pace.note_step()
+
+            if length == _STEADY_ITEMS and not pace.has_slowed(_STEADY):
+                break
+            if pace.must_stop(length, wanted) and not _has_limit_between(trial, length, wanted):
+                trial.note_reach("cut_log", length)
+                return length
+    return wanted
+
+
+def _commands_of(trial: Trial, growth: Growth | None, count: int) -> Callable[[int], bytes]:
+    """Return a function that gives the command at each of `count` places of a log."""
+    if growth:
+        return lambda place: growth.command(place, "")
+    return [command for chunk in trial.sample(count) for command, _ in chunk].__getitem__
+
+
+def _has_limit_between(trial: Trial, length: int, wanted: int) -> bool:
+    return any(length <= limit.items < wanted for limit in size_limits(trial.probes.code))
+
+
+@contextmanager
+def _scratch_machine(case: Case) -> Iterator[Callable[[Sequence[bytes]], None]]:
+    """Yield a function that runs commands on a new machine. No time passes, so nothing expires."""
+    driver = case.open(is_noted=False)
+    effects = EffectLog(driver, case.trial.directory())
+
+    def apply(commands: Sequence[bytes]) -> None:
+        times = [(FIRST_TIME_MS, 1)] * len(commands)
+        block = EntryBlock(driver.last_applied().index + 1, 1, times, [*commands])
+        if case.trial.logs_effects:
+            for entry in block:
+                effects.evaluate(entry)
+        elif commands:
+            driver.apply(block)
+        driver.applied = 0  # nothing checks these entries, so the summary must not count them
+
+    with closing(effects):
+        yield apply
