@@ -91,7 +91,7 @@ class HasALimit(Sessions):
 
 class SavesOnePage(Sessions):
     def save(self, path):
-        page_size = pow(2, 10)  # the kit would grow the state beyond a constant anyway
+        page_size = pow(2, 11)  # the kit would grow the state beyond a constant anyway
         path.write_text(json.dumps(dict(itertools.islice(self.sessions.items(), page_size))))
 
 
@@ -174,15 +174,26 @@ def test_the_log_of_a_machine_class_is_cut_too(trial_of, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("clause", "most_s"), [("APPLY-4", 1.5), ("SNAP-1", 4.5), ("SNAP-2", 4.5), ("SNAP-5", 1)]
-)
+@pytest.mark.parametrize(("clause", "most_s"), [("APPLY-4", 1.5), ("SNAP-1", 4.5), ("SNAP-5", 1)])
 def test_a_check_of_linear_commands_keeps_to_its_budget(clause, most_s, trial_of):
     with trial_of(Sessions) as trial:
         CHECKS[clause](None, trial)
 
     assert "cut_log" in trial.reach
     assert SPENT["us"] / 1e6 < most_s
+
+
+@pytest.mark.slow
+def test_the_reload_of_a_large_state_keeps_to_its_budget(trial_of):
+    class Costly(Sessions):
+        def cost_us(self):
+            return 20 * len(self.sessions)
+
+    with trial_of(Costly) as trial:
+        size_checks.renew_a_large_state(trial)
+
+    assert trial.findings == {}
+    assert trial.reach["entries"] < 1300
 
 
 def test_a_real_node_gets_fewer_items(trial_of):

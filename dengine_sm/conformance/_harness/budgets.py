@@ -42,24 +42,37 @@ class Pace:
         self._steps_s.append(now_s - self._began_s)
         self._began_s = now_s
 
-    def has_slowed(self, factor: float) -> bool:
-        """Tell whether each of the latest steps has taken over `factor` times as long as at first.
+    def has_slowed(self, factor: float = _CLEAR_SLOWDOWN) -> bool:
+        """Tell whether the latest steps have taken over `factor` times as long as the first."""
+        return self._latest_s() > factor * self._first_s()
 
-        One slow step proves nothing, since it may have met a compaction or a garbage collection.
+    def affordable(self, items: int, wanted: int) -> int:
+        """Return to how many of `wanted` items a state may grow that has `items` items now.
+
+        `items` must be a length at which `may_cut` allows a cut.
         """
-        return min(self._steps_s[-_LATEST_STEPS:]) > factor * self._first_s()
+        if not self.has_slowed():
+            return wanted
 
-    def must_stop(self, items: int, wanted: int) -> bool:
-        """Tell whether a state of `items` items must stop growing towards `wanted` items."""
-        multiple, rest = divmod(items, FEWEST_ITEMS)
-        if rest or multiple.bit_count() != 1 or items >= wanted:
-            return False
-
-        extra_s = sum(self._steps_s) - len(self._steps_s) * self._first_s()
-        # With commands of linear time, the extra time grows with the square of the items.
-        expected_s = extra_s * min(2, wanted / items) ** 2
-        return expected_s > self._budget_s and self.has_slowed(_CLEAR_SLOWDOWN)
+        # With commands of linear time, each step takes longer than the previous by the same time.
+        rise_s = (self._latest_s() - self._first_s()) / (len(self._steps_s) - _LATEST_STEPS)
+        while items < wanted:
+            steps = min(2 * items, wanted) / ITEMS_IN_A_STEP
+            if rise_s * steps**2 / 2 > self._budget_s:
+                return items
+            items *= 2
+        return wanted
 
     def _first_s(self) -> float:
         """Return the time of an early step. The very first may also have filled caches."""
         return min(self._steps_s[:2])
+
+    def _latest_s(self) -> float:
+        """Return the time of a late step. A slower one may have met a compaction."""
+        return min(self._steps_s[-_LATEST_STEPS:])
+
+
+def may_cut(length: int) -> bool:
+    """Tell whether a chain or a long log may be cut at this length; see `FEWEST_ITEMS`."""
+    multiple, rest = divmod(length, FEWEST_ITEMS)
+    return rest == 0 and multiple.bit_count() == 1

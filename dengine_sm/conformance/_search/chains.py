@@ -17,7 +17,7 @@ import attrs
 
 from dengine_sm.conformance._commands.messages import values_of
 from dengine_sm.conformance._commands.variations import renamed, values_in, with_texts
-from dengine_sm.conformance._harness.budgets import ITEMS_IN_A_STEP, Pace
+from dengine_sm.conformance._harness.budgets import ITEMS_IN_A_STEP, Pace, may_cut
 from dengine_sm.conformance._subject.authors_code import AuthorsCode
 from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.example_commands import at_once
@@ -83,10 +83,11 @@ class Link:
                 if len(names) > length:
                     break
 
-                if len(names) % ITEMS_IN_A_STEP == 0:
+                items = len(names)
+                if items % ITEMS_IN_A_STEP == 0:
                     pace.note_step()
-                if pace.must_stop(len(names), length):
-                    trial.note_reach("cut_chain", len(names))
+                if may_cut(items) and pace.affordable(items, length) == items:
+                    trial.note_reach("cut_chain", items)
                     break
 
                 name, link = self._next(names)

@@ -2,7 +2,7 @@
 
 If each command looks at all items, the time for a log grows with the square of its length. A check
 replays its log on several machines and in other processes, so it needs the length beforehand. A
-scratch machine therefore applies the log first, until its `Pace` is clear.
+scratch machine therefore applies the beginning of the log first, until its `Pace` is clear.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING
 
 from dengine_sm.conformance._commands.times import FIRST_TIME_MS
-from dengine_sm.conformance._harness.budgets import FEWEST_ITEMS, ITEMS_IN_A_STEP, Pace
+from dengine_sm.conformance._harness.budgets import FEWEST_ITEMS, ITEMS_IN_A_STEP, Pace, may_cut
 from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.effect_log import EffectLog
 from dengine_sm.conformance._subject.large_states import Growth
@@ -27,8 +27,9 @@ BUDGET_S = 0.4
 SMALL_BUDGET_S = 0.15
 """The budget for a check that goes on with thousands of commands on the large state."""
 _STEADY = 1.5
-"""A machine that has slowed by less than this factor after `_STEADY_ITEMS` gets the whole log."""
-_STEADY_ITEMS = 2 * FEWEST_ITEMS
+"""A machine that has slowed by less than this factor needs no longer measurement."""
+_MEASURED_ITEMS = 2 * FEWEST_ITEMS
+"""A measurement has at least this many commands, unless the budget does not allow them."""
 
 
 def affordable_length(
@@ -43,6 +44,21 @@ def affordable_length(
     if wanted <= FEWEST_ITEMS or trial.is_only_an_engine:
         return wanted
 
+    length = _measured_length(trial, growth, wanted, budget_s)
+    if length == wanted:
+        return wanted
+
+    limits = [limit.items for limit in size_limits(trial.probes.code) if limit.items < wanted]
+    while length <= max(limits, default=0):
+        length = min(2 * length, wanted)
+
+    if length < wanted:
+        trial.note_reach("cut_log", length)
+    return length
+
+
+def _measured_length(trial: Trial, growth: Growth | None, wanted: int, budget_s: float) -> int:
+    """Apply the beginning of a log, and return the length that fits the budget."""
     # An exception leaves the log whole, so that the check meets it too, and reports it.
     with Case(trial) as case, _scratch_machine(case) as apply:
         apply([command for chunk in trial.with_settings([]) for command, _ in chunk])
@@ -53,12 +69,13 @@ def affordable_length(
         for length in range(ITEMS_IN_A_STEP, wanted, ITEMS_IN_A_STEP):
             apply([*map(command_for, range(length - ITEMS_IN_A_STEP, length))])
             pace.note_step()
+            if not may_cut(length):
+                continue
 
-            if length == _STEADY_ITEMS and not pace.has_slowed(_STEADY):
-                break
-            if pace.must_stop(length, wanted) and not _has_limit_between(trial, length, wanted):
-                trial.note_reach("cut_log", length)
-                return length
+            affordable = pace.affordable(length, wanted)
+            is_clear = pace.has_slowed() or not pace.has_slowed(_STEADY)
+            if affordable == length or (is_clear and length >= _MEASURED_ITEMS):
+                return affordable
     return wanted
 
 
@@ -67,10 +84,6 @@ def _commands_of(trial: Trial, growth: Growth | None, count: int) -> Callable[[i
     if growth:
         return lambda place: growth.command(place, "")
     return [command for chunk in trial.sample(count) for command, _ in chunk].__getitem__
-
-
-def _has_limit_between(trial: Trial, length: int, wanted: int) -> bool:
-    return any(length <= limit.items < wanted for limit in size_limits(trial.probes.code))
 
 
 @contextmanager
