@@ -85,8 +85,9 @@ class Recurses(Sessions):
 
 
 class HasALimit(Sessions):
-    def query(self, query):
-        return b"many" if len(self.sessions) > 2000 else super().query(query)
+    def apply(self, command):
+        answer = super().apply(command)
+        return b"many" if len(self.sessions) > 2000 else answer
 
 
 class SavesOnePage(Sessions):
@@ -174,7 +175,7 @@ def test_the_log_of_a_machine_class_is_cut_too(trial_of, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("clause", "most_s"), [("APPLY-4", 1.5), ("SNAP-1", 4.5), ("SNAP-5", 1)])
+@pytest.mark.parametrize(("clause", "most_s"), [("APPLY-4", 1.5), ("SNAP-1", 1.9), ("SNAP-5", 1)])
 def test_a_check_of_linear_commands_keeps_to_its_budget(clause, most_s, trial_of):
     with trial_of(Sessions) as trial:
         CHECKS[clause](None, trial)
@@ -217,6 +218,7 @@ def test_a_growth_beyond_the_limits_names_its_cut(trial_of, monkeypatch):
     with trial_of(HasALimit) as trial:
         beyond_limits.grow_beyond_limits(trial, [trial.growth])
 
+    assert trial.findings == {}
     assert 0 < trial.reach["cut_log"] < 4000
 
 

@@ -15,6 +15,7 @@ from typing import Any
 from unittest import mock
 
 from dengine_sm._base.threads import awaited
+from dengine_sm._simple.adapter import Adapter
 from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.divergence import blame_the_snapshot
 from dengine_sm.conformance._subject.driver import Driver, Reads
@@ -129,11 +130,15 @@ def snapshot_under_load(trial: Trial) -> None:
     The snapshot's worker threads are held back while about a thousand chunks or more are applied.
     These replace every item, and add megabytes.
     """
-    count = trial.affordable(trial.if_fast(trial.effort(1100, 2600, 20_000)), SMALL_BUDGET_S)
+    wanted = trial.if_fast(trial.effort(1100, 2600, 20_000))
+    count = trial.affordable(wanted, SMALL_BUDGET_S)
     growth = trial.growth
     before = [*trial.large_sample(count), *trial.sample(50)]
     meanwhile = [*in_chunks_of(1, changes(trial, trial.rng, count, count))]
-    for size in 40, 4000:
+
+    # Megabytes are costly if each command copies the state, and no chunk overtakes a `save`.
+    is_spared = count < wanted and isinstance(trial.unstarted, Adapter)
+    for size in (40,) if is_spared else (40, 4000):
         commands = [growth.command(n, noise(size)) for n in range(count + 200)] if growth else []
         meanwhile += in_chunks_of(100, commands)
     reads = key_reads(keys_in(growth.commands(count + 200)[::7]) if growth else ())
