@@ -17,11 +17,12 @@ _diverted: set[Hashable] | None = None
 
 
 @contextmanager
-def diverting_import_output() -> Iterator[None]:
-    """Let `importing` take effect during a block."""
+def diverting_import_output(*, is_on: bool = True) -> Iterator[None]:
+    """Let `importing` take effect during a block, or keep it from that."""
     global _diverted
 
-    before, _diverted = _diverted, set()
+    before = _diverted
+    _diverted = set() if is_on else None
     try:
         yield
     finally:
@@ -34,7 +35,7 @@ def importing(what: Hashable) -> Iterator[None]:
 
     A later block is left alone, because it may run in a thread while the command prints its result.
     """
-    if _diverted is None or what in _diverted:
+    if _diverted is None or what in _diverted or sys.stderr is None:
         yield
         return
 

@@ -10,7 +10,7 @@ import difflib
 import functools
 import re
 import typing
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from datetime import time, timedelta
 from enum import Enum
@@ -70,12 +70,15 @@ def structure(cls: type[T], table: Mapping[str, Any], *, where: str) -> T:
 
 
 @functools.cache
-def _converter() -> Any:
+def _basic_converter() -> Any:
+    """Return a converter without the types of `option_types.py`, as releases up to 0.13.0 had."""
+    return _new_converter()
+
+
+def _new_converter(**settings: Any) -> Any:
     from cattrs import Converter
 
-    converter: Any = Converter(
-        forbid_extra_keys=True, structure_fallback_factory=lambda _: option_types.read_object
-    )
+    converter: Any = Converter(forbid_extra_keys=True, **settings)
     for plain in (int, str, bytes):
         converter.register_structure_hook(plain, _expect)
     converter.register_structure_hook(float, lambda value, _: float(_expect(value, float, int)))
@@ -86,6 +89,12 @@ def _converter() -> Any:
         lambda type_: origin_of(type_) in (list, tuple), _sequence_hook
     )
     converter.register_structure_hook_factory(attrs.has, _class_hook)
+    return converter
+
+
+@functools.cache
+def _converter() -> Any:
+    converter = _new_converter(structure_fallback_factory=lambda _: option_types.read_object)
 
     register = converter.register_structure_hook_func
     register(option_types.is_text_type, option_types.read_text_type)
@@ -96,6 +105,7 @@ def _converter() -> Any:
         lambda type_: origin_of(type_) in option_types.COLLECTIONS, _collection_hook
     )
     converter.register_structure_hook_factory(_is_fixed_tuple, _fixed_tuple_hook)
+    converter.register_structure_hook_factory(_is_named_tuple, _named_tuple_hook)
     return converter
 
 
@@ -111,7 +121,7 @@ def unreadable_fields(cls: type) -> dict[str, Annotation]:
         # Another member of a union may have a form in a file.
         is_union = option_types.is_mixed_union(field.type)
         for part in () if is_union else parts_of(field.type):
-            if part is bytes or (part is not object and _has_no_hook(part)):
+            if part is bytes or (part is not object and _has_no_hook(_converter(), part)):
                 found[field.name] = part
     return found
 
@@ -121,8 +131,11 @@ def _resolve_types(cls: type) -> None:
         attrs.resolve_types(cls)
 
 
-def _has_no_hook(type_: Annotation) -> bool:
-    return _converter().get_structure_hook(type_) is option_types.read_object
+def _has_no_hook(converter: Converter, type_: Annotation) -> bool:
+    try:
+        return converter.get_structure_hook(type_, cache_result=False) is option_types.read_object
+    except Exception:  # cattrs has several errors for a type that it cannot read
+        return True
 
 
 def _is_left_to_converter(field: attrs.Attribute[Any]) -> bool:
@@ -134,13 +147,7 @@ def _is_left_to_converter(field: attrs.Attribute[Any]) -> bool:
     if field.converter is None or field.type is None or "parse" in field.metadata:
         return False
 
-    return any(
-        option_types.is_text_type(part)
-        or option_types.is_mixed_union(part)
-        or origin_of(part) in (*option_types.PATHS, Collection, Iterable)
-        or _has_no_hook(part)
-        for part in parts_of(field.type)
-    )
+    return any(_has_no_hook(_basic_converter(), part) for part in parts_of(field.type))
 
 
 def _expect(value: Any, *types: type) -> Any:
@@ -218,9 +225,26 @@ def _fixed_tuple_hook(type_: Annotation, converter: Converter) -> Hook:
     item_types = typing.get_args(type_)
 
     def hook(value: Any, _: Annotation) -> object:
-        if len(_expect(value, list, tuple)) != len(item_types):
+        if len(_expect(value, list, tuple)) not in (0, len(item_types)):  # `[]` stands for none
             raise ValueError(f"expected {len(item_types)} items, {observed_text(value)}")
         return tuple(map(converter.structure, value, item_types))
+
+    return hook
+
+
+def _is_named_tuple(type_: Annotation) -> bool:
+    return isinstance(type_, type) and issubclass(type_, tuple) and hasattr(type_, "_fields")
+
+
+def _named_tuple_hook(cls: Annotation, converter: Converter) -> Hook:
+    hints = typing.get_type_hints(cls)
+    item_types = [hints.get(name, Any) for name in cls._fields]
+    fewest = len(item_types) - len(cls._field_defaults)
+
+    def hook(value: Any, _: Annotation) -> object:
+        if not fewest <= len(_expect(value, list, tuple)) <= len(item_types):
+            raise ValueError(f"expected [{', '.join(cls._fields)}], {observed_text(value)}")
+        return cls(*map(converter.structure, value, item_types))
 
     return hook
 

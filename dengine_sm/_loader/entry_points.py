@@ -108,7 +108,7 @@ def load_plugs(point: EntryPoint, kind: type[Plug], reserved: _ReservedNames) ->
     A plug is left out if its name is `reserved` for another entry point.
     """
     hook = HOOKS[kind].name
-    is_built_in = point.module == BUILT_IN_MODULE
+    is_built_in = point.value == BUILT_IN_MODULE
 
     # A hook may import further modules of its plugin.
     with nullcontext() if is_built_in else importing((point.value, hook)):

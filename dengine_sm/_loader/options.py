@@ -51,11 +51,12 @@ def structure_options(plug: Backend | LogBackend, table: Any) -> Any:
         PluginError: the options class is wrong, as when the type of an option cannot be resolved.
     """
     cls = plug.options
+    with suppress(TypeError):  # `cls` is no class
+        if isinstance(table, cls):
+            return table
+
     if not isinstance(cls, type):
         _refuse(plug, f"options: expected a class, observed an object of {type(cls).__name__}")
-
-    if isinstance(table, cls):
-        return table
     if attrs.has(type(table)) and issubclass(cls, type(table)):
         return cls(**attrs.asdict(table, recurse=False))
 
@@ -126,14 +127,29 @@ def set_options(backend: Backend, table: object, options: object) -> SetOptions:
         return SetOptions(backend.name)
 
     fields = attrs.fields(backend.options)
-    names = {field.name for field in fields if field.init and not field.metadata.get(IS_LOGGED)}
-    given = names & {*table} if isinstance(table, Mapping) else names
-
-    changed = given  # that stays so if the class has no defaults to compare with
-    with suppress(Exception):
-        defaults = backend.options()
-        changed = {name for name in names if getattr(options, name) != getattr(defaults, name)}
-
+    noted = [field for field in fields if field.init and not field.metadata.get(IS_LOGGED)]
+    changed = frozenset(field.name for field in noted if not _has_default(options, field))
     if not isinstance(table, Mapping):
-        given = changed
-    return SetOptions(backend.name, frozenset(given | changed), frozenset(changed))
+        return SetOptions(backend.name, changed, changed)
+
+    given = frozenset(field.name for field in noted if field.name in table)
+    return SetOptions(backend.name, given, given & changed)
+
+
+def _has_default(options: object, field: attrs.Attribute[Any]) -> bool:
+    """Tell whether an option is known to have its default.
+
+    No factory or converter of the plugin is called for that, because it may have side effects.
+    """
+    default: Any = field.default
+    with suppress(Exception):  # such a value has no plain comparison
+        if _is_plain_class(getattr(default, "factory", None)):
+            default = default.factory()
+        if isinstance(field.converter, type) and _is_plain_class(field.converter):
+            default = field.converter(default)
+        return bool(getattr(options, field.name) == default)
+    return False
+
+
+def _is_plain_class(function: object) -> bool:
+    return isinstance(function, type) and function.__module__.startswith(("builtins", "pathlib"))

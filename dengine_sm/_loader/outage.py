@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
-from typing import TypeAlias
+from contextlib import suppress
+from typing import Any, TypeAlias
 
 import attrs
 
@@ -34,19 +35,29 @@ def outage_error(name: str, problem: str) -> StorageError:
 
 def mask_of(options: object) -> Mask:
     """Return a function that hides all passwords, and the secrets among a plugin's options."""
-    if not attrs.has(type(options)):
-        return masked_urls
-
-    values = attrs.asdict(options)  # type: ignore[arg-type]  # its class is an attrs class
+    cls = type(options)
+    fields = attrs.fields(cls) if attrs.has(cls) else ()
 
     def mask(text: str) -> str:
-        for secret, shown in secrets_in(values, type(options)):
-            text = text.replace(secret, shown)
-
-        # A driver may also quote a password apart from its URL.
-        for value in values.values():
-            if isinstance(value, str):
-                text = without_secrets(text, value)
+        for field in fields:
+            with suppress(Exception):  # a value may be unset, or may refer to itself
+                text = _without_option(text, options, field.name)
         return masked_urls(text)
 
     return mask
+
+
+def _without_option(text: str, options: Any, name: str) -> str:
+    value = getattr(options, name)
+    for secret, shown in secrets_in({name: _as_written(value)}, type(options)):
+        text = text.replace(secret, shown)
+
+    # A driver may also quote a password apart from its URL.
+    return without_secrets(text, value) if isinstance(value, str) else text
+
+
+def _as_written(value: Any) -> Any:
+    """Return the nested classes of an option as tables."""
+    if isinstance(value, list | tuple):
+        return [*map(_as_written, value)]
+    return attrs.asdict(value) if attrs.has(type(value)) else value

@@ -108,7 +108,9 @@ class CommandGroup(click.Group):
         if cmd_name in installed_entry_points("dengine_sm").names:
             from dengine_sm.plugins import CliCommand, find
 
-            with contextlib.suppress(*([PluginError] if found else [])):
+            # The output of this plugin's own command is its business, also during its import.
+            ignored = [PluginError] if found else []
+            with contextlib.suppress(*ignored), diverting_import_output(is_on=False):
                 found = find(CliCommand, cmd_name).factory()
         return found
 

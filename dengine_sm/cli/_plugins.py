@@ -21,7 +21,7 @@ from dengine_sm.cli._output import print_json, print_result
 from dengine_sm.cli._target import json_option
 from dengine_sm.config import parse_options
 from dengine_sm.contract import Survives
-from dengine_sm.errors import ConfigError, PluginError
+from dengine_sm.errors import ConfigError, PluginError, StorageError
 from dengine_sm.plugins import (
     Backend,
     BackupBackend,
@@ -121,6 +121,10 @@ def check(
     except PluginError as exc:
         if as_json:
             print_json({kind: name, "findings": exc.findings or [str(exc)]})
+        raise
+    except StorageError as exc:  # its database is down
+        if as_json:
+            print_json({kind: name, "findings": [str(exc)]})
         raise
     print_result(as_json, {kind: name, "findings": []}, f"{kind} {name!r}: no problems found")
 

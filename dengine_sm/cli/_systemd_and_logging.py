@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import re
 import signal
 import socket
 from collections.abc import Iterator
@@ -32,8 +33,9 @@ def set_up_logging(level: str, form: str) -> None:
 
     # A plugin that sets its level at its import does so later, and so keeps it too.
     for point in installed_entry_points("dengine_sm"):
-        logger = logging.getLogger(point.module.partition(".")[0])
-        if logger.level == logging.NOTSET:
+        package = re.split(r"\W", point.value)[0]  # `point.module` raises for a malformed value
+        logger = logging.getLogger(package)
+        if package and logger.level == logging.NOTSET:
             logger.setLevel(level.upper())
 
 

@@ -212,6 +212,12 @@ def test_a_failure_of_the_default_database_names_the_option():
     assert_names(cli("delete", "key", *ON_DATA, code=4).stderr, "database")
 
 
+def test_check_prints_json_for_a_database_that_is_down():
+    [result] = cli_json("check", "server", "--option", "database=down", code=4)
+
+    assert "connection refused" in result["findings"][0]
+
+
 def test_a_machine_on_another_database_is_refused():
     with connect(Counter, configure("server", database="shop-db")) as counter:
         counter.execute(Counter.add)

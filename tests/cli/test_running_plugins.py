@@ -91,6 +91,9 @@ async def test_built_in_parts_are_no_plugins():
 def test_the_log_level_reaches_a_plugin_without_one(site, monkeypatch):
     install(site, "mine")
     install(site, "quiet")
+    Path("toy_quiet-1.0.dist-info/entry_points.txt").write_text(
+        "[dengine_sm]\nquiet = toy_quiet\nmalformed = my-plugin.hooks\n"
+    )
     monkeypatch.setattr(logging.root, "handlers", [])
     monkeypatch.setattr(logging.root.manager, "loggerDict", {})
     logging.getLogger("toy_quiet").setLevel(logging.ERROR)
@@ -112,6 +115,14 @@ def test_only_the_command_line_diverts_what_a_plugin_prints(site, capsys):
     assert ("banner" in result.stdout, "banner" in result.stderr) == (False, True)
     assert capsys.readouterr().out == "banner\n"
     assert logging.getLogger("toy_mine").level == logging.NOTSET
+
+
+def test_the_import_of_a_typed_command_keeps_its_output(site):
+    command = "CliCommand('mine', lambda: click.Command('mine'))"
+    imports = "import click\nfrom dengine_sm import CliCommand\nprint('banner')"
+    install(site, "mine", imports=imports, hook="dengine_sm_commands", returned=command)
+
+    assert cli("mine").stdout == "banner\n"
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from datetime import date, timedelta
 from decimal import Decimal
 from pathlib import Path
-from typing import Literal
+from typing import Literal, NamedTuple, NewType
 from uuid import UUID
 
 import attrs
@@ -16,6 +16,7 @@ from support.nodes import JournalEngine, put
 from support.wallets import node_of
 
 from dengine_sm import Backend, ConfigError, PluginError, Survives
+from dengine_sm._loader import load
 from dengine_sm._loader.options import set_options, warn_of_unreadable
 from dengine_sm.kv import KeyValueOptions, key_value_backend
 from dengine_sm.plugins import structure_options
@@ -24,6 +25,16 @@ from dengine_sm.plugins import structure_options
 @dataclasses.dataclass
 class Pool:
     size: int = 1
+
+
+class Address(NamedTuple):
+    host: str
+    port: int = 5432
+
+
+@attrs.frozen
+class Retry:
+    pause: timedelta = timedelta(0)
 
 
 def backend_with(type_, name="x", **settings):
@@ -55,6 +66,9 @@ def backend_with(type_, name="x", **settings):
         (frozenset[str], {"ab"}, frozenset({"ab"})),
         (tuple[str, int], ["db", 5432], ("db", 5432)),
         (tuple[str], ["a", "b"], ("a", "b")),
+        (tuple[str, str], [], ()),
+        (Address, ["db"], Address("db", 5432)),
+        (Address, ["db", 1], Address("db", 1)),
         (Pool, {"size": 2}, Pool(2)),
         (range, range(3), range(3)),
     ],
@@ -92,7 +106,18 @@ def test_a_value_that_does_not_fit_is_refused_by_its_name(type_, written, expect
         structure_options(backend_with(type_), {"x": written})
 
 
-@pytest.mark.parametrize("type_", [timedelta, list[Decimal], str | Path, ssl.SSLContext])
+@pytest.mark.parametrize(
+    "type_",
+    [
+        timedelta,
+        list[Decimal],
+        str | Path,
+        ssl.SSLContext,
+        list[Retry],
+        NewType("Ttl", timedelta),
+        Sequence,
+    ],
+)
 def test_a_converter_still_gets_the_value_as_it_was_written(type_):
     backend = backend_with(type_, converter=lambda value: ["converted", value])
 
@@ -103,6 +128,7 @@ def test_a_converter_still_gets_the_value_as_it_was_written(type_):
     ("backend", "expected"),
     [
         (backend_with(list[ssl.SSLContext] | None), "option x of 'mine', because of the type SSL"),
+        (backend_with(Retry | attrs.make_class("Other", []), repr=False), "option x of 'mine'"),
         (backend_with(bytes), "because of the type bytes; declare it as str"),
         (Backend("mine", print, options=Pool), "write @attrs.frozen above it"),
         (backend_with(ssl.SSLContext, converter=ssl.create_default_context), ""),
@@ -187,3 +213,17 @@ def test_an_option_counts_as_changed_if_it_differs_from_its_default(table, given
     names = set_options(backend, table, structure_options(backend, table))
 
     assert (names.given, names.changed) == (given, changed)
+
+
+def test_the_loader_runs_no_default_of_a_given_option(monkeypatch):
+    @attrs.define
+    class Wary(KeyValueOptions):
+        token: str = attrs.field(factory=lambda: pytest.fail("the default was computed"))
+        connection: object = attrs.field(init=False)
+
+    backend = key_value_backend(
+        "mine", lambda path, _: JournalEngine(path), survives=Survives.KILL, options=Wary
+    )
+    monkeypatch.setattr(load, "find", lambda *_: backend)
+
+    assert load.backend_source("mine", {"token": "given"}).options.changed == {"token"}
