@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import traceback
 
@@ -81,6 +82,19 @@ def test_show_hides_a_key_by_its_name(file, monkeypatch, name):
     shown = json.loads(show(file, "--json"))
 
     assert shown["log"]["options"] == {name: "<hidden>", "partition_key": "id"}
+
+
+def test_show_hides_the_secrets_of_nested_classes(file, monkeypatch):
+    hidden = dataclasses.field(default="", repr=False)
+    account = dataclasses.make_dataclass("Account", [("code", str, hidden)])
+    fields = {"by_name": attrs.field(type=dict[str, Login]), "account": attrs.field(type=account)}
+    options = attrs.make_class("Options", fields)
+    monkeypatch.setattr(plugins, "find", lambda _, one: plugins.LogBackend(one, print, options))
+    file.write_text(f'[log.options]\nby_name.a.code = "{SECRET}"\naccount.code = "{SECRET}"')
+
+    shown = json.loads(show(file, "--json"))["log"]["options"]
+
+    assert shown == {"by_name": {"a": {"code": "<hidden>"}}, "account": {"code": "<hidden>"}}
 
 
 def test_show_hides_all_options_of_a_missing_plugin(file):

@@ -2,7 +2,8 @@
 
 | The tool                                                           | Does                   |
 |--------------------------------------------------------------------|------------------------|
-| would change a directory, and its server has none of its rows      | refuses                |
+| would change a directory, and its server does not have the state   | refuses                |
+| would change a directory, and its server has the state             | goes on with a warning |
 | replays a custom machine, which gives other answers than before    | refuses                |
 | replays a custom machine otherwise                                 | goes on with a warning |
 | uses an engine in the directory or on a copy, or no plugin at all  | goes on                |
@@ -13,7 +14,7 @@ No tool changes the directory's note; see `node/_state/noted_options.py`.
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from pathlib import Path
 from typing import Any
@@ -22,15 +23,23 @@ import attrs
 
 from dengine_sm._base.library_errors import catchable
 from dengine_sm._identity import identity_of
+from dengine_sm._loader.load import options_set_by
 from dengine_sm._loader.source import MachineSource
 from dengine_sm._loader.structure import storage_engine_of
 from dengine_sm._traits import traits_of
 from dengine_sm.config import NodeConfig
-from dengine_sm.contract import LogId, StateMachine, destroy_method
-from dengine_sm.errors import ConfigError, ContractViolationError, StorageError
+from dengine_sm.contract import LogId, StateMachine
+from dengine_sm.errors import (
+    ConfigError,
+    ContractViolationError,
+    CorruptionError,
+    PluginError,
+    StorageError,
+)
 from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.node._state.data_directory import DataDirectory
 from dengine_sm.node._state.noted_options import NotedOptions, noted_in
+from dengine_sm.storage.engine import Engine
 
 _REMEDY = "give the node's configuration file as --target"
 
@@ -49,11 +58,16 @@ def source_for_tool(config: NodeConfig, machine: Any) -> MachineSource:
     try:
         return NodeBuilder(config).state_machine(machine).source()
     except (ContractViolationError, StorageError) as exc:
-        noted = noted_in(config.node.data_dir)
-        table = config.state_machine.options  # a program may have given an object instead
-        if noted and isinstance(table, Mapping) and (missing := noted.without(table)):
+        if missing := _missing_in(config):
             exc.args = (f"{exc}\nThe last node had set {missing}; {_REMEDY}",)
         raise
+
+
+def _missing_in(config: NodeConfig) -> NotedOptions | None:
+    with suppress(ConfigError, PluginError):
+        if noted := noted_in(config.node.data_dir):
+            return noted.missing_in(options_set_by(noted.backend, config.state_machine.options))
+    return None
 
 
 @attrs.frozen
@@ -80,13 +94,18 @@ class MissingOptions:
         """Whether an option is missing that could name the server of the state."""
         return bool(self._missing) and self._source.destroys
 
-    def require_rows(self, directory: DataDirectory) -> None:
+    def require_state(self, directory: DataDirectory) -> None:
         """Raise `MissingOptionsError` if the state is on another server than the tool's.
 
         The caller has locked the directory.
         """
-        if self.may_change_server and not has_rows(self._source, directory.state):
-            raise self._refusal("its database has no rows of this state")
+        if not self.may_change_server:
+            return
+        if not has_state(self._source, directory):
+            raise self._refusal("its database does not have this state")
+
+        # A node that once ran without the options may have left the same rows in another database.
+        logger.warning("%s", self._text("its database may have only a copy of this state"))
 
     def judge_replay(self, difference: str) -> None:
         """Raise `MissingOptionsError` if a replay has reported a difference, and else warn."""
@@ -120,45 +139,47 @@ class MissingOptions:
         return f"{self._data_dir}: {cause}, and {consequence}; {_REMEDY}"
 
 
-def has_rows(source: MachineSource, state: Path | None) -> bool:
-    """Tell whether the server of a machine has anything of the state in the directory `state`.
+def has_state(source: MachineSource, directory: DataDirectory) -> bool:
+    """Tell whether a machine's server has a directory's state, as far as the directory knows it.
 
-    This writes no row, and removes the empty table that it may have created on another server.
+    On another server, this writes no row, but may leave an empty table. `destroy_state` must not
+    remove that: an engine without some of its options could delete the real state with it.
 
     Raises:
         StorageError: the server does not answer.
     """
     # A copied directory has the identity of its original, whose state must not be opened.
+    state = directory.state
     if state is None or identity_of(state) is None:
         return False
 
-    machine = source.create(state)
     try:
         with catchable():
-            is_filled = _is_filled(machine)
-    except StorageError:
-        raise
+            applied = _last_applied(source.create(state))
+    except CorruptionError:
+        return False
     except Exception as exc:
-        raise StorageError(f"{state}: cannot read the state: {exc}", path=state) from exc
+        text = f"{state}: cannot read the state: {source.mask(str(exc))}"
+        raise StorageError(text, path=state) from None
 
+    return applied is not None and applied >= directory.reached
+
+
+def _last_applied(machine: StateMachine) -> LogId | None:
+    """Return the id of a stored state's last entry; None if the server has nothing of the state."""
     engine = storage_engine_of(machine)
-    destroy = destroy_method(machine if engine is None else engine)
-    if destroy is not None and not is_filled:
-        with suppress(Exception), catchable():
-            destroy()
-    return is_filled
+    if engine is not None and _is_empty(engine):  # the machine's start would write two rows
+        return None
+
+    machine.start()
+    try:
+        applied = machine.last_applied()
+    finally:
+        machine.stop()
+    return None if engine is None and applied == LogId.ZERO else applied
 
 
-def _is_filled(machine: StateMachine) -> bool:
-    engine = storage_engine_of(machine)
-    if engine is None:
-        machine.start()
-        try:
-            return machine.last_applied() != LogId.ZERO
-        finally:
-            machine.stop()
-
-    # The engine is opened directly, because the start of its machine would write two rows.
+def _is_empty(engine: Engine) -> bool:
     engine.open()
     with closing(engine), closing(engine.view()) as view:
-        return next(iter(view.scan(b"", None)), None) is not None
+        return next(iter(view.scan(b"", None)), None) is None

@@ -127,7 +127,7 @@ async def go_on(config: NodeConfig, machine: Any = None, *, from_state: bool) ->
         try:
             if is_first_release(directory.path):
                 return await _recover_first_release(directory.path, source, from_state)
-            await in_thread(MissingOptions.of(directory.path, source).require_rows, directory)
+            await in_thread(MissingOptions.of(directory.path, source).require_state, directory)
             return await _recover(directory, source, from_state)
         finally:
             directory.discard_others(source.discard)
@@ -254,7 +254,8 @@ async def _from_state(
     reason = directory.why_not_reusable(source.name, source.survives, source.destroys)
     if reason is not None or (path := directory.state) is None:
         raise DataLossError(f"{directory.path}: the stored state cannot be used: {reason}")
-    await in_thread(MissingOptions.of(directory.path, source).require_rows, directory)
+    if work is not directory:  # `go_on` has asked that already
+        await in_thread(MissingOptions.of(directory.path, source).require_state, directory)
 
     is_in_files = identity_of(path) is None  # else the state is on a server
     if work is not directory and is_in_files:

@@ -114,7 +114,7 @@ async def _require_same_state(config: NodeConfig, source: MachineSource) -> None
     if missing.may_change_server:
         with closing(DataDirectory(config.node.data_dir)) as directory:
             directory.open_to_read()
-            await in_thread(missing.require_rows, directory)
+            await in_thread(missing.require_state, directory)
 
     # A replay in the directory itself could replace the stored state before a difference shows.
     if missing.may_change_replay:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Hashable, Iterator
-from contextlib import contextmanager, redirect_stdout, suppress
+from contextlib import ExitStack, contextmanager, redirect_stdout, suppress
 
 _STDOUT, _STDERR = 1, 2
 
@@ -40,33 +40,43 @@ def importing(what: Hashable) -> Iterator[None]:
         return
 
     _diverted.add(what)
-    with _diverted_descriptor() if _are_descriptors() else redirect_stdout(sys.stderr):
+    with ExitStack() as stack:
+        with suppress(OSError):  # the process has no such descriptor
+            stack.enter_context(_diverted_descriptor())
+        if not _is_own_stdout():
+            stack.enter_context(redirect_stdout(sys.stderr))
         yield
 
 
-def _are_descriptors() -> bool:
-    """Tell whether Python's two streams are those of the process."""
+def _is_own_stdout() -> bool:
+    """Tell whether `sys.stdout` is that of the process. It then stays, as a plugin may keep it."""
     with suppress(AttributeError, OSError, ValueError):
-        return (sys.stdout.fileno(), sys.stderr.fileno()) == (_STDOUT, _STDERR)
+        return sys.stdout.fileno() == _STDOUT
     return False
 
 
 @contextmanager
 def _diverted_descriptor() -> Iterator[None]:
-    """Divert the output of native code too, and leave `sys.stdout`, which a plugin may keep."""
-    sys.stdout.flush()
+    """Divert the output of Python, of native code and of child processes."""
+    _flush_python_output()
     original = os.dup(_STDOUT)
-    os.dup2(_STDERR, _STDOUT)
 
     try:
+        os.dup2(_STDERR, _STDOUT)
         yield
     finally:
-        with suppress(OSError, ValueError):
-            sys.stdout.flush()
+        _flush_python_output()
         _flush_native_output()
 
         os.dup2(original, _STDOUT)
         os.close(original)
+
+
+def _flush_python_output() -> None:
+    for stream in (sys.stdout, sys.__stdout__):
+        if stream is not None:
+            with suppress(OSError, ValueError):
+                stream.flush()
 
 
 def _flush_native_output() -> None:

@@ -127,6 +127,31 @@ def read_text_type(value: object, type_: Annotation) -> object:
     return value if type(value) is type_ else TEXT_TYPES[type_](value)
 
 
+# Tables
+
+
+def read_table(value: Any, _: Annotation) -> dict[Any, Any]:
+    """Read a `dict` without parameters, which would take a text of two characters for a pair."""
+    if not isinstance(value, Mapping) and any(isinstance(item, str) for item in value):
+        raise ValueError(f"expected a table, {observed_text(value)}")
+    return dict(value)
+
+
+def is_numbered_table(type_: Annotation) -> bool:
+    """Tell whether a type is a mapping with integers as its keys, which TOML writes as text."""
+    return origin_of(type_) in (dict, abc.Mapping) and typing.get_args(type_)[:1] == (int,)
+
+
+def read_numbered_table(read: Hook, value: object, type_: Annotation) -> dict[int, object]:
+    """Read a type of which `is_numbered_table` holds."""
+    if not isinstance(value, Mapping):
+        raise ValueError(f"expected a table, {observed_text(value)}")
+
+    _, item_type = typing.get_args(type_)
+    keys = [int(key) if isinstance(key, str) else read(key, int) for key in value]
+    return {key: read(item, item_type) for key, item in zip(keys, value.values(), strict=True)}
+
+
 # Unions
 
 

@@ -8,6 +8,7 @@ may be a secret is hidden. Other text is somebody's data, which has to stay read
 
 from __future__ import annotations
 
+import dataclasses
 import re
 import typing
 from collections.abc import Iterable, Iterator, Mapping
@@ -62,23 +63,41 @@ def masked(value: Any, cls: Any = None) -> Any:
     return value
 
 
+@attrs.frozen
+class _EachValue:
+    """Stands for the class of a table in which every key has a value of the class `cls`."""
+
+    cls: Any
+
+
 def _field_of(cls: Any, name: str) -> Any:
-    return attrs.fields_dict(cls).get(name) if cls and attrs.has(cls) else None
+    if not isinstance(cls, type):
+        return None
+    if dataclasses.is_dataclass(cls):
+        return next((field for field in dataclasses.fields(cls) if field.name == name), None)
+    return attrs.fields_dict(cls).get(name) if attrs.has(cls) else None
 
 
 def _type_of(cls: Any, name: str) -> Any:
-    """Return the attrs class in the type of the field `name`, such as `X` in `list[X]`, or None."""
+    """Return the class with fields in the type of the field `name`, such as `X` in `list[X]`."""
+    if isinstance(cls, _EachValue):
+        return cls.cls
+
     field = _field_of(cls, name)
-    types = [field.type] if field else []
-    if types and isinstance(types[0], str):
+    type_ = field.type if field else None
+    if isinstance(type_, str):
         with suppress(NameError, TypeError):
-            types = [typing.get_type_hints(cls)[name]]
-    for one in types:  # the loop appends to this list
-        if isinstance(one, type) and attrs.has(one):
-            return one
-        if (typing.get_origin(one) or one) not in (dict, Mapping):
-            types += typing.get_args(one)
-    return None
+            type_ = typing.get_type_hints(cls)[name]
+    return _class_in(type_)
+
+
+def _class_in(type_: Any) -> Any:
+    if isinstance(type_, type) and (attrs.has(type_) or dataclasses.is_dataclass(type_)):
+        return type_
+
+    found = next(filter(None, map(_class_in, typing.get_args(type_))), None)
+    is_table = typing.get_origin(type_) in (dict, Mapping)
+    return _EachValue(found) if found and is_table else found
 
 
 def _is_secret(cls: Any, name: str, value: Any) -> bool:

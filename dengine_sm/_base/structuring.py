@@ -80,7 +80,7 @@ def _new_converter(**settings: Any) -> Any:
 
     converter: Any = Converter(forbid_extra_keys=True, **settings)
     for plain in (int, str, bytes):
-        converter.register_structure_hook(plain, _expect)
+        converter.register_structure_hook(plain, _plain)
     converter.register_structure_hook(float, lambda value, _: float(_expect(value, float, int)))
     converter.register_structure_hook(bool, lambda value, _: inputs.boolean(str(value)))
     converter.register_structure_hook(Path, _path)
@@ -106,6 +106,9 @@ def _converter() -> Any:
     )
     converter.register_structure_hook_factory(_is_fixed_tuple, _fixed_tuple_hook)
     converter.register_structure_hook_factory(_is_named_tuple, _named_tuple_hook)
+    register(lambda type_: type_ is dict, option_types.read_table)
+    read_numbered = functools.partial(option_types.read_numbered_table, converter.structure)
+    register(option_types.is_numbered_table, read_numbered)
     return converter
 
 
@@ -148,6 +151,15 @@ def _is_left_to_converter(field: attrs.Attribute[Any]) -> bool:
         return False
 
     return any(_has_no_hook(_basic_converter(), part) for part in parts_of(field.type))
+
+
+def _plain(value: Any, type_: Any) -> Any:
+    """Read an integer, a text or bytes; cattrs also passes the enums that derive from those."""
+    if not issubclass(type_, Enum) or isinstance(value, type_):
+        return _expect(value, type_)
+    if _choices(type_):
+        return _choice_hook(type_)(value, type_)
+    return type_(_expect(value, int, str))
 
 
 def _expect(value: Any, *types: type) -> Any:
@@ -238,12 +250,13 @@ def _is_named_tuple(type_: Annotation) -> bool:
 
 def _named_tuple_hook(cls: Annotation, converter: Converter) -> Hook:
     hints = typing.get_type_hints(cls)
-    item_types = [hints.get(name, Any) for name in cls._fields]
-    fewest = len(item_types) - len(cls._field_defaults)
+    names = cls.__match_args__
+    item_types = [hints.get(name, Any) for name in names]
+    fewest = len(names) - len(cls.__new__.__defaults__ or ())
 
     def hook(value: Any, _: Annotation) -> object:
         if not fewest <= len(_expect(value, list, tuple)) <= len(item_types):
-            raise ValueError(f"expected [{', '.join(cls._fields)}], {observed_text(value)}")
+            raise ValueError(f"expected [{', '.join(names)}], {observed_text(value)}")
         return cls(*map(converter.structure, value, item_types))
 
     return hook

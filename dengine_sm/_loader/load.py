@@ -102,6 +102,15 @@ def backend_source(name: str, table: object = None, *, is_thorough: bool = False
     return _checked(source, configured.options, is_thorough=is_thorough)
 
 
+def options_set_by(name: str, table: object) -> SetOptions:
+    """Return which options of a backend a table sets, without running the backend.
+
+    Raises:
+        PluginError, ConfigError: see `NodeBuilder.build`.
+    """
+    return _configured(name, table).names
+
+
 def _configured(name: str, table: object) -> _Configured:
     """Take the loader's first two steps: find a backend, and structure its options."""
     backend = find(Backend, name)
@@ -125,8 +134,9 @@ def _checked(
     source: MachineSource, options: object = None, *, is_thorough: bool = False
 ) -> MachineSource:
     """Take the last two steps: check a machine's methods, and give it a trial run."""
+    mask = mask_of(options)
     observed = check_machine(
-        source.name, source.create, source.survives, is_thorough=is_thorough, mask=mask_of(options)
+        source.name, source.create, source.survives, is_thorough=is_thorough, mask=mask
     )
 
     return attrs.evolve(
@@ -134,6 +144,7 @@ def _checked(
         destroys=destroy_method(source.sample()) is not None,
         shares_state=observed.shares_state,
         empty_len=observed.empty_len,
+        mask=mask if source.options.changed else source.mask,
     )
 
 

@@ -36,9 +36,8 @@ class SetOptions:
 
     backend: str = ""
     """The backend that gets the options; empty for a custom machine that the program gives."""
-    given: frozenset[str] = frozenset()
     changed: frozenset[str] = frozenset()
-    """Those of the given options that have another value than their default."""
+    """The options that are set to another value than their default."""
 
 
 def structure_options(plug: Backend | LogBackend, table: Any) -> Any:
@@ -128,12 +127,9 @@ def set_options(backend: Backend, table: object, options: object) -> SetOptions:
 
     fields = attrs.fields(backend.options)
     noted = [field for field in fields if field.init and not field.metadata.get(IS_LOGGED)]
-    changed = frozenset(field.name for field in noted if not _has_default(options, field))
-    if not isinstance(table, Mapping):
-        return SetOptions(backend.name, changed, changed)
-
-    given = frozenset(field.name for field in noted if field.name in table)
-    return SetOptions(backend.name, given, given & changed)
+    given = [field for field in noted if not isinstance(table, Mapping) or field.name in table]
+    changed = [field.name for field in given if not _has_default(options, field)]
+    return SetOptions(backend.name, frozenset(changed))
 
 
 def _has_default(options: object, field: attrs.Attribute[Any]) -> bool:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import dataclasses
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, TypeAlias
 
 import attrs
 
 from dengine_sm._base.password_masking import masked_urls, secrets_in, without_secrets
+from dengine_sm._base.structuring import field_names
 from dengine_sm.errors import CorruptionError, StorageError
 
 Mask: TypeAlias = Callable[[str], str]
@@ -60,4 +62,8 @@ def _as_written(value: Any) -> Any:
     """Return the nested classes of an option as tables."""
     if isinstance(value, list | tuple):
         return [*map(_as_written, value)]
-    return attrs.asdict(value) if attrs.has(type(value)) else value
+    if isinstance(value, Mapping):
+        return {key: _as_written(item) for key, item in value.items()}
+    if attrs.has(type(value)) or dataclasses.is_dataclass(value):
+        return {name: _as_written(getattr(value, name)) for name in field_names(type(value))}
+    return value

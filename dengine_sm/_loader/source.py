@@ -14,6 +14,7 @@ from dengine_sm._capabilities import Capabilities
 from dengine_sm._identity import create_identity, identity_of, states_under
 from dengine_sm._loader.options import SetOptions
 from dengine_sm._loader.origins import PluginStatus
+from dengine_sm._loader.outage import Mask
 from dengine_sm._loader.structure import check_can_install
 from dengine_sm._simple.boundary import adapted
 from dengine_sm._traits import traits_of
@@ -60,6 +61,8 @@ class MachineSource:
     options: SetOptions = attrs.field(default=SetOptions(), kw_only=True)
     plugins: tuple[PluginStatus, ...] = attrs.field(default=(), kw_only=True)
     """The plugins that have the machine and its storage."""
+    mask: Mask = attrs.field(default=str, kw_only=True)
+    """Hides the secrets of the backend's options in the text of one of its errors."""
 
     def sample(self) -> StateMachine:
         """Return a machine whose attributes may be inspected; it must not be started."""
@@ -99,7 +102,8 @@ class MachineSource:
                 if destroy := destroy_method(self.create(directory)):
                     destroy()
             except Exception as exc:
-                logger.warning("%s: cannot destroy the state %s: %s", directory, identity.id, exc)
+                text = "%s: cannot destroy the state %s: %s"
+                logger.warning(text, directory, identity.id, self.mask(str(exc)))
                 return
         elif identity:
             logger.warning(

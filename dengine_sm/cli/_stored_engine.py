@@ -10,10 +10,10 @@ from contextlib import closing
 
 import attrs
 
-from dengine_sm._admin.missing_options import has_rows
+from dengine_sm._admin.missing_options import has_state
 from dengine_sm._base.defaults import is_given
 from dengine_sm._base.format_names import MachineKind, kind_of
-from dengine_sm._loader.load import DEFAULT_STORAGE, ON
+from dengine_sm._loader.load import DEFAULT_STORAGE, ON, options_set_by
 from dengine_sm._loader.source import MachineSource
 from dengine_sm.config import NodeConfig, StateMachineSection
 from dengine_sm.errors import ConfigError, PluginError, StorageError, StorageLockedError
@@ -88,7 +88,7 @@ def _checked(config: NodeConfig, machine: type | None) -> KeptEngine:
     if noted is None:
         return KeptEngine(config, _with_unknown_options(builder, config))
 
-    if missing := noted.without(config.state_machine.options):
+    if missing := noted.missing_in(options_set_by(noted.backend, config.state_machine.options)):
         raise ConfigError(f"it does not have {missing}, which the last node had set")
     return KeptEngine(config, builder.source())
 
@@ -97,18 +97,18 @@ def _with_unknown_options(builder: NodeBuilder, config: NodeConfig) -> MachineSo
     """Load an engine whose options are not noted, unless it would use another database."""
     try:
         source = builder.source()
-        has_state = not source.destroys or _has_rows(source, config)
+        is_found = not source.destroys or _is_on_its_server(source, config)
     except StorageLockedError:
         raise
     except StorageError as exc:
         raise ConfigError(str(exc)) from None
 
-    if not has_state:
-        raise ConfigError("its database has no rows of this state")
+    if not is_found:
+        raise ConfigError("its database does not have this state")
     return source
 
 
-def _has_rows(source: MachineSource, config: NodeConfig) -> bool:
+def _is_on_its_server(source: MachineSource, config: NodeConfig) -> bool:
     with closing(DataDirectory(config.node.data_dir)) as directory:
         directory.open_to_read()
-        return has_rows(source, directory.state)
+        return has_state(source, directory)

@@ -137,6 +137,10 @@ def backend_of_run(*, machine=None, target="data/"):
     return asyncio.run(main())
 
 
+def has_rows(database):
+    return any(files_in(Path(database)).values())
+
+
 def assert_names(text, option):
     assert f"the option {option} of" in text
     assert "configuration file as --target" in text
@@ -157,7 +161,7 @@ def test_a_change_on_another_database_is_refused(words):
 
     assert_names(refused.stderr, "database")
     assert (files_in(Path("shop-db")), files_in(Path("data/log"))) == before
-    assert not files_in(Path("default-db"))
+    assert not has_rows("default-db")
     cli(*words, *CONFIGURED)
 
 
@@ -173,7 +177,7 @@ def test_a_tool_on_a_copy_goes_on_and_leaves_the_note(caplog):
     assert_names(survey, "database")
     assert files_in(Path("data")) == before
     assert not any(b"shop-db" in content for content in before.values())
-    assert not files_in(Path("default-db"))
+    assert not has_rows("default-db")
     assert "option" not in caplog.text
 
 
@@ -186,15 +190,29 @@ def test_a_backup_without_the_plugin_switches_nothing(caplog):
     assert not caplog.text
 
 
-@pytest.mark.parametrize("backend", ["server", "local"])
-def test_a_tool_that_finds_the_state_goes_on_in_silence(backend, caplog):
+def test_an_old_copy_in_the_default_database_is_refused():
+    run(configure("server"), PUT)
+    run(configure("server", database="shop-db"), PUT)
+
+    assert_names(cli("purge", "--yes", *ON_DATA, code=3).stderr, "database")
+
+
+def test_an_option_with_its_default_value_is_missing():
+    run(configure("server", database="shop-db"), PUT)
+    configure("server", database="default-db")
+
+    assert_names(cli("purge", "--yes", *CONFIGURED, code=3).stderr, "database")
+
+
+@pytest.mark.parametrize(("backend", "warnings"), [("server", 1), ("local", 0)])
+def test_a_tool_that_finds_the_state_goes_on(backend, warnings, caplog):
     run(configure(backend, pool=5), PUT)
     note = Path("data/.options").read_bytes()
 
     cli("delete", "key", *ON_DATA)
 
     assert Path("data/.options").read_bytes() == note
-    assert not caplog.text
+    assert len(caplog.messages) == caplog.text.count("the option pool of") == warnings
 
 
 def test_a_variable_gives_the_missing_option():
@@ -202,7 +220,7 @@ def test_a_variable_gives_the_missing_option():
 
     cli("delete", "key", *ON_DATA, env={"DENGINE_SM__STATE_MACHINE__OPTIONS__DATABASE": "shop-db"})
 
-    assert not files_in(Path("default-db"))
+    assert not has_rows("default-db")
 
 
 def test_a_failure_of_the_default_database_names_the_option():
@@ -223,7 +241,7 @@ def test_a_machine_on_another_database_is_refused():
         counter.execute(Counter.add)
 
     assert_names(cli("purge", "--yes", *ON_DATA, code=3).stderr, "database")
-    assert not files_in(Path("default-db"))
+    assert not has_rows("default-db")
 
 
 # A custom machine
@@ -343,7 +361,7 @@ def test_run_keeps_the_engine_of_a_machine():
     ("lose", "expected"),
     [
         (lambda: None, "because it does not have the option database of 'server'"),
-        (lambda: Path("data/.options").unlink(), "because its database has no rows"),
+        (lambda: Path("data/.options").unlink(), "because its database does not have"),
     ],
 )
 def test_run_takes_the_default_rather_than_another_database(lose, expected, caplog):
@@ -352,7 +370,7 @@ def test_run_takes_the_default_rather_than_another_database(lose, expected, capl
 
     assert backend_of_run() == "file"
     assert expected in caplog.text
-    assert not files_in(Path("default-db"))
+    assert not has_rows("default-db")
     assert cli("get", "key", *ON_DATA).stdout == "to-be-erased\n"
 
 

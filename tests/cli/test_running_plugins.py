@@ -1,5 +1,6 @@
 """An operator sees which plugins run and what they log, and their imports spoil no output."""
 
+import asyncio
 import json
 import logging
 import os
@@ -131,15 +132,19 @@ def test_the_import_of_a_typed_command_keeps_its_output(site):
     [
         (["config", "show", "node.toml"], tomllib.loads),
         (["check", "mine", "--json"], json.loads),
+        (["backup", "-", "--target", "node.toml"], lambda text: "ustar" in text[:300]),
     ],
 )
-def test_native_output_of_an_import_spoils_nothing(site, words, parse):
-    install(site, "mine", imports=NOISY)
+async def test_native_output_of_an_import_spoils_nothing(site, words, parse):
+    async with NodeBuilder().build():
+        install(site, "mine", imports=NOISY)
     Path("node.toml").write_text('state_machine = {backend = "mine", options = {max_sessions = 9}}')
     command = [sys.executable, "-m", "dengine_sm.cli", *words]
     variables = os.environ | {"PYTHONPATH": str(site)}
 
-    ran = subprocess.run(command, capture_output=True, text=True, env=variables, check=False)
+    ran = await asyncio.to_thread(
+        subprocess.run, command, capture_output=True, errors="replace", env=variables
+    )
 
     assert parse(ran.stdout)
     assert "banner" not in ran.stdout

@@ -1,6 +1,7 @@
 """An options class of ordinary types works, or an error names the field; nothing is misread."""
 
 import dataclasses
+import enum
 import os
 import ssl
 from collections.abc import Collection, Sequence
@@ -25,6 +26,10 @@ from dengine_sm.plugins import structure_options
 @dataclasses.dataclass
 class Pool:
     size: int = 1
+
+
+Mode = enum.StrEnum("Mode", ["FAST"])
+Level = enum.IntEnum("Level", {"BEST": 9})
 
 
 class Address(NamedTuple):
@@ -69,6 +74,10 @@ def backend_with(type_, name="x", **settings):
         (tuple[str, str], [], ()),
         (Address, ["db"], Address("db", 5432)),
         (Address, ["db", 1], Address("db", 1)),
+        (Mode, "FAST", Mode.FAST),
+        (Level, 9, Level.BEST),
+        (dict[int, Mode], {"1": "fast"}, {1: Mode.FAST}),
+        (dict, [["a", 1]], {"a": 1}),
         (Pool, {"size": 2}, Pool(2)),
         (range, range(3), range(3)),
     ],
@@ -86,6 +95,9 @@ def test_an_option_gets_the_value_that_was_written(type_, written, expected):
     ("type_", "written", "expected"),
     [
         (Sequence[str], "db1", "expected list, observed 'db1'"),
+        (dict, ["ab"], "expected a table"),
+        (Level, True, "expected int"),
+        (Level, 3, "not a valid Level"),
         (set[str], "db1", "expected list"),
         (frozenset[str] | None, {"db1": 1}, "expected list"),
         (tuple[str, int], ["db", "5432"], "expected int"),
@@ -199,20 +211,20 @@ class Options(KeyValueOptions):
 
 
 @pytest.mark.parametrize(
-    ("table", "given", "changed"),
+    ("table", "changed"),
     [
-        ({}, set(), set()),
-        ({"dsn": "db", "max_value_bytes": 9}, {"dsn"}, {"dsn"}),
-        ({"dsn": "", "hosts": [], "file": "rows"}, {"dsn", "hosts", "file"}, set()),
-        (Options(hosts=["a"]), {"hosts"}, {"hosts"}),
+        ({}, set()),
+        ({"dsn": "db", "max_value_bytes": 9}, {"dsn"}),
+        ({"dsn": "", "hosts": [], "file": "rows"}, set()),
+        (Options(hosts=["a"]), {"hosts"}),
     ],
 )
-def test_an_option_counts_as_changed_if_it_differs_from_its_default(table, given, changed):
+def test_an_option_counts_as_changed_if_it_differs_from_its_default(table, changed):
     backend = Backend("mine", print, options=Options)
 
     names = set_options(backend, table, structure_options(backend, table))
 
-    assert (names.given, names.changed) == (given, changed)
+    assert names.changed == changed
 
 
 def test_the_loader_runs_no_default_of_a_given_option(monkeypatch):

@@ -9,9 +9,20 @@ import pytest
 from support.nodes import JournalEngine
 from support.twenty_methods import Plain
 
-from dengine_sm import Backend, CorruptionError, PluginError, StorageError, Survives
+from dengine_sm import (
+    Backend,
+    CorruptionError,
+    NodeBuilder,
+    NodeConfig,
+    PluginError,
+    StorageError,
+    Survives,
+)
 from dengine_sm._loader import load, trial_run
+from dengine_sm.config import NodeSection
 from dengine_sm.kv import KeyValueOptions, key_value_backend
+from dengine_sm.node._internal import build_as
+from dengine_sm.node._role import Role
 
 SECRETS = {"url": "db://me:hunter2@host/shop", "pin": "swordfish"}
 QUOTE = "no answer from db://me:hunter2@host/shop for hunter2, swordfish or password=letmein"
@@ -52,7 +63,7 @@ def load_with(request, monkeypatch):
         declare = Backend if base is CustomOnServer else key_value_backend
         backend = declare("mine", cls, survives=Survives.NOTHING, options=Options)
         monkeypatch.setattr(load, "find", lambda *_: backend)
-        load.backend_source("mine", SECRETS, is_thorough=request.param)
+        return load.backend_source("mine", SECRETS, is_thorough=request.param)
 
     return load_with
 
@@ -110,3 +121,19 @@ def test_a_server_that_never_answers_is_down(load_with, monkeypatch):
     with pytest.raises(StorageError, match=r"not available: .*still busy"):
         load_with(OnServer, open=lambda self: is_over.wait())
     is_over.set()
+
+
+async def test_an_outage_after_the_check_reveals_no_secret(load_with, tmp_path, monkeypatch):
+    def open_unless_real(self):
+        if self.path.is_relative_to(tmp_path):
+            raise StorageError(QUOTE)
+        JournalEngine.open(self)
+
+    source = load_with(InDirectory, open=open_unless_real)
+    monkeypatch.undo()
+    builder = NodeBuilder(NodeConfig(NodeSection(data_dir=tmp_path)))
+
+    with pytest.raises(StorageError, match="no answer from") as raised:
+        await build_as(Role(), builder, source).start()
+
+    assert not reveals_a_secret(raised.value)

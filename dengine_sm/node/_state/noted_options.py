@@ -7,7 +7,6 @@ options are unknown. `_admin/missing_options.py` has what a tool does if it lack
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -41,12 +40,9 @@ class NotedOptions:
         return f"the {noun} {', '.join(sorted(self.names))} of {self.backend!r}"
 
     def missing_in(self, options: SetOptions) -> NotedOptions:
-        """Return those of these options that a node or a tool is not given."""
-        return self.without(options.given if options.backend == self.backend else ())
-
-    def without(self, names: Iterable[str]) -> NotedOptions:
-        """Return these options except those with the given names."""
-        return attrs.evolve(self, names=self.names.difference(names))
+        """Return those of these options for which a node or a tool has only the default."""
+        is_same_backend = options.backend == self.backend
+        return attrs.evolve(self, names=self.names - options.changed) if is_same_backend else self
 
 
 def noted_in(data_dir: Path) -> NotedOptions | None:
