@@ -84,6 +84,24 @@ class Recurses(Sessions):
         return self.root(self.sessions[name])
 
 
+class Folder:
+    parent = None
+
+    @property
+    def depth(self):
+        return 0 if self.parent is None else self.parent.depth + 1
+
+
+class RecursesInItems(Sessions):
+    def query(self, query):
+        return super().query(query) + b"%d" % Folder().depth
+
+
+class Forwards(Sessions):
+    def get(self, key):
+        return self.sessions.get(key)
+
+
 class HasALimit(Sessions):
     def apply(self, command):
         answer = super().apply(command)
@@ -129,8 +147,10 @@ def trial_of(tmp_path, monkeypatch):
         (Sessions, [b"login s1 ada", b"share s2 s1"], LENGTH + 1, None),
         (AlwaysSlow, EXAMPLES, LENGTH + 1, None),
         (Recurses, EXAMPLES, LENGTH + 1, None),
+        (RecursesInItems, EXAMPLES, LENGTH + 1, None),
+        (Forwards, EXAMPLES, 600, 600),
     ],
-    ids=["lenient", "real link", "always slow", "recursive"],
+    ids=["lenient", "real link", "always slow", "recursive", "recursive property", "namesake"],
 )
 def test_only_a_costly_chain_that_promises_little_is_cut(cls, examples, length, cut, trial_of):
     with trial_of(cls, examples) as trial:

@@ -6,6 +6,8 @@ Code that follows such a chain by recursion raises `RecursionError` on every nod
 from __future__ import annotations
 
 import ast
+import builtins
+import io
 import math
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -34,6 +36,8 @@ _BUDGET_S = 1.5
 """The budget of a `Pace` for building one chain, which is then replayed twice."""
 _LENIENT_BUDGET_S = 0.25
 """The same for a lenient link, since most of those link nothing."""
+_LIBRARY_METHODS = {"load", *dir(dict), *dir(list), *dir(set), *dir(str), *dir(io.IOBase)}
+"""In `self.rows.get` or `json.load`, such a name is no call of the author's method of that name."""
 
 
 @attrs.frozen
@@ -148,20 +152,46 @@ def budget_for(trial: Trial, link: Link) -> float:
 
 
 def _is_recursive(code: AuthorsCode) -> bool:
-    """Tell whether a function, or a method through `self`, calls itself, also by way of others."""
-    called: dict[str, set[str]] = defaultdict(set)
+    """Tell whether a function, a method or a property may use itself, also by way of others.
+
+    Members are matched by their names alone. A false match only costs time.
+    """
+    used: dict[str, set[str]] = defaultdict(set)
     for node in (node for file in code.files for top in file.reached for node in ast.walk(top)):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            is_method = any(parameter.arg == "self" for parameter in node.args.args)
-            name = f"self.{node.name}" if is_method else node.name
-            calls = (part for part in ast.walk(node) if isinstance(part, ast.Call))
-            called[name].update(ast.unparse(call.func) for call in calls)
+            used[node.name].update(_names_used_by(node))
 
     try:
-        TopologicalSorter(called).prepare()
+        TopologicalSorter(used).prepare()
     except CycleError:
         return True
     return False
+
+
+def _names_used_by(function: ast.FunctionDef | ast.AsyncFunctionDef) -> Iterator[str]:
+    """Yield the names by which a function may reach the author's other functions."""
+    nodes = [node for statement in function.body for node in ast.walk(statement)]
+    variables = {node.arg for node in ast.walk(function) if isinstance(node, ast.arg)}
+    variables |= {
+        node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)
+    }
+
+    for node in nodes:
+        if (
+            isinstance(node, ast.Name)
+            and node.id not in variables
+            and node.id not in vars(builtins)
+        ):
+            yield node.id
+        elif isinstance(node, ast.Attribute) and _may_be_own_member(node):
+            yield node.attr
+
+
+def _may_be_own_member(node: ast.Attribute) -> bool:
+    owner = ast.unparse(node.value)
+    if owner in ("self", "cls"):
+        return True
+    return owner != "super()" and node.attr not in _LIBRARY_METHODS
 
 
 def _candidates(trial: Trial, examples: Sequence[bytes]) -> Iterator[Link]:
