@@ -36,6 +36,7 @@ from dengine_sm.errors import (
     PluginError,
     StorageError,
 )
+from dengine_sm.log._embedded import read_sound
 from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.node._state.data_directory import DataDirectory
 from dengine_sm.node._state.noted_options import NotedOptions, noted_in
@@ -101,8 +102,11 @@ class MissingOptions:
         """
         if not self.may_change_server:
             return
-        if not has_state(self._source, directory):
-            raise self._refusal("its database does not have this state")
+
+        # After a kill, only the log tells an old copy in another database from the real state.
+        applied = applied_on_server(self._source, directory)
+        if applied is None or _has_later_entry(directory, applied):
+            raise self._refusal("its database does not have the current state")
 
         # A node that once ran without the options may have left the same rows in another database.
         logger.warning("%s", self._text("its database may have only a copy of this state"))
@@ -139,10 +143,15 @@ class MissingOptions:
         return f"{self._data_dir}: {cause}, and {consequence}; {_REMEDY}"
 
 
-def has_state(source: MachineSource, directory: DataDirectory) -> bool:
-    """Tell whether a machine's server has a directory's state, as far as the directory knows it.
+def _has_later_entry(directory: DataDirectory, applied: LogId) -> bool:
+    return any(block.last_id > applied for block in read_sound(directory.log, applied.index + 1))
 
-    On another server, this writes no row, but may leave an empty table. `destroy_state` must not
+
+def applied_on_server(source: MachineSource, directory: DataDirectory) -> LogId | None:
+    """Return the last entry of a directory's state on a machine's server.
+
+    The result is None if the server has no such state, or an older one than the directory has
+    recorded. A server without rows gets none, but may keep an empty table. `destroy_state` must not
     remove that: an engine without some of its options could delete the real state with it.
 
     Raises:
@@ -151,18 +160,18 @@ def has_state(source: MachineSource, directory: DataDirectory) -> bool:
     # A copied directory has the identity of its original, whose state must not be opened.
     state = directory.state
     if state is None or identity_of(state) is None:
-        return False
+        return None
 
     try:
         with catchable():
             applied = _last_applied(source.create(state))
     except CorruptionError:
-        return False
+        return None
     except Exception as exc:
         text = f"{state}: cannot read the state: {source.mask(str(exc))}"
         raise StorageError(text, path=state) from None
 
-    return applied is not None and applied >= directory.reached
+    return None if applied is None or applied < directory.reached else applied
 
 
 def _last_applied(machine: StateMachine) -> LogId | None:

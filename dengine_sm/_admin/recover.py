@@ -106,7 +106,7 @@ async def survey(config: NodeConfig, machine: Any = None) -> Survey:
             except DEngineError as exc:
                 if is_shortage(exc):
                     raise
-                found.append(str(exc))
+                found.append(source.mask(str(exc)))
         return Survey(problem, *found)
 
 
@@ -129,6 +129,9 @@ async def go_on(config: NodeConfig, machine: Any = None, *, from_state: bool) ->
                 return await _recover_first_release(directory.path, source, from_state)
             await in_thread(MissingOptions.of(directory.path, source).require_state, directory)
             return await _recover(directory, source, from_state)
+        except StorageError as exc:
+            source.hide_secrets(exc)
+            raise
         finally:
             directory.discard_others(source.discard)
             hand_to_owner(directory.path)
@@ -268,7 +271,9 @@ async def _from_state(
             raise
         # An engine may refuse files whose times have changed, although their content is sound. So
         # try a copy, which is also what `survey` has opened.
-        logger.warning("checking a copy of the state, since it does not open: %s", exc)
+        logger.warning(
+            "checking a copy of the state, since it does not open: %s", source.mask(str(exc))
+        )
         (copy := await in_thread(directory.new_state, source.discard)).rmdir()
         await in_thread(copy_files, path, copy)
         await in_thread((machine := source.create(copy)).start)

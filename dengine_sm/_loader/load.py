@@ -134,6 +134,7 @@ def _checked(
     source: MachineSource, options: object = None, *, is_thorough: bool = False
 ) -> MachineSource:
     """Take the last two steps: check a machine's methods, and give it a trial run."""
+    is_of_a_plugin = source.options.backend not in ("", *DEFAULT_STORAGE)
     mask = mask_of(options)
     observed = check_machine(
         source.name, source.create, source.survives, is_thorough=is_thorough, mask=mask
@@ -144,7 +145,7 @@ def _checked(
         destroys=destroy_method(source.sample()) is not None,
         shares_state=observed.shares_state,
         empty_len=observed.empty_len,
-        mask=mask if source.options.changed else source.mask,
+        mask=mask if is_of_a_plugin else source.mask,
     )
 
 

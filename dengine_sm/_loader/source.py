@@ -19,6 +19,7 @@ from dengine_sm._loader.structure import check_can_install
 from dengine_sm._simple.boundary import adapted
 from dengine_sm._traits import traits_of
 from dengine_sm.contract import SnapshotMetadata, StateMachine, Survives, destroy_method
+from dengine_sm.errors import StorageError
 from dengine_sm.files import remove_directory
 
 CreateMachine = Callable[[Path], StateMachine]
@@ -79,6 +80,13 @@ class MachineSource:
         if limit_answers := Capabilities.of(machine, self.name).limit_answers:
             limit_answers(_ANSWERS_BYTES)
         return machine
+
+    def hide_secrets(self, error: BaseException) -> None:
+        """Mask an error of the backend, whose database may go down after the loader's check."""
+        if isinstance(error, StorageError) and (text := self.mask(str(error))) != str(error):
+            error.args = (text,)
+            error.__cause__ = None
+            error.__suppress_context__ = True
 
     def claim(self, directory: Path) -> None:
         """Write a new `STATE_ID` into a state's directory, if the machine stores data elsewhere.

@@ -10,7 +10,7 @@ from contextlib import closing
 
 import attrs
 
-from dengine_sm._admin.missing_options import has_state
+from dengine_sm._admin.missing_options import applied_on_server
 from dengine_sm._base.defaults import is_given
 from dengine_sm._base.format_names import MachineKind, kind_of
 from dengine_sm._loader.load import DEFAULT_STORAGE, ON, options_set_by
@@ -111,4 +111,4 @@ def _with_unknown_options(builder: NodeBuilder, config: NodeConfig) -> MachineSo
 def _is_on_its_server(source: MachineSource, config: NodeConfig) -> bool:
     with closing(DataDirectory(config.node.data_dir)) as directory:
         directory.open_to_read()
-        return has_state(source, directory)
+        return applied_on_server(source, directory) is not None

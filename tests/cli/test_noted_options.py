@@ -190,9 +190,13 @@ def test_a_backup_without_the_plugin_switches_nothing(caplog):
     assert not caplog.text
 
 
-def test_an_old_copy_in_the_default_database_is_refused():
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_an_old_copy_in_the_default_database_is_refused(is_killed):
     run(configure("server"), PUT)
+    old_record = Path("data/STATE").read_bytes()
     run(configure("server", database="shop-db"), PUT)
+    if is_killed:  # only a stop records how far the state has come
+        Path("data/STATE").write_bytes(old_record)
 
     assert_names(cli("purge", "--yes", *ON_DATA, code=3).stderr, "database")
 

@@ -208,6 +208,7 @@ class Options(KeyValueOptions):
     dsn: str = ""
     hosts: list[str] = attrs.Factory(list)
     file: Path = attrs.field(default="rows", converter=Path)
+    pragmas: dict[str, int] = attrs.Factory(lambda: {"cache": 1})
 
 
 @pytest.mark.parametrize(
