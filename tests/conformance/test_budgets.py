@@ -101,6 +101,9 @@ class Forwards(Sessions):
     def get(self, key):
         return self.sessions.get(key)
 
+    def parent(self, folder):
+        return folder.parent
+
 
 class HasALimit(Sessions):
     def apply(self, command):

@@ -5,14 +5,9 @@ Code that follows such a chain by recursion raises `RecursionError` on every nod
 
 from __future__ import annotations
 
-import ast
-import builtins
-import io
 import math
-from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from functools import partial
-from graphlib import CycleError, TopologicalSorter
 from itertools import chain, compress, permutations
 
 import attrs
@@ -20,7 +15,8 @@ import attrs
 from dengine_sm.conformance._commands.messages import values_of
 from dengine_sm.conformance._commands.variations import renamed, values_in, with_texts
 from dengine_sm.conformance._harness.budgets import ITEMS_IN_A_STEP, Pace, may_cut
-from dengine_sm.conformance._subject.authors_code import AuthorsCode
+from dengine_sm.conformance._search.recursion import is_recursive
+from dengine_sm.conformance._subject.authors_code import classes_of
 from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.example_commands import at_once
 from dengine_sm.conformance._subject.shared_histories import are_accepted
@@ -36,8 +32,6 @@ _BUDGET_S = 1.5
 """The budget of a `Pace` for building one chain, which is then replayed twice."""
 _LENIENT_BUDGET_S = 0.25
 """The same for a lenient link, since most of those link nothing."""
-_LIBRARY_METHODS = {"load", *dir(dict), *dir(list), *dir(set), *dir(str), *dir(io.IOBase)}
-"""In `self.rows.get` or `json.load`, such a name is no call of the author's method of that name."""
 
 
 @attrs.frozen
@@ -146,52 +140,9 @@ def budget_for(trial: Trial, link: Link) -> float:
 
     A shortened chain cannot exceed the limit on recursion, so recursive code gets the whole chain.
     """
-    if _is_recursive(trial.probes.code):
+    if is_recursive(trial.probes.code, classes_of(trial.unstarted)[0]):
         return math.inf
     return _LENIENT_BUDGET_S if link.is_lenient else _BUDGET_S
-
-
-def _is_recursive(code: AuthorsCode) -> bool:
-    """Tell whether a function, a method or a property may use itself, also by way of others.
-
-    Members are matched by their names alone. A false match only costs time.
-    """
-    used: dict[str, set[str]] = defaultdict(set)
-    for node in (node for file in code.files for top in file.reached for node in ast.walk(top)):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            used[node.name].update(_names_used_by(node))
-
-    try:
-        TopologicalSorter(used).prepare()
-    except CycleError:
-        return True
-    return False
-
-
-def _names_used_by(function: ast.FunctionDef | ast.AsyncFunctionDef) -> Iterator[str]:
-    """Yield the names by which a function may reach the author's other functions."""
-    nodes = [node for statement in function.body for node in ast.walk(statement)]
-    variables = {node.arg for node in ast.walk(function) if isinstance(node, ast.arg)}
-    variables |= {
-        node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)
-    }
-
-    for node in nodes:
-        if (
-            isinstance(node, ast.Name)
-            and node.id not in variables
-            and node.id not in vars(builtins)
-        ):
-            yield node.id
-        elif isinstance(node, ast.Attribute) and _may_be_own_member(node):
-            yield node.attr
-
-
-def _may_be_own_member(node: ast.Attribute) -> bool:
-    owner = ast.unparse(node.value)
-    if owner in ("self", "cls"):
-        return True
-    return owner != "super()" and node.attr not in _LIBRARY_METHODS
 
 
 def _candidates(trial: Trial, examples: Sequence[bytes]) -> Iterator[Link]:
