@@ -6,7 +6,7 @@ import dataclasses
 import logging
 import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NoReturn
 
@@ -127,30 +127,24 @@ def set_options(backend: Backend, table: object, options: object) -> SetOptions:
 
     fields = attrs.fields(backend.options)
     noted = [field for field in fields if field.init and not field.metadata.get(IS_LOGGED)]
-    if isinstance(table, Mapping):
-        given = [field for field in noted if field.name in table]
-        changed = [field for field in given if not _has_default(options, field, _is_plain_class)]
-    else:  # only its defaults tell which fields of an object the program has set
-        changed = [field for field in noted if not _has_default(options, field, callable)]
-
-    return SetOptions(backend.name, frozenset(field.name for field in changed))
+    given = [field for field in noted if not isinstance(table, Mapping) or field.name in table]
+    changed = [field.name for field in given if not _has_default(options, field)]
+    return SetOptions(backend.name, frozenset(changed))
 
 
-def _has_default(
-    options: object, field: attrs.Attribute[Any], may_call: Callable[[Any], bool]
-) -> bool:
-    """Tell whether an option is known to have its default.
+def _has_default(options: object, field: attrs.Attribute[Any]) -> bool:
+    """Tell whether an option is known to have its default; noting one too many loses no data.
 
-    `may_call` chooses the factories and converters that may run for that; a plugin's own ones can
-    have side effects.
+    No factory or converter of the plugin is called for that. It may have side effects, or read a
+    variable that a later tool does not have.
     """
     default: Any = field.default
     converter: Any = field.converter
 
-    with suppress(Exception, SystemExit):  # the default cannot be computed or compared
-        if may_call(getattr(default, "factory", None)):
-            default = default.factory(options) if default.takes_self else default.factory()
-        if may_call(converter):
+    with suppress(Exception):  # such a value has no plain comparison
+        if _is_plain_class(getattr(default, "factory", None)):
+            default = default.factory()
+        if _is_plain_class(converter):
             default = converter(default)
         return bool(getattr(options, field.name) == default)
     return False

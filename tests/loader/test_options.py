@@ -208,7 +208,6 @@ class Options(KeyValueOptions):
     dsn: str = ""
     hosts: list[str] = attrs.Factory(list)
     file: Path = attrs.field(default="rows", converter=Path)
-    pragmas: dict[str, int] = attrs.Factory(lambda: {"cache": 1})
 
 
 @pytest.mark.parametrize(
@@ -240,3 +239,11 @@ def test_the_loader_runs_no_default_of_a_given_option(monkeypatch):
     monkeypatch.setattr(load, "find", lambda *_: backend)
 
     assert load.backend_source("mine", {"token": "given"}).options.changed == {"token"}
+
+
+def test_an_objects_option_is_noted_although_a_variable_gives_the_same(monkeypatch):
+    monkeypatch.setenv("SHOP_DB", "shop")
+    options = attrs.make_class("Options", {"db": attrs.field(factory=lambda: os.getenv("SHOP_DB"))})
+    given = options("shop")
+
+    assert set_options(Backend("mine", print, options=options), given, given).changed == {"db"}
