@@ -2,8 +2,8 @@
 
 | The tool                                                           | Does                   |
 |--------------------------------------------------------------------|------------------------|
-| would change a directory, and its server does not have the state   | refuses                |
-| would change a directory, and its server has the state             | goes on with a warning |
+| would change a directory, and its server has no state or lags      | refuses                |
+| would change a directory, and its server has the whole state       | goes on with a warning |
 | replays a custom machine, which gives other answers than before    | refuses                |
 | replays a custom machine otherwise                                 | goes on with a warning |
 | uses an engine in the directory or on a copy, or no plugin at all  | goes on                |
@@ -96,17 +96,20 @@ class MissingOptions:
         return bool(self._missing) and self._source.destroys
 
     def require_state(self, directory: DataDirectory) -> None:
-        """Raise `MissingOptionsError` if the state is on another server than the tool's.
+        """Raise `MissingOptionsError` unless the tool's server has the state, up to the log's end.
 
         The caller has locked the directory.
         """
         if not self.may_change_server:
             return
 
-        # After a kill, only the log tells an old copy in another database from the real state.
         applied = applied_on_server(self._source, directory)
-        if applied is None or _has_later_entry(directory, applied):
+        if applied is None:
             raise self._refusal("its database does not have the current state")
+
+        # After a kill, nothing tells a state that lags from an old copy in another database.
+        if _has_later_entry(directory, applied):
+            raise self._refusal("the state in its database ends before the log, as a copy would")
 
         # A node that once ran without the options may have left the same rows in another database.
         logger.warning("%s", self._text("its database may have only a copy of this state"))
