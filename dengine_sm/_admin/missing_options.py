@@ -40,6 +40,7 @@ from dengine_sm.log._embedded import read_sound
 from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.node._state.data_directory import DataDirectory
 from dengine_sm.node._state.noted_options import NotedOptions, noted_in
+from dengine_sm.snapshots import SnapshotStore
 from dengine_sm.storage.engine import Engine
 
 _REMEDY = "give the node's configuration file as --target"
@@ -147,6 +148,11 @@ class MissingOptions:
 
 
 def _has_later_entry(directory: DataDirectory, applied: LogId) -> bool:
+    """Tell whether the log or a snapshot goes beyond an entry; `recover` may find no log."""
+    snapshots = SnapshotStore(directory.snapshots).list()
+    if any(snapshot.metadata.last_included > applied for snapshot in snapshots):
+        return True
+
     return any(block.last_id > applied for block in read_sound(directory.log, applied.index + 1))
 
 

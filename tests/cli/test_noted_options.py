@@ -201,6 +201,17 @@ def test_an_old_copy_in_the_default_database_is_refused(is_killed):
     assert_names(cli("purge", "--yes", *ON_DATA, code=3).stderr, "database")
 
 
+def test_a_snapshot_reveals_an_old_copy_when_the_log_is_lost():
+    run(configure("server"), PUT)
+    old_record = Path("data/STATE").read_bytes()
+    run(configure("server", database="shop-db"), PUT)
+    cli("snapshot", *CONFIGURED)
+    Path("data/STATE").write_bytes(old_record)
+    shutil.rmtree("data/log")
+
+    assert_names(cli("recover", "--from", "state", *ON_DATA, code=3).stderr, "database")
+
+
 def test_an_option_with_its_default_value_is_missing():
     run(configure("server", database="shop-db"), PUT)
     configure("server", database="default-db")
