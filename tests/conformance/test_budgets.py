@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import copy
 import itertools
 import json
+import sys
 from collections import Counter
 from contextlib import closing
 from functools import partial
@@ -20,6 +22,7 @@ from dengine_sm.conformance._harness import budgets
 from dengine_sm.conformance._life.steps import Script
 from dengine_sm.conformance._search import reach
 from dengine_sm.conformance._search.chains import LENGTH
+from dengine_sm.conformance._search.first_pass import FirstPass
 from dengine_sm.conformance._search.histories import Histories
 from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.conformance._subject.tally import Tally
@@ -73,36 +76,43 @@ class Compacts(Sessions):
         return 10 if (len(self.sessions) + 1) % 280 else 9_000_000
 
 
-class Recurses(Sessions):
-    def query(self, query):
-        return self.root(query.decode("latin-1")).encode()
+class Follows(Sessions):
+    """Follows the chain of a session's owners in a loop; its subclasses do that by recursion."""
 
-    def root(self, name):
-        return self.above(name) if name in self.sessions else name
+    def apply(self, command):
+        match command.decode("latin-1").split(" "):
+            case ["depth", session] if session in self.sessions:
+                return b"%d" % self.depth(session)
+        return super().apply(command)
 
-    def above(self, name):
-        return self.root(self.sessions[name])
+    def above(self, session):
+        found = []
+        while session in self.sessions and len(found) < len(self.sessions):
+            session = self.sessions[session]
+            found.append(session)
+        return found
 
-
-class Folder:
-    parent = None
-
-    @property
-    def depth(self):
-        return 0 if self.parent is None else self.parent.depth + 1
-
-
-class RecursesInItems(Sessions):
-    def query(self, query):
-        return super().query(query) + b"%d" % Folder().depth
+    def depth(self, session):
+        return len(self.above(session))
 
 
-class Forwards(Sessions):
-    def get(self, key):
-        return self.sessions.get(key)
+class RecursesByName(Follows):
+    def depth(self, session):
+        return self.length(self.above(session))
 
-    def parent(self, folder):
-        return folder.parent
+    def length(self, owners):
+        return getattr(self, "length" if owners else "end")(owners[1:]) + 1
+
+    def end(self, owners):
+        return -1
+
+
+class RecursesInALibrary(Follows):
+    def depth(self, session):
+        nested = {}
+        for owner in self.above(session):
+            nested = {owner: nested}
+        return len(copy.deepcopy(nested))
 
 
 class HasALimit(Sessions):
@@ -143,23 +153,56 @@ def trial_of(tmp_path, monkeypatch):
     return create
 
 
-@pytest.mark.parametrize(
-    ("cls", "examples", "length", "cut"),
-    [
-        (Sessions, EXAMPLES, 600, 600),
-        (Sessions, [b"login s1 ada", b"share s2 s1"], LENGTH + 1, None),
-        (AlwaysSlow, EXAMPLES, LENGTH + 1, None),
-        (Recurses, EXAMPLES, LENGTH + 1, None),
-        (RecursesInItems, EXAMPLES, LENGTH + 1, None),
-        (Forwards, EXAMPLES, 600, 600),
-    ],
-    ids=["lenient", "real link", "always slow", "recursive", "recursive property", "namesake"],
-)
-def test_only_a_costly_chain_that_promises_little_is_cut(cls, examples, length, cut, trial_of):
-    with trial_of(cls, examples) as trial:
-        next(Histories(trial, Tally()).with_long_chains())
+def fails_on_a_chain(trial):
+    return any(FirstPass(trial)._failing_chains(Histories(trial, Tally())))
 
-    assert (trial.reach["chain"], trial.reach.get("cut_chain")) == (length, cut)
+
+@pytest.mark.parametrize(
+    ("cls", "examples", "is_cut"),
+    [
+        (Sessions, EXAMPLES, True),
+        (Sessions, [b"login s1 ada", b"share s2 s1"], False),
+        (AlwaysSlow, EXAMPLES, False),
+    ],
+    ids=["lenient", "real link", "always slow"],
+)
+def test_only_a_costly_chain_that_promises_little_is_cut(cls, examples, is_cut, trial_of):
+    with trial_of(cls, examples) as trial:
+        link = next(Histories(trial, Tally()).links())
+        built = link.build(trial, LENGTH, link.budget_s)
+
+    assert (len(built.names), built.is_cut) == (600 if is_cut else LENGTH + 1, is_cut)
+
+
+@pytest.mark.parametrize(
+    ("cls", "fails", "length"),
+    [
+        (Follows, False, 600),
+        (RecursesByName, True, LENGTH + 1),
+        (RecursesInALibrary, True, LENGTH + 1),
+    ],
+)
+def test_a_cut_hides_no_recursion(cls, fails, length, trial_of):
+    limit = sys.getrecursionlimit()
+
+    with trial_of(cls, [b"login s1 ada", b"depth s1"]) as trial:
+        assert fails_on_a_chain(trial) == fails
+
+    assert trial.reach["chain"] == length
+    assert fails or trial.reach["cut_chain"] == length
+    assert sys.getrecursionlimit() == limit
+
+
+def test_a_correct_machine_passes_although_it_exceeds_the_lower_limit(trial_of):
+    class Deep(RecursesByName):
+        def depth(self, session):
+            return self.length([session] * 700)
+
+    with trial_of(Deep, [b"login s1 ada", b"depth s1"]) as trial:
+        assert not fails_on_a_chain(trial)
+
+    assert trial.reach["chain"] == LENGTH + 1
+    assert "cut_chain" not in trial.reach
 
 
 @pytest.mark.parametrize(

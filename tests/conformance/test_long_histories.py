@@ -78,8 +78,8 @@ def subject_of(cls, commands, **more):
 
 def chain_findings(trial):
     first = FirstPass(trial)
-    histories = Histories(trial, first.tally).with_long_chains()
-    return filter(None, map(first._test_chain, histories))
+    histories = first._failing_chains(Histories(trial, first.tally))
+    return filter(None, map(first._test, histories))
 
 
 @pytest.mark.slow

@@ -2,7 +2,6 @@
 
 histories.py       short histories of the workload's commands, with the inputs that real data has
 chains.py          long chains of items, each of which names the one before it
-recursion.py       tells whether the code may recurse, so that no chain is cut short
 diagnosis.py       tests one history against the clauses, each before those that depend on it
 first_pass.py      runs the diagnosis on all short histories, and on those of the guided search
 guided.py          keeps each history that reaches something new in the author's code, and varies it

@@ -6,7 +6,8 @@ Code that follows such a chain by recursion raises `RecursionError` on every nod
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+import sys
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import chain, compress, permutations
 
@@ -15,8 +16,6 @@ import attrs
 from dengine_sm.conformance._commands.messages import values_of
 from dengine_sm.conformance._commands.variations import renamed, values_in, with_texts
 from dengine_sm.conformance._harness.budgets import ITEMS_IN_A_STEP, Pace, may_cut
-from dengine_sm.conformance._search.recursion import is_recursive
-from dengine_sm.conformance._subject.authors_code import classes_of
 from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.example_commands import at_once
 from dengine_sm.conformance._subject.shared_histories import are_accepted
@@ -41,6 +40,23 @@ class Chain:
     commands: list[bytes]
     names: list[str]
     last_link: list[bytes]
+    is_cut: bool
+    """Whether the chain was ended early because the machine got slow."""
+
+    def passes_in_proportion(self, test: Callable[[], bool]) -> bool:
+        """Run a test of a cut chain, with the limit on recursion cut in the same proportion.
+
+        Any recursion that would exceed the usual limit along a whole chain then fails the test,
+        also one inside a library. A correct machine may fail too, so a failure is no finding yet.
+        """
+        usual_limit = sys.getrecursionlimit()
+        try:
+            sys.setrecursionlimit(usual_limit * len(self.names) // LENGTH)
+            return test()
+        except RecursionError:  # the stack is already deeper than that limit
+            return False
+        finally:
+            sys.setrecursionlimit(usual_limit)
 
 
 @attrs.frozen
@@ -58,6 +74,11 @@ class Link:
     is_lenient: bool = False
     """Whether the command also accepts an unknown item in place of the previous one."""
 
+    @property
+    def budget_s(self) -> float:
+        """The usual budget for `build`."""
+        return _LENIENT_BUDGET_S if self.is_lenient else _BUDGET_S
+
     def build(self, trial: Trial, length: int, budget_s: float = math.inf) -> Chain:
         """Return a chain of `length` links.
 
@@ -67,6 +88,7 @@ class Link:
         commands = [*self.earlier]
         names = [self.old]
         link = commands[-1:]
+        is_cut = False
 
         # If a link raises, it is the chain's last one, and the chain's test reports the error.
         with Case(trial, trial.with_settings(at_once(commands))) as case:
@@ -85,7 +107,7 @@ class Link:
                 if items % ITEMS_IN_A_STEP == 0:
                     pace.note_step()
                 if may_cut(items) and pace.affordable(items, length) == items:
-                    trial.note_reach("cut_chain", items)
+                    is_cut = True
                     break
 
                 name, link = self._next(names)
@@ -99,7 +121,7 @@ class Link:
                     name = _value_at(self.new, result.value)
 
         trial.discard()
-        return Chain(commands, names, link)
+        return Chain(commands, names, link, is_cut)
 
     def _next(self, names: Sequence[str]) -> tuple[str, list[bytes]]:
         """Return the next item's name, unless the answer gives it, and the commands that add it."""
@@ -133,16 +155,6 @@ def links_in(trial: Trial, examples: Sequence[bytes]) -> Iterator[Link]:
         elif _may_be_alias(link, accepted):
             lenient.append(attrs.evolve(link, is_lenient=True))
     yield from lenient
-
-
-def budget_for(trial: Trial, link: Link) -> float:
-    """Return the budget in seconds for building a chain.
-
-    A shortened chain cannot exceed the limit on recursion, so recursive code gets the whole chain.
-    """
-    if is_recursive(trial.probes.code, classes_of(trial.unstarted)[0]):
-        return math.inf
-    return _LENIENT_BUDGET_S if link.is_lenient else _BUDGET_S
 
 
 def _candidates(trial: Trial, examples: Sequence[bytes]) -> Iterator[Link]:

@@ -21,7 +21,7 @@ from dengine_sm.conformance._commands.variations import (
     values_in,
 )
 from dengine_sm.conformance._harness.findings import Steps
-from dengine_sm.conformance._search.chains import LENGTH, budget_for, links_in, visits
+from dengine_sm.conformance._search.chains import Chain, Link, links_in, visits
 from dengine_sm.conformance._subject.shared_histories import NamePool, are_accepted, joined_names
 from dengine_sm.conformance._subject.tally import Tally
 from dengine_sm.conformance._subject.trial import Trial
@@ -116,24 +116,24 @@ class Histories:
             steps += [*self._entries([one] * self._trial.if_fast(110), FIRST_TIME_MS), None]
         yield History(steps)
 
-    def with_long_chains(self) -> Iterator[History]:
-        """Yield histories that build a long chain of items, reload it, and use one of its ends."""
+    def links(self) -> Iterator[Link]:
+        """Yield as many ways to build a long chain of items as the profile allows."""
         trial = self._trial
+        links = links_in(trial, self._examples[:_MOST_EXAMPLES])
+        return islice(links, trial.if_fast(trial.effort(3, 8, 32)))
+
+    def with_chain(self, link: Link, built: Chain) -> Iterator[History]:
+        """Yield histories that build a long chain of items, reload it, and use one of its ends."""
         examples = self._examples[:_MOST_EXAMPLES]
-        trial.note_reach("chain", 0)
+        queries = self._trial.workload.queries[:4]
 
-        for link in islice(links_in(trial, examples), trial.if_fast(trial.effort(3, 8, 32))):
-            built = link.build(trial, LENGTH, budget_for(trial, link))
-            trial.note_reach("chain", len(built.names))
-
-            # An example may remove the chain, so each of its ends gets a history of its own.
-            for end in built.names[-1], built.names[0]:
-                later = visits(examples, link, built, end)
-                steps = [*self._steps([]), *self._entries(built.commands, FIRST_TIME_MS), None]
-                steps += [*self._entries(later, FIRST_TIME_MS), None]
-                queries = trial.workload.queries[:4]
-                asked = [renamed(one, name, end) for one in queries for name in built.names[:2]]
-                yield History(steps, [*dict.fromkeys(asked)], is_short=True)
+        # An example may remove the chain, so each of its ends gets a history of its own.
+        for end in built.names[-1], built.names[0]:
+            later = visits(examples, link, built, end)
+            steps = [*self._steps([]), *self._entries(built.commands, FIRST_TIME_MS), None]
+            steps += [*self._entries(later, FIRST_TIME_MS), None]
+            asked = [renamed(one, name, end) for one in queries for name in built.names[:2]]
+            yield History(steps, [*dict.fromkeys(asked)], is_short=True)
 
     def with_other_spellings(self) -> Iterator[History]:
         """Yield histories in which one command spells a value differently from the examples.
