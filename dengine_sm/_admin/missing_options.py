@@ -97,7 +97,7 @@ class MissingOptions:
         return bool(self._missing) and self._source.destroys
 
     def require_state(self, directory: DataDirectory) -> None:
-        """Raise `MissingOptionsError` unless the tool's server has the state, up to the log's end.
+        """Raise `MissingOptionsError` unless the tool's server has the state with all entries.
 
         The caller has locked the directory.
         """
@@ -110,7 +110,7 @@ class MissingOptions:
 
         # After a kill, nothing tells a state that lags from an old copy in another database.
         if _has_later_entry(directory, applied):
-            raise self._refusal("the state in its database ends before the log, as a copy would")
+            raise self._refusal("its database lacks the latest entries, as an old copy would")
 
         # A node that once ran without the options may have left the same rows in another database.
         logger.warning("%s", self._text("its database may have only a copy of this state"))
