@@ -115,6 +115,12 @@ class RecursesInALibrary(Follows):
         return len(copy.deepcopy(nested))
 
 
+class SetsItsLimit(RecursesByName):
+    def __init__(self):
+        super().__init__()
+        sys.setrecursionlimit(1050)
+
+
 class HasALimit(Sessions):
     def apply(self, command):
         answer = super().apply(command)
@@ -191,6 +197,13 @@ def test_a_cut_hides_no_recursion(cls, fails, length, trial_of):
     assert trial.reach["chain"] == length
     assert fails or trial.reach["cut_chain"] == length
     assert sys.getrecursionlimit() == limit
+
+
+def test_a_cut_hides_no_recursion_under_a_machines_own_limit(trial_of, request):
+    request.addfinalizer(partial(sys.setrecursionlimit, sys.getrecursionlimit()))
+
+    with trial_of(SetsItsLimit, [b"login s1 ada", b"depth s1"]) as trial:
+        assert fails_on_a_chain(trial)
 
 
 def test_a_correct_machine_passes_although_it_exceeds_the_lower_limit(trial_of):

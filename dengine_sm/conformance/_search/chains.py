@@ -46,13 +46,16 @@ class Chain:
     def passes_in_proportion(self, test: Callable[[], bool]) -> bool:
         """Run a test of a cut chain, with the limit on recursion cut in the same proportion.
 
-        Any recursion that would exceed the usual limit along a whole chain then fails the test,
+        Any recursion that would exceed Python's limit along a whole chain then fails the test,
         also one inside a library. A correct machine may fail too, so a failure is no finding yet.
         """
         usual_limit = sys.getrecursionlimit()
+        lower_limit = usual_limit * len(self.names) // LENGTH
+
         try:
-            sys.setrecursionlimit(usual_limit * len(self.names) // LENGTH)
-            return test()
+            sys.setrecursionlimit(lower_limit)
+            # A pass shows nothing if the machine has set a limit of its own meanwhile.
+            return test() and sys.getrecursionlimit() == lower_limit
         except RecursionError:  # the stack is already deeper than that limit
             return False
         finally:
