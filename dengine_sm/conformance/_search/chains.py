@@ -46,8 +46,11 @@ class Chain:
     def passes_in_proportion(self, test: Callable[[], bool]) -> bool:
         """Run a test of a cut chain, with the limit on recursion cut in the same proportion.
 
-        Any recursion that would exceed Python's limit along a whole chain then fails the test,
-        also one inside a library. A correct machine may fail too, so a failure is no finding yet.
+        Python code that would exceed the usual limit along a whole chain then fails the test, also
+        inside a library. That does not hold for C code from Python 3.12 on, which has a fixed
+        limit, nor for code that raises the limit and restores it.
+
+        A correct machine may fail too, so a failure is no finding yet.
         """
         usual_limit = sys.getrecursionlimit()
         lower_limit = usual_limit * len(self.names) // LENGTH
