@@ -123,7 +123,7 @@ async def flap_alone(host, appends=None):
 
 
 async def hang_a_read(host):
-    if host.has_hung:  # each read that hangs doubles the node's patience
+    if host.has_hung or host.has_been_silent:  # each read that hangs doubles the node's patience
         return
     host.has_hung = True
     with host.trouble("waits for a read"):
