@@ -97,9 +97,9 @@ class Serving(NamedTuple):
     Interim snapshots count here too. They are taken only to make the next start faster.
     """
     snapshot_bytes: int
-    required_index: int
-    """The log index at which a custom machine's version has changed, or 0. A snapshot is due until
-    one includes that entry.
+    is_required: bool
+    """Whether a custom machine's version has changed, and the snapshot of that change has not been
+    taken, or its upload has failed.
     """
     is_shared: bool
     first_index: int
@@ -186,7 +186,7 @@ def why_due(facts: Serving | Handover | Stopping | Leaving) -> Reason | None:
     """Return why a snapshot is due; None if no snapshot is due."""
     match facts:
         case Serving():
-            if facts.snapshot_index < facts.required_index:
+            if facts.is_required:
                 return Reason.REQUIRED
             is_large = facts.store_share > 1 / 3 or facts.log_bytes > facts.max_bytes / 3
             if is_large or facts.is_store_full:

@@ -16,7 +16,7 @@ from dengine_sm.node._snapshots.when_due import (
 serving = Serving(
     snapshot_index=10,
     snapshot_bytes=50,
-    required_index=0,
+    is_required=False,
     is_shared=False,
     first_index=1,
     log_bytes=0,
@@ -44,8 +44,8 @@ SCRIPT = {"hosts": [True], "has_joined": True}
 
 TABLE = {
     "nothing was written": (serving(), None),
-    "a change of version has no snapshot": (serving(required_index=11), Reason.REQUIRED),
-    "a change of version has its snapshot": (serving(required_index=10), None),
+    "a change of version has no snapshot": (serving(is_required=True), Reason.REQUIRED),
+    "a change of version has its snapshot": (serving(is_required=False), None),
     "the store is full": (serving(is_store_full=True), Reason.SPACE),
     "the log takes over a third": (serving(max_bytes=90, log_bytes=31), Reason.SPACE),
     "answers take over a third": (serving(store_share=0.34), Reason.SPACE),

@@ -1,0 +1,56 @@
+"""The snapshots of an upgrade reach the other hosts soon after a fault has ended."""
+
+import asyncio
+
+import pytest
+from simulation.cluster import scenario
+from simulation.journal import DearerLines, DearerUncomparedLines, Lines, UncomparedLines
+from simulation.rough_store import DiskFullError
+
+
+async def add_line(host):
+    await host.call(lambda node: node.propose(b"1"))
+
+
+@pytest.mark.parametrize(
+    ("old_machine", "new_machine"), [(Lines, DearerLines), (UncomparedLines, DearerUncomparedLines)]
+)
+@scenario
+async def test_a_failed_upload_of_the_upgrades_snapshot_is_repeated_once(
+    cluster, old_machine, new_machine
+):
+    async def refuse_upload(chunks):
+        raise DiskFullError("the disk is full")
+
+    first, second = await cluster.start(old_machine, 2)
+    await add_line(first)
+    for host in first, second:
+        host.kill()
+        host.machine = new_machine
+
+    first.store.write_blob = refuse_upload
+    await first.start()
+    await asyncio.sleep(2)
+    assert cluster.servers.published_index == 0
+    del first.store.write_blob
+
+    await asyncio.wait_for(second.start(), 40)
+
+    published = cluster.servers.manifest
+    await add_line(second)
+    await asyncio.sleep(90)
+    assert cluster.servers.manifest == published
+
+
+@scenario
+async def test_an_old_host_awaits_no_checksum_of_a_snapshot_that_a_newer_one_has_replaced(cluster):
+    [old] = await cluster.start(Lines, 1)
+    await add_line(old)
+
+    with old.cut_off():
+        await asyncio.sleep(8)
+        # The second of these hosts begins at the first one's snapshot, after the old host's mark.
+        await cluster.start(DearerLines, 2)
+    await asyncio.sleep(10)
+
+    assert "it needs the upgrade" in str(old.service.failure)
