@@ -5,23 +5,28 @@ import asyncio
 import pytest
 from simulation.cluster import scenario
 from simulation.journal import DearerLines, DearerUncomparedLines, Lines, UncomparedLines
-from simulation.rough_store import DiskFullError
+
+from dengine_sm import CommitLogError
+from dengine_sm.log._snapshot_manifest import _unpack
+
+both_kinds = pytest.mark.parametrize(
+    ("old_machine", "new_machine"), [(Lines, DearerLines), (UncomparedLines, DearerUncomparedLines)]
+)
 
 
 async def add_line(host):
     await host.call(lambda node: node.propose(b"1"))
 
 
-@pytest.mark.parametrize(
-    ("old_machine", "new_machine"), [(Lines, DearerLines), (UncomparedLines, DearerUncomparedLines)]
-)
+async def refuse_upload(chunks):
+    raise CommitLogError("the upload is refused")
+
+
+@both_kinds
 @scenario
 async def test_a_failed_upload_of_the_upgrades_snapshot_is_repeated_once(
     cluster, old_machine, new_machine
 ):
-    async def refuse_upload(chunks):
-        raise DiskFullError("the disk is full")
-
     first, second = await cluster.start(old_machine, 2)
     await add_line(first)
     for host in first, second:
@@ -40,6 +45,35 @@ async def test_a_failed_upload_of_the_upgrades_snapshot_is_repeated_once(
     await add_line(second)
     await asyncio.sleep(90)
     assert cluster.servers.manifest == published
+
+
+@both_kinds
+@scenario
+async def test_repeated_uploads_fill_no_disk_and_purge_no_history(
+    cluster, old_machine, new_machine
+):
+    def published_formats():
+        return [one.metadata.format for one in _unpack(cluster.servers.manifest[0])]
+
+    [host] = await cluster.start(old_machine, 1)
+    for _ in range(3):
+        await add_line(host)
+        await host.stop()
+        await host.start()
+    await host.stop()
+    assert published_formats() == ["lines/1"] * 3
+
+    host.machine = new_machine
+    host.store.write_blob = refuse_upload
+    await host.start()
+    for _ in range(15):
+        await add_line(host)
+        await asyncio.sleep(10)
+    assert len(host.service.node._core.manager.snapshots.list()) == 2
+
+    del host.store.write_blob
+    await asyncio.sleep(40)
+    assert published_formats() == ["lines/2", *["lines/1"] * 3]
 
 
 @scenario

@@ -56,7 +56,7 @@ class Reason(Enum):
     """Why a snapshot is due."""
 
     REQUIRED = auto()
-    """A change of version needs a snapshot, and no snapshot reaches that change yet."""
+    """A change of version needs a snapshot, which this node has yet to take or to upload."""
     SPACE = auto()
     """The log's store is full, or the records since the last snapshot take a third of its room."""
     LOST = auto()
@@ -98,8 +98,8 @@ class Serving(NamedTuple):
     """
     snapshot_bytes: int
     is_required: bool
-    """Whether a custom machine's version has changed, and the snapshot of that change has not been
-    taken, or its upload has failed.
+    """Whether a custom machine's version has changed, and this node has not taken the snapshot of
+    that change, or has failed to upload it.
     """
     is_shared: bool
     first_index: int

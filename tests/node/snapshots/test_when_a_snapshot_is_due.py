@@ -45,7 +45,6 @@ SCRIPT = {"hosts": [True], "has_joined": True}
 TABLE = {
     "nothing was written": (serving(), None),
     "a change of version has no snapshot": (serving(is_required=True), Reason.REQUIRED),
-    "a change of version has its snapshot": (serving(is_required=False), None),
     "the store is full": (serving(is_store_full=True), Reason.SPACE),
     "the log takes over a third": (serving(max_bytes=90, log_bytes=31), Reason.SPACE),
     "answers take over a third": (serving(store_share=0.34), Reason.SPACE),
