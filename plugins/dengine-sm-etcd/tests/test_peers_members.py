@@ -8,10 +8,12 @@ import socket
 import ssl
 from contextlib import closing, suppress
 from http.client import HTTPSConnection
+from types import SimpleNamespace
 
 import pytest
 from dengine_sm_etcd._peers.directory import Directory
 from dengine_sm_etcd._peers.program import program_at, program_path
+from dengine_sm_etcd._peers.quota import Quota
 from dengine_sm_etcd._peers.secret import Secret, new_line, read_secret
 from peers_shop import Shop, cluster_of, record_of, sell, selling
 from support.cli import cli, cli_async, cli_json
@@ -330,6 +332,26 @@ async def fill(cluster, host, keys):
     pytest.fail("the quota was never reached")
 
 
+async def fill_with_live_data(cluster, host):
+    """Write new keys until the quota refuses that, and return how many such keys there are."""
+    await fill(cluster, host, (b"live/" + os.urandom(8) for _ in range(100)))
+    request = pb.RangeRequest(key=b"live/", range_end=b"live0", count_only=True)
+    return (await cluster.call(host, request)).count
+
+
+async def defragmentations_in_three_checks(cluster, host):
+    """Check a member that is full of live data as its keeper does."""
+    requests = []
+
+    async def call(host, request, *timeout_s):
+        requests.append(type(request))
+        return await cluster.call(host, request, *timeout_s)
+
+    quota = Quota(SimpleNamespace(call=call), host, 16 << 20)
+    assert [await quota.has_room() for _ in range(3)] == [False] * 3
+    return requests.count(pb.DefragmentRequest)
+
+
 async def outcome_of_put(node):
     try:
         await node.propose(encode_command(Put(b"key", b"value")))
@@ -350,14 +372,20 @@ async def test_keepers_free_a_full_quota_unless_live_data_fills_it(tmp_path):
         await asyncio.to_thread(peers.found)
         node = NodeBuilder(NodeConfig(log=LogSection(url=peers.url()))).build()
         async with node, cluster_of(peers) as cluster:
-            await fill(cluster, peers.host(0), [b"replaced"] * 1000)
-            await until_outcome(node, "stored")
+            for _ in range(3):  # only in some rounds does etcd count the freed pages by itself
+                await fill(cluster, peers.host(0), [b"replaced"] * 1000)
+                await until_outcome(node, "stored")
 
-            while "live data fills its quota" not in peers.output(0):
-                await fill(cluster, peers.host(0), (os.urandom(8) for _ in range(100)))
-                await asyncio.sleep(0.3)
-            refusal = await until_outcome(node, "raise quota_bytes")
+            async def refusal_for_live_data():
+                # The keeper's warning is no proof, since etcd reports freed space with a delay.
+                live_mib = 1 + await fill_with_live_data(cluster, peers.host(0))  # 1 is "replaced"
+                outcome = await outcome_of_put(node)
+                return outcome if live_mib >= 15 and "raise quota_bytes" in outcome else None
+
+            refusal = await until_async(refusal_for_live_data, interval_s=0.3)
+            await until_async(lambda: "live data fills its quota" in peers.output(0))
             assert ("etcdctl" in refusal, "--" in refusal) == (False, False)
+            assert await defragmentations_in_three_checks(cluster, peers.host(0)) <= 1
 
             backup = "backup", tmp_path / "full.tar", "--target", peers.url()
             assert "raise quota_bytes" in (await cli_async(*backup, code=None)).output

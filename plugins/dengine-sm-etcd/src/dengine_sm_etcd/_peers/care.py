@@ -11,7 +11,7 @@ from dengine_sm.rpc import RpcError
 from dengine_sm_etcd._peers.cluster import Cluster
 from dengine_sm_etcd._peers.health import Health, logger
 from dengine_sm_etcd._peers.options import PeersLogOptions
-from dengine_sm_etcd._peers.quota import RAISE_QUOTA, make_room
+from dengine_sm_etcd._peers.quota import RAISE_QUOTA, Quota
 from dengine_sm_etcd._peers.rules import difference
 
 _HANDOVER_S = 3.0
@@ -32,6 +32,7 @@ class Care:
         self._health = health
         self._host = options.me
         self._others = [host for host in options.hosts if host != options.me]
+        self._quota = Quota(cluster, options.me, options.quota_bytes)
 
     async def check(self, on_answer: Callable[[], None]) -> None:
         """Report the member's state; call `on_answer` first if it answers after a problem."""
@@ -60,7 +61,7 @@ class Care:
                 "with a list that has them all; or, to shrink the cluster, then stop and remove "
                 "the other hosts, one at a time"
             )
-        if not await make_room(self._cluster, self._host, self._options.quota_bytes):
+        if not await self._quota.has_room():
             warning = f"live data fills its quota; {RAISE_QUOTA}"
 
         # The calls above need no majority, and succeed also while the member cannot send.

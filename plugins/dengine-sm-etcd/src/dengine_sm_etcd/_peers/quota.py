@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 
 from dengine_sm.etcd.messages import pb
@@ -15,6 +16,46 @@ _REQUEST_BYTES = 2 << 20
 _LONG_S = 600.0
 
 
+class Quota:
+    """Frees the space of a keeper's own member, again and again."""
+
+    def __init__(self, cluster: Cluster, host: str, quota_bytes: int) -> None:
+        self._cluster = cluster
+        self._host = host
+        self._quota_bytes = quota_bytes
+        self._may_defragment = True
+        """False from an attempt to defragment a full member until that member has room again."""
+
+    async def has_room(self) -> bool:
+        """Call `make_room`, and check by a defragmentation that a refusing member is really full.
+
+        etcd counts the pages that a compaction has freed only after later writes, and its alarm
+        prevents those. A defragmentation stops the member, so it is not repeated while the member
+        stays full.
+
+        Raises:
+            RpcError: the member does not answer.
+        """
+        if await self._make_room():
+            return True
+        if not self._may_defragment:
+            return False
+
+        status = await self._cluster.call(self._host, pb.StatusRequest())
+        if not _has_alarm(status.errors):
+            return False
+
+        self._may_defragment = False
+        await self._cluster.call(self._host, pb.DefragmentRequest(), _LONG_S)
+        return await self._make_room()
+
+    async def _make_room(self) -> bool:
+        has_room = await make_room(self._cluster, self._host, self._quota_bytes)
+        if has_room:
+            self._may_defragment = True
+        return has_room
+
+
 async def make_room(cluster: Cluster, host: str, quota_bytes: int) -> bool:
     """Free the space of deleted data if that is needed; return False if live data fills the quota.
 
@@ -25,7 +66,7 @@ async def make_room(cluster: Cluster, host: str, quota_bytes: int) -> bool:
     status = await cluster.call(host, pb.StatusRequest())
     # The size counts too, because a member with a smaller file may have cleared the alarm.
     is_at_quota = status.dbSize >= max(full_bytes, quota_bytes - _REQUEST_BYTES)
-    refuses = is_at_quota or any("NOSPACE" in one for one in status.errors)
+    refuses = is_at_quota or _has_alarm(status.errors)
     if status.dbSizeInUse < full_bytes and not refuses:
         return True
 
@@ -49,3 +90,7 @@ async def make_room(cluster: Cluster, host: str, quota_bytes: int) -> bool:
         request = pb.AlarmRequest(action="DEACTIVATE", memberID=alarm.memberID, alarm="NOSPACE")
         await cluster.call(host, request)
     return True
+
+
+def _has_alarm(errors: Iterable[str]) -> bool:
+    return any("NOSPACE" in one for one in errors)
