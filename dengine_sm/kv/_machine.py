@@ -64,6 +64,7 @@ from dengine_sm.storage._machine import MachineOnEngine
 from dengine_sm.storage._optional import SupportsWriteInSteps
 from dengine_sm.storage._rows import STATE, Rows
 from dengine_sm.storage._seal_and_scrub import check_rows
+from dengine_sm.storage._server_store import ServerStore
 from dengine_sm.storage._snapshot_file import read_rows
 from dengine_sm.storage._storage import Storage
 from dengine_sm.storage._store import StoredEngine, refuse
@@ -526,8 +527,13 @@ class KeyValueStateMachine(MachineOnEngine):
         """Return the store's revision and the changes from `revision` on, if there are only a few.
 
         The result is None if the store has had over 1,000 changes or 16 MiB of them since then,
-        because reading them would block the event loop. The arguments are those of `events`.
+        because reading them would block the event loop. It is always None on a database server,
+        where closing a view waits for the write that is under way. The arguments are those of
+        `events`.
         """
+        if isinstance(self._engine, ServerStore):
+            return None
+
         with self._view() as (view, state):
             events = _events.few_events(view, state, revision, key, end)
             return None if events is None else (state.revision, events)
