@@ -197,8 +197,11 @@ class OnServers:
         key = 1 + secrets.randbits(62)
         self._call("seal the log", self._store.append, key, "log", SEAL, Place(self._tail))
 
-    def describe(self) -> dict[str, Any]:
-        """Return the description of the log that a node's status would show."""
+    def describe(self, key_bytes: int = 0) -> dict[str, Any]:
+        """Return the description of the log that a node's status would show.
+
+        `key_bytes` is the size of the state's idempotency keys, if the caller knows it.
+        """
         members = self.nodes()
         nodes = [
             {"node": readable(name), "address": address, "unread_messages": max(0, self._tail - at)}
@@ -208,7 +211,7 @@ class OnServers:
         described = self._call("describe the log", self._store.describe)
 
         space = self._run(measure(self._store))
-        of_share = share_warning(self._store, space, self._snapshot_bytes())
+        of_share = share_warning(self._store, space, self._snapshot_bytes(), key_bytes)
         return with_space({**described, "nodes": nodes, **alarm}, space, of_share)
 
     def _snapshot_bytes(self) -> int:

@@ -42,6 +42,7 @@ def status(ask: Ask, as_json: bool) -> None:
 
     `machine.converting` shows the progress of a conversion to a new version. `machine.newer_data`
     names the stored fields that the running code does not have; `dump` still shows them.
+    `machine.idempotency_keys` counts the stored idempotency keys, which are in every snapshot.
     """
     found = ask(lambda client: client.status()) if ask.target.kind is Kind.SERVERS else _status(ask)
     machine = found["machine"] or {}

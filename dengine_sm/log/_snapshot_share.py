@@ -12,6 +12,8 @@ from dengine_sm._base.signatures import offered
 from dengine_sm.log.store import LogStore, Space
 
 _MIB = 1 << 20
+_LARGE_PART = 1 / 4
+"""The part of a snapshot from which the warning names the idempotency keys."""
 
 
 class SharesSpace(Protocol):
@@ -27,8 +29,21 @@ class SharesSpace(Protocol):
         ...
 
 
-def share_warning(store: LogStore, space: Space | None, snapshot_bytes: int) -> str:
-    """Return the warning for a snapshot that exceeds its share; otherwise nothing."""
+class StoresKeys(Protocol):
+    """A state machine whose snapshots contain idempotency keys."""
+
+    def estimate_key_bytes(self) -> int:
+        """Estimate how much of a snapshot the idempotency keys take, with their results."""
+        ...
+
+
+def share_warning(
+    store: LogStore, space: Space | None, snapshot_bytes: int, key_bytes: int = 0
+) -> str:
+    """Return the warning for a snapshot that exceeds its share; otherwise nothing.
+
+    `key_bytes` is the size of the state's idempotency keys.
+    """
     sharing = offered(store, SharesSpace)
     if sharing is None or space is None:
         return ""
@@ -38,9 +53,16 @@ def share_warning(store: LogStore, space: Space | None, snapshot_bytes: int) -> 
         return ""
 
     needed_bytes = snapshot_bytes / sharing.snapshot_share
-    return (
+    warning = (
         f"the newest snapshot has {snapshot_bytes / _MIB:.1f} MiB, but its share of the quota is "
         f"{share_bytes / _MIB:.1f} MiB. Once the store is full, writes, backups and starts fail. "
         f"Raise the quota ({space.setting}) well above {needed_bytes / _MIB:.0f} MiB, or move to "
         "a log on PostgreSQL"
+    )
+    if key_bytes < _LARGE_PART * snapshot_bytes:
+        return warning
+
+    return (
+        f"{warning}. Idempotency keys take about {key_bytes / _MIB:.1f} MiB of the state; a "
+        "shorter key_retention deletes them, as long as the store accepts commands"
     )

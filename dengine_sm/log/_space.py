@@ -12,7 +12,7 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
@@ -75,6 +75,8 @@ class StoreSpace:
         """
         self.snapshot_bytes: Callable[[], int] = lambda: 0
         """Returns the size of the node's newest snapshot, published or not; the node sets it."""
+        self.key_bytes: Callable[[], Awaitable[int]] = _no_keys
+        """Returns the size of the idempotency keys in the node's state; the node sets it."""
         self.begin(lambda format: False)
 
     def begin(self, is_own: Callable[[str], bool]) -> None:
@@ -138,17 +140,30 @@ class StoreSpace:
                 measured_s, seen, self._is_refused = time.monotonic(), now, False
                 with suppress(DEngineError):  # an outage has its own warning
                     await self._look()
-            self._warn_of_share()
+            await self._warn_of_share()
 
-    @property
-    def share_warning(self) -> str:
-        """The warning for a snapshot that is too large for the store; otherwise empty."""
-        return share_warning(self._client.store, self.measured, self.snapshot_bytes())
+    async def share_warning(self) -> str:
+        """Return the warning for a snapshot that is too large for the store; otherwise nothing."""
+        if not self._exceeds_share():
+            return ""
 
-    def _warn_of_share(self) -> None:
-        if not (warning := self.share_warning):
+        key_bytes = 0
+        # The warning is also due while the state cannot be read, as during a start.
+        with suppress(DEngineError, TimeoutError):
+            async with asyncio.timeout(_ANSWER_S):
+                key_bytes = await self.key_bytes()
+        return share_warning(self._client.store, self.measured, self.snapshot_bytes(), key_bytes)
+
+    def _exceeds_share(self) -> bool:
+        return bool(share_warning(self._client.store, self.measured, self.snapshot_bytes()))
+
+    async def _warn_of_share(self) -> None:
+        if not self._exceeds_share():
             self._warned_of_share_s = -math.inf
-        elif time.monotonic() > self._warned_of_share_s + _REPEAT_S:
+            return
+
+        is_due = time.monotonic() > self._warned_of_share_s + _REPEAT_S
+        if is_due and (warning := await self.share_warning()):
             self._warned_of_share_s = time.monotonic()
             logger.warning("%s: %s", self._client.store.name, warning)
 
@@ -279,6 +294,10 @@ def with_space(described: dict[str, Any], space: Space | None, of_share: str) ->
     warning = ". ".join(filter(None, [of_share, _warning(space), described.get("warning")]))
     sizes = {"used_bytes": space.used_bytes, "limit_bytes": space.limit_bytes}
     return described | sizes | ({"warning": warning} if warning else {})
+
+
+async def _no_keys() -> int:
+    return 0
 
 
 def _ratio(space: Space | None) -> float:

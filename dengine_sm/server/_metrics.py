@@ -37,7 +37,12 @@ class _Families:
 def node_families(node: Node, is_ready: bool, machine: Mapping[str, Any] | None) -> list[Metric]:
     """Return a node's own metrics. `machine` is the result of `Node.describe_machine`."""
     part = part_of(node)
-    return [*_node_metrics(node, is_ready), *_tasks(machine), *(part.metrics(node) if part else ())]
+    return [
+        *_node_metrics(node, is_ready),
+        *_tasks(machine),
+        *_idempotency_keys(machine),
+        *(part.metrics(node) if part else ()),
+    ]
 
 
 def metrics_text(families: list[Metric], traffic: Traffic | None) -> bytes:
@@ -171,6 +176,13 @@ def _tasks(machine: Mapping[str, Any] | None) -> Iterator[Metric]:
             for name, counts in tasks.get("functions", {}).items():
                 gauge.add_metric([name], counts[state] or 0)
             yield gauge
+
+
+def _idempotency_keys(machine: Mapping[str, Any] | None) -> Iterator[Metric]:
+    if machine is not None and "error" not in machine:
+        text = "Stored idempotency keys. Each is in every snapshot, with its result."
+        count = machine.get("idempotency_keys", 0)
+        yield GaugeMetricFamily("dengine_sm_idempotency_keys", text, count)
 
 
 def _histogram(name: str, text: str, durations: Durations) -> Metric:

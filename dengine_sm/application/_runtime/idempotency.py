@@ -18,6 +18,11 @@ from dengine_sm.application._types.wire_compat import canonical, without_zones
 from dengine_sm.application.failures import Rejected, answer_of
 from dengine_sm.storage._overlay import Overlay
 
+SMALL_KEY_BYTES = 150
+"""About how much of a snapshot an idempotency key takes, if it is a UUID with a small result."""
+_ROWS_BYTES = 70
+"""About how much the two rows of an idempotency key add to its text and its stored answer."""
+_SAMPLED_KEYS = 100
 _SWEPT_KEYS = 250
 _FIRST_COMMITTED = (
     "that first call has committed, and this one did not run. If this is a retry, do not send it "
@@ -143,6 +148,12 @@ class IdempotencyKeys:
             if not self._has_expired(used, now_ms):
                 return
             del self._used[key]
+
+    def estimate_bytes(self) -> int:
+        """Estimate how much of a snapshot the keys and their answers take, from the oldest ones."""
+        sample = islice(self._used.items(), _SAMPLED_KEYS)
+        sizes = [_ROWS_BYTES + len(encode([key, used])) for key, used in sample]
+        return len(self._used) * sum(sizes) // len(sizes) if sizes else 0
 
 
 def _digest_of(name: str, values: list[Any]) -> bytes:

@@ -21,6 +21,7 @@ from dengine_sm._base.points_in_time import shown
 from dengine_sm._history.shared_log import OnServers
 from dengine_sm.application import Application, Machine, SchemaError
 from dengine_sm.application._hosted.admin.excerpts import Excerpt, unless_left_out
+from dengine_sm.application._runtime.idempotency import SMALL_KEY_BYTES
 from dengine_sm.application._tasks import admin
 from dengine_sm.errors import StorageError
 from dengine_sm.node._process_notes import with_live_checks
@@ -65,6 +66,8 @@ class Inspection:
         if (log := self._log) is None:
             return position | {"entries": entries, "machine": machine}
         since = shown(log.oldest.time_ms) if log.oldest.time_ms else None
+        # The excerpt has the number of idempotency keys, but not their rows.
+        key_bytes = SMALL_KEY_BYTES * machine.get("idempotency_keys", 0)
         return {
             "name": TEMPORARY_NAME,
             "backend": self._backend,
@@ -83,7 +86,7 @@ class Inspection:
             "replay_difference": None,
             "plugins": None,
             "backup": None,
-            "shared_log": log.describe(),
+            "shared_log": log.describe(key_bytes),
             "machine": machine,
         }
 
