@@ -3,13 +3,16 @@
 The server can go back in time at any instant; see `_write_numbers.py`. One confirmation serves all
 reads before it. So a single read confirms at once, a view when it is closed, and a batch at its end
 or by its write. The cache of recent rows holds only what this process wrote, and needs none.
+
+A view and a batch wait for a write that is under way, because they may have seen a part of it. A
+single read does not.
 """
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -60,8 +63,14 @@ class ServerStore(StoredEngine):
         self._get = partial(self._get_confirmed, rows.get)
 
     def _get_confirmed(self, get: Get, key: bytes) -> bytes | None:
-        with self.confirmed_at_end():
+        if self._batch.is_open:
             return get(key)
+
+        confirm = self._numbered.confirm_finished
+        with self._batch_of_reads(confirm):
+            row = get(key)
+        self._confirm(confirm)
+        return row
 
     def _read_into(self, rows: list[bytes | None], keys: Sequence[bytes], places: list[int]) -> int:
         with self.confirmed_at_end():
@@ -85,15 +94,19 @@ class ServerStore(StoredEngine):
         try:
             super().write(rows)
         except CorruptionError:
-            self._confirm()  # the catalog takes older rows for damaged ones; this names the cause
+            # The catalog takes older rows for damaged ones; this names the cause.
+            self._confirm(self._numbered.confirm)
             raise
 
-    @contextmanager
-    def confirmed_later(self) -> Iterator[None]:
+    def confirmed_later(self) -> AbstractContextManager[None]:
         """Leave this thread's reads in the block unconfirmed, because a write will confirm them.
 
         If the block raises, they are confirmed at once, since older rows can cause any error.
         """
+        return self._batch_of_reads(self._numbered.confirm)
+
+    @contextmanager
+    def _batch_of_reads(self, confirm_after_error: Callable[[], None]) -> Iterator[None]:
         if self._batch.is_open:
             yield
             return
@@ -104,7 +117,7 @@ class ServerStore(StoredEngine):
         except Exception as exc:
             is_outage = isinstance(exc, StorageError | OSError)
             if isinstance(exc, CorruptionError) or not is_outage:
-                self._confirm()
+                self._confirm(confirm_after_error)
             raise
         finally:
             self._batch.is_open = False
@@ -115,13 +128,13 @@ class ServerStore(StoredEngine):
         with self.confirmed_later():
             yield
         if not self._batch.is_open:
-            self._confirm()
+            self._confirm(self._numbered.confirm)
 
-    def _confirm(self) -> None:
+    def _confirm(self, confirm: Callable[[], None]) -> None:
         self._enter()
         try:
             with engine_errors(self._directory, "read"):
-                self._numbered.confirm()
+                confirm()
         finally:
             self._users.pop()
 

@@ -12,11 +12,15 @@ So each write stores its number in one of two rows, in turn. Machines do not see
 A write leaves the row of its predecessor alone. If that predecessor is lost, the two numbers are
 therefore not consecutive, and nothing is written after that. Every check comes after the calls that
 it covers, because the server may restart within a call, which its client library then repeats.
+
+Each `open` skips forward, usually to the system clock's microseconds. So a copy that an earlier run
+has left has lower numbers, even if it has had more writes, as a former primary that returns may.
 """
 
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TypeAlias
 
@@ -26,6 +30,8 @@ from dengine_sm.storage.engine import Engine, View
 Get: TypeAlias = Callable[[bytes], bytes | None]
 
 _ROWS = b"\0\0\4\0", b"\0\0\4\1"
+_SKIPPED_WRITES = 1 << 32
+"""How far `open` skips if the clock is of no use. Eight bytes have room for 2**32 such skips."""
 
 
 def gone_back(evidence: str) -> CorruptionError:
@@ -38,6 +44,22 @@ def gone_back(evidence: str) -> CorruptionError:
 
 def _number_in(row: bytes | None) -> int:
     return int.from_bytes(row or b"", "big")
+
+
+def _row_of(number: int) -> dict[bytes, bytes]:
+    return {_ROWS[number % 2]: number.to_bytes(8, "big")}
+
+
+def _number_of_new_run(stored: int) -> int:
+    """Return a number that is higher than those of all copies that earlier runs have left."""
+    # A skip beyond a sound clock would put quick restarts ahead of it. A later run on an older copy
+    # would then get lower numbers than they had.
+    clock_us = time.time_ns() // 1000
+    if clock_us > stored:
+        return clock_us
+
+    # The clock has gone back, or was ahead at an earlier start.
+    return stored + _SKIPPED_WRITES
 
 
 def latest_write(get: Get, at_least: int = 0) -> int:
@@ -57,7 +79,7 @@ def latest_write(get: Get, at_least: int = 0) -> int:
 class NumberedEngine(Engine):
     """Wraps an engine, numbers its writes, and confirms after each that the previous one is there.
 
-    Reads confirm nothing by themselves; their caller uses `confirm` or `confirm_view` afterwards.
+    Reads confirm nothing by themselves; their caller uses one of the `confirm` methods afterwards.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -98,9 +120,20 @@ class NumberedEngine(Engine):
             # An earlier release changes rows without a number. This write tells the present rows
             # from all of its older ones.
             self.write({})
+            self._skip_forward()
         except BaseException:
             self._engine.close()
             raise
+
+    def _skip_forward(self) -> None:
+        """Set both rows in one write, so that they are consecutive even after a kill.
+
+        This hides an earlier gap, so a confirmed write has to precede it. It needs no confirmation
+        itself: no caller has read a row yet, and the next confirmation notices its loss.
+        """
+        number = _number_of_new_run(self.written)
+        self._engine.write(_row_of(number - 1) | _row_of(number))
+        self.written = number
 
     def close(self) -> None:
         """Close the engine."""
@@ -131,7 +164,7 @@ class NumberedEngine(Engine):
 
             number = self.written + 1
             self._is_in_doubt = True
-            self._engine.write({**rows, _ROWS[number % 2]: number.to_bytes(8, "big")})
+            self._engine.write({**rows, **_row_of(number)})
             self._expect(self._engine.get, number - 1)
 
             self.written = number
@@ -148,6 +181,13 @@ class NumberedEngine(Engine):
     def confirm(self) -> None:
         """Raise `CorruptionError` if any read so far may have returned rows that are too old."""
         self._expect(self._engine.get, self._settled())
+
+    def confirm_finished(self) -> None:
+        """Do what `confirm` does for a single read, without waiting for a write that is under way.
+
+        One row cannot mix two states, and that write leaves the row of `written` alone.
+        """
+        self._expect(self._engine.get, self.written)
 
     def confirm_view(self, get: Get, written_before: int) -> None:
         """Do what `confirm` does, for the reads of a view.
