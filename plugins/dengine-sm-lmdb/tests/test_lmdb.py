@@ -88,10 +88,12 @@ def test_a_newer_layout_of_long_keys_is_refused(tmp_path: Path) -> None:
     assert open_files(tmp_path) == []
 
 
+@pytest.mark.parametrize("lib_version", [0, 1])
 @pytest.mark.parametrize(("has_room", "code"), [(False, errno.ENOSPC), (True, errno.EIO)])
 def test_a_partial_write_is_an_error_of_the_disk(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_room: bool, code: int
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_room: bool, code: int, lib_version: int
 ) -> None:
+    lmdb.open(str(tmp_path), lib_version=lib_version).close()  # the file selects LMDB's version
     monkeypatch.setattr("dengine_sm_lmdb.has_room", lambda _: has_room)
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     engine = LMDBEngine(tmp_path)

@@ -205,9 +205,10 @@ class LMDBEngine(Engine):
         except lmdb.MapFullError as exc:
             raise OSError(errno.ENOSPC, f"the address space for the file is full: {exc}") from exc
         except lmdb.Error as exc:
-            if os.strerror(errno.EIO) not in str(exc):
+            # If the disk had room for only some pages of a write, LMDB 0.9 reports an I/O error,
+            # and 1.0 MDB_SHORT_WRITE. The binding has no class for either.
+            if os.strerror(errno.EIO) not in str(exc) and "MDB_SHORT_WRITE" not in str(exc):
                 raise
-            # LMDB also reports an I/O error if the disk had room for only some pages of a write.
             code = errno.EIO if has_room(self._directory) else errno.ENOSPC
             raise OSError(code, f"{os.strerror(code)}: {exc}") from exc
 
