@@ -178,7 +178,8 @@ class Etcd(Recipes, Auth):
                 break
             rest = attrs.evolve(rest, key=page.entries[-1].key + b"\0")
             if more := count == wanted.limit:
-                uncounted = attrs.evolve(rest, count_only=True)
+                # Unlike `count_only`, a page takes its count from the pages before it.
+                uncounted = Range(rest.key, rest.end, 1, rest.revision, keys_only=True)
                 count += (await self._node.range(uncounted, consistency=_EVENTUAL)).count
                 break
             await call.send(range_chunk(RangeAnswer(0, 0, False, page.entries)))

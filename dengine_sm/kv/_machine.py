@@ -37,6 +37,7 @@ from dengine_sm.kv._chunk_store import ChunkStore, LongChunkError, LongChunkStor
 from dengine_sm.kv._commands import Configure, Limits, Range, Transaction, encode_command
 from dengine_sm.kv._execution import NOTHING_APPLIED, Applied, Execution
 from dengine_sm.kv._history import keys_written_ahead
+from dengine_sm.kv._page_counts import PageCounter, PageCounts
 from dengine_sm.kv._puts import upgrade_all
 from dengine_sm.kv._renewals import Renewals
 from dengine_sm.kv._results import TOO_LARGE, Event, KeyValue, Lease, RangeAnswer, TransactionAnswer
@@ -154,6 +155,8 @@ class KeyValueStateMachine(MachineOnEngine):
         self._value: Callable[[bytes, int], bytes | None] = refuse
         self.__applied = NOTHING_APPLIED
         self.__purges__ = _Purges()
+        self.__page_counts = PageCounts()
+        self.__page_counts.is_outdated = True  # until `_read_state` knows the rows
         self._has_expired_keys = False
         """Whether the stored state, or the one that is being written, may have expired keys."""
         self._prepared: tuple[Sequence[Entry], Execution | None] | None = None
@@ -232,15 +235,18 @@ class KeyValueStateMachine(MachineOnEngine):
         self.__purges__ = _Purges(known_since=self.__applied.state.revision)
         self._has_expired_keys = self.__applied.has_expired_keys
         self._prepared = None
+        self.__page_counts = PageCounts()  # after `__applied`; see `__page_counter`
 
     def _end(self) -> None:
         self._get = self._value = refuse
+        self.__page_counts.is_outdated = True
         # The thread of a cancelled chunk could otherwise write ahead after the next start.
         if (unfinished := self.__unfinished) is not None:
             unfinished.abandon()
             self.__unfinished = None
 
     def _install(self, metadata: SnapshotMetadata, directory: Path) -> None:
+        self.__page_counts.is_outdated = True
         if (unfinished := self.__unfinished) is not None:
             unfinished.take_back()  # the next chunk would otherwise delete rows of the snapshot
         super()._install(metadata, directory)
@@ -461,31 +467,51 @@ class KeyValueStateMachine(MachineOnEngine):
         Raises:
             RevisionError: the revision cannot be read.
         """
+        most_bytes = NEVER if max_bytes is None else max_bytes
+        counter = self.__page_counter()
         with self._live_rows(request.revision) as (live, state):
-            return _reads.select(live, state, request, NEVER if max_bytes is None else max_bytes)
+            answer = _reads.select(live, state, request, most_bytes, counter)
+
+        counter.keep()
+        return answer
 
     def range_page(self, request: Range, max_bytes: int) -> RangeAnswer:
         """Read the first keys of a range; see `Node.range_page`."""
+        counter = self.__page_counter()
         with self._live_rows(request.revision) as (live, state):
-            return _reads.range_page(live, state, request, max_bytes)
+            answer = _reads.range_page(live, state, request, max_bytes, counter)
+
+        counter.keep()
+        return answer
 
     def read_transaction(
         self, transaction: Transaction, max_bytes: int
     ) -> TransactionAnswer | None:
         """Answer a read-only transaction; see `Node.read_transaction`."""
+        counter = self.__page_counter()
         with self._view() as (view, state):
             live = self.__unexpired(view, state)
             try:
-                return _reads.read_transaction(
+                answer = _reads.read_transaction(
                     lambda at: view if 0 < at < state.revision else live,
                     state,
                     transaction,
                     max_bytes,
+                    counter,
                 )
             except Refused as exc:
                 if exc.reason != TOO_LARGE:
                     raise
                 return None
+
+        counter.keep()
+        return answer
+
+    def __page_counter(self) -> PageCounter:
+        # The counts are taken first. If they are not outdated once the view is open, then they,
+        # `__applied` and the view all belong to the same rows.
+        counts = self.__page_counts
+        return PageCounter(counts, self.__applied)
 
     def entry_at_once(self, key: bytes) -> tuple[int, KeyValue | None] | None:
         """Return the store's revision and one key without opening a view.

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
+from itertools import chain, islice
 from operator import itemgetter
 from typing import Any
 
 from dengine_sm.kv._commands import Compare, Delete, Put, Range, Transaction
 from dengine_sm.kv._earlier import at_revision
+from dengine_sm.kv._page_counts import PageCounter
 from dengine_sm.kv._ranges import SORT_KEYS, check_revision, compare_rows, rows_in
 from dengine_sm.kv._results import (
     TOO_LARGE,
@@ -22,7 +23,7 @@ from dengine_sm.kv._results import (
     RangeAnswer,
     TransactionAnswer,
 )
-from dengine_sm.kv._state import HEADER, HEADER_BYTES, Refused, State, key_value
+from dengine_sm.kv._state import HEADER, HEADER_BYTES, Refused, State, key_value, stored_key
 from dengine_sm.storage._deadlines import NEVER
 from dengine_sm.storage._rows import Rows
 
@@ -44,8 +45,65 @@ def _size(entry: KeyValue) -> int:
     return len(entry.key) + len(entry.value)
 
 
-def select(rows: Rows, state: State, request: Range, max_bytes: int = NEVER) -> RangeAnswer:
+def select(
+    rows: Rows, state: State, request: Range, max_bytes: int, counter: PageCounter
+) -> RangeAnswer:
     """Answer a `Range`. If the entries exceed `max_bytes`, return none, and set `more`."""
+    if request.count_only:
+        found = rows_in(_rows_at(rows, state, request), request.key, request.end)
+        return RangeAnswer(state.revision, sum(1 for _ in found), False, ())
+    if request.sort_target == "key" and request.sort_order != "descend":
+        return _select_in_key_order(rows, state, request, max_bytes, counter)
+    return _select_sorted(rows, state, request, max_bytes)
+
+
+def _select_in_key_order(
+    rows: Rows, state: State, request: Range, max_bytes: int, counter: PageCounter
+) -> RangeAnswer:
+    """Answer a `Range` that needs no sorting; read past its limit only if its count is unknown."""
+    found = iter(rows_in(_rows_at(rows, state, request), request.key, request.end))
+    passes = _filter_of(request)
+    row_end = HEADER_BYTES if request.keys_only else None
+
+    entries: list[KeyValue] = []
+    first = b""
+    passed = 0
+    for stored, row in found:
+        first = first or stored
+        passed += 1
+        if passes is not None and not passes((stored, row)):
+            continue
+
+        entries.append(key_value(stored, row[:row_end]))
+        max_bytes -= _size(entries[-1])
+        if max_bytes < 0:
+            return RangeAnswer(state.revision, 0, True, ())
+        if len(entries) == request.limit:
+            break
+
+    following = next(found, None)
+    if following is None:
+        return RangeAnswer(state.revision, passed, False, tuple(entries))
+
+    # With a filter, `more` tells whether any later row passes it.
+    scanned = passed
+    for later in chain([following], found):
+        scanned += 1
+        if passes is None or passes(later):
+            break
+    else:
+        return RangeAnswer(state.revision, scanned, False, tuple(entries))
+
+    can_count = counter.can_count(rows, state, request)
+    count = counter.recall(rows, state, request, first) if can_count else None
+    if count is None:
+        count = scanned + sum(1 for _ in found)
+    if can_count:
+        counter.note(state, request, stored, following[0], count - passed)
+    return RangeAnswer(state.revision, count, True, tuple(entries))
+
+
+def _select_sorted(rows: Rows, state: State, request: Range, max_bytes: int) -> RangeAnswer:
     rows = _rows_at(rows, state, request)
     count = 0
 
@@ -59,7 +117,7 @@ def select(rows: Rows, state: State, request: Range, max_bytes: int = NEVER) -> 
     row_end = HEADER_BYTES if request.keys_only else None
     entries: list[KeyValue] = []
     more = False
-    for stored, row in () if request.count_only else _in_order(rows, found, request, limit + 1):
+    for stored, row in _sorted(rows, found, request, limit + 1):
         if more := len(entries) == limit:
             break
         entries.append(key_value(stored, row[:row_end]))
@@ -71,28 +129,34 @@ def select(rows: Rows, state: State, request: Range, max_bytes: int = NEVER) -> 
     return RangeAnswer(state.revision, count, more, tuple(entries))
 
 
-def _in_order(
+def _filter_of(request: Range) -> Callable[[tuple[bytes, bytes]], bool] | None:
+    """Return a function that tests a row against a request's bounds on revisions, if it has any."""
+    mod = request.min_mod_revision, request.max_mod_revision or NEVER
+    create = request.min_create_revision, request.max_create_revision or NEVER
+    if mod == create == (0, NEVER):
+        return None
+
+    def passes(row: tuple[bytes, bytes]) -> bool:
+        revision, age, _, _ = HEADER.unpack_from(row[1])
+        return bool(mod[0] <= revision <= mod[1] and create[0] <= revision - age <= create[1])
+
+    return passes
+
+
+def _sorted(
     rows: Rows, found: Iterable[tuple[bytes, bytes]], request: Range, most: int
 ) -> Iterable[tuple[bytes, bytes]]:
     """Filter and sort the rows `found` as a `Range` request asks.
 
     The caller needs only the first `most` rows of the result, so later rows may be left out.
     """
-    mod = request.min_mod_revision, request.max_mod_revision or NEVER
-    create = request.min_create_revision, request.max_create_revision or NEVER
-
-    def passes(row: tuple[bytes, bytes]) -> bool:
-        revision, age, _, _ = HEADER.unpack_from(row[1])
-        return bool(mod[0] <= revision <= mod[1] and create[0] <= revision - age <= create[1])
-
-    if not mod == create == (0, NEVER):
+    if passes := _filter_of(request):
         found = filter(passes, found)
     elif request.sort_order == "none":
         found = islice(found, most)  # etcd applies the limit before it sorts in this case
-    is_descending = request.sort_order == "descend"
-    if request.sort_target == "key" and not is_descending:
-        return found
+
     # Only keys are sorted, so that values which the limit drops take no memory.
+    is_descending = request.sort_order == "descend"
     rank = SORT_KEYS[request.sort_target]
     ranked = ((rank(key_value(stored, row)), stored) for stored, row in found)
     first = heapq.nlargest if is_descending else heapq.nsmallest
@@ -103,16 +167,27 @@ def _in_order(
     return ((stored, rows.get(stored) or b"") for _, stored in chosen)
 
 
-def range_page(rows: Rows, state: State, request: Range, max_bytes: int) -> RangeAnswer:
+def range_page(
+    rows: Rows, state: State, request: Range, max_bytes: int, counter: PageCounter
+) -> RangeAnswer:
     """Return about `max_bytes` of a range's first entries, in key order; `count` has only these."""
     row_end = HEADER_BYTES if request.keys_only else None
     entries: list[KeyValue] = []
     for stored, row in rows_in(_rows_at(rows, state, request), request.key, request.end):
         if entries and (max_bytes <= 0 or len(entries) == request.limit):
-            return RangeAnswer(state.revision, len(entries), True, tuple(entries))
+            break
         entries.append(key_value(stored, row[:row_end]))
         max_bytes -= _OVERHEAD_BYTES + _size(entries[-1])
-    return RangeAnswer(state.revision, len(entries), False, tuple(entries))
+    else:
+        return RangeAnswer(state.revision, len(entries), False, tuple(entries))
+
+    # A known count moves on with the page, because `RangeStream` counts the keys after its limit.
+    if counter.can_count(rows, state, request):
+        count = counter.recall(rows, state, request, stored_key(entries[0].key))
+        if count is not None:
+            last = stored_key(entries[-1].key)
+            counter.note(state, request, last, stored, count - len(entries))
+    return RangeAnswer(state.revision, len(entries), True, tuple(entries))
 
 
 def operations_in(transaction: Transaction) -> Iterator[Put | Delete | Range]:
@@ -125,7 +200,11 @@ def operations_in(transaction: Transaction) -> Iterator[Put | Delete | Range]:
 
 
 def read_transaction(
-    rows_for: Callable[[int], Rows], state: State, transaction: Transaction, max_bytes: int
+    rows_for: Callable[[int], Rows],
+    state: State,
+    transaction: Transaction,
+    max_bytes: int,
+    counter: PageCounter,
 ) -> TransactionAnswer:
     """Answer a transaction that has only comparisons and ranges.
 
@@ -134,6 +213,7 @@ def read_transaction(
         state: the bookkeeping that belongs to the rows.
         transaction: what to read.
         max_bytes: the limit for all keys and values in the answer.
+        counter: knows the counts of ranges that continue an earlier page.
 
     Raises:
         Refused: a revision cannot be read, or the transaction reads or returns too much.
@@ -154,7 +234,7 @@ def read_transaction(
             return transact(request)
         if rows_read > _MOST_ROWS:
             raise Refused(TOO_LARGE)
-        answer = select(rows_for(request.revision), state, request, max_bytes)
+        answer = select(rows_for(request.revision), state, request, max_bytes, counter)
         if answer.more and not answer.entries:
             raise Refused(TOO_LARGE)
         rows_read += answer.count + state.revision - (request.revision or state.revision)

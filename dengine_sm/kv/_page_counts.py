@@ -1,0 +1,163 @@
+"""Remembers how many keys follow a page, so that the next page need not read them to count them.
+
+etcd's answer to a range with a limit has the count of the whole range. The number of keys between
+two bounds at one revision never changes, so a page can derive its count from that of the page
+before it. Logged commands never come here; see `_ranges.py`.
+"""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from typing import NamedTuple, TypeAlias
+
+from dengine_sm.kv._commands import Range
+from dengine_sm.kv._execution import Applied
+from dengine_sm.kv._history import records_since
+from dengine_sm.kv._state import DEADLINES, State, stored_range
+from dengine_sm.storage._rows import Rows
+
+_GENERATION_COUNTS = 2048
+"""How many counts each of the two generations holds. A page adds four, of about 200 bytes each."""
+_ROWS_PER_CHANGE = 8
+"""About how many rows a scan passes in the time that it takes to look up one changed key."""
+_LATEST = 0
+"""Takes the revision's place in the `_Name` of the count that a range has got last."""
+
+_Name: TypeAlias = tuple[bytes, int]
+"""The digest of a range's bounds, and a revision."""
+
+
+class _Count(NamedTuple):
+    revision: int
+    keys: int
+
+
+class PageCounts:
+    """The counts that recent pages of one state have left. It is no part of the state.
+
+    Any thread may use it without a lock. Each step is one operation on a dict, and a race can only
+    drop counts.
+    """
+
+    def __init__(self) -> None:
+        self.is_outdated = False
+        """Set before the rows are replaced, since another state can have the same revisions."""
+        self._newer: dict[_Name, _Count] = {}
+        self._older: dict[_Name, _Count] = {}
+
+    def get(self, name: _Name) -> _Count | None:
+        """Return a count, or None if it was never added or has been evicted."""
+        return self._newer.get(name) or self._older.get(name)
+
+    def add(self, name: _Name, count: _Count) -> None:
+        """Add a count; when the newer generation is full, it replaces the older one."""
+        newer = self._newer
+        newer[name] = count
+        if len(newer) >= _GENERATION_COUNTS:
+            self._older = newer
+            self._newer = {}
+
+
+class PageCounter:
+    """Recalls and notes counts for the reads of one view. Create it before that view is opened.
+
+    A count is filed under the first stored key of its range, and not under the request's key. So
+    it does not matter how a client derives the start of a page from the page before it.
+
+    Args:
+        counts: those of the machine's state.
+        applied: what the machine knows of that state now; the view may show a later one.
+    """
+
+    def __init__(self, counts: PageCounts, applied: Applied) -> None:
+        self._counts = counts
+        self._applied = applied
+        self._noted: dict[_Name, _Count] = {}
+
+    def can_count(self, rows: Rows, state: State, request: Range) -> bool:
+        """Tell whether `recall` and `note` may be called for a request on the open view."""
+        if self._counts.is_outdated:
+            return False
+
+        # The newest revision hides expired keys, so its counts can fall without a new revision.
+        is_earlier = 0 < request.revision < state.revision
+        return is_earlier or not self._has_expired_keys(rows, state)
+
+    def _has_expired_keys(self, rows: Rows, state: State) -> bool:
+        applied = self._applied
+        if not state.leases:
+            return False
+        if state.index == applied.state.index:
+            return applied.has_expired_keys
+
+        # No later entry can have added an earlier deadline than this one. A scan from the very
+        # first deadline would pass the deleted rows of all leases that have ended.
+        earliest_ms = min(applied.deadlines.next_due_ms, applied.state.elapsed_ms)
+        start = DEADLINES.key(earliest_ms, b"")
+        stop = DEADLINES.key(state.elapsed_ms + 1, b"")
+        return any(rows.scan(start, stop))
+
+    def recall(self, rows: Rows, state: State, request: Range, first: bytes) -> int | None:
+        """Return the count of a range whose first stored key is `first`; None if it is unknown."""
+        digest = _digest(first, request.end)
+        revision = request.revision or state.revision
+        if count := self._counts.get((digest, revision)):
+            return count.keys
+
+        count = self._counts.get((digest, _LATEST))
+        if count is None or revision != state.revision:
+            return None
+
+        _, stop = stored_range(request.key, request.end)
+        return _updated(count, rows, state, first, stop)
+
+    def note(self, state: State, request: Range, last: bytes, following: bytes, left: int) -> None:
+        """Note that a page has ended with the stored key `last`, and has `left` keys after it.
+
+        Most clients continue with the key `following`, but some ask for the last key again.
+        """
+        revision = request.revision or state.revision
+        for first, keys in ((last, left + 1), (following, left)):
+            digest = _digest(first, request.end)
+            count = _Count(revision, keys)
+            self._noted[digest, revision] = count
+            self._noted[digest, _LATEST] = count
+
+    def keep(self) -> None:
+        """Hand the noted counts to later reads, after the view has been closed without an error.
+
+        Until then, a database server may have shown rows that have gone back in time.
+        """
+        for name, count in self._noted.items():
+            self._counts.add(name, count)
+
+
+def _digest(first: bytes, end: bytes) -> bytes:
+    """Return a name of fixed size for a range, which keeps neither long nor purged keys alive."""
+    return sha256(len(first).to_bytes(8, "big") + first + end).digest()
+
+
+def _updated(
+    count: _Count, rows: Rows, state: State, start: bytes, stop: bytes | None
+) -> int | None:
+    """Bring a count up to the newest revision, by the changes in the history.
+
+    The result is None if the history lacks some of these changes, or if a scan would be faster.
+    """
+    if not state.compacted <= count.revision <= state.revision:
+        return None
+
+    most_changes = count.keys // _ROWS_PER_CHANGE
+    if state.revision - count.revision > most_changes:
+        return None
+
+    existed: dict[bytes, bool] = {}
+    records = records_since(rows, state, count.revision + 1)
+    for changes, (_, _, stored, before) in enumerate(records, 1):
+        if changes > most_changes:
+            return None
+        if start <= stored and (stop is None or stored < stop):
+            existed.setdefault(stored, before is not None)
+
+    existing = sum(rows.get(stored) is not None for stored in existed)
+    return count.keys - sum(existed.values()) + existing
