@@ -15,9 +15,11 @@ import socket
 import ssl
 import threading
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
+from itertools import chain, zip_longest
 from typing import TypeVar
 
 from dengine_sm._base.threads import start_in_empty_context
@@ -26,6 +28,8 @@ T = TypeVar("T")
 
 _LONGEST_KEPT_S = 30.0
 """A lookup also seems slow if the process was paused meanwhile, perhaps for hours."""
+_HEAD_START_S = 0.25
+"""How long an attempt runs before the next one begins beside it. RFC 8305 recommends this value."""
 
 
 class _Lookup:
@@ -93,6 +97,9 @@ async def addresses_of(host: str) -> list[str]:
 async def connect(host: str, attempt: Callable[[str], Awaitable[T]]) -> T:
     """Call `attempt` with each IP address of a host in turn, and return its first result.
 
+    Plugins of 0.13.0 call this with attempts that must not overlap. An address that drops packets
+    therefore hides the later ones, which `race` avoids.
+
     Raises:
         OSError: of the lookup, of TLS, or of the last attempt.
     """
@@ -105,3 +112,69 @@ async def connect(host: str, attempt: Callable[[str], Awaitable[T]]) -> T:
         except OSError:
             continue
     return await attempt(last)
+
+
+async def race(
+    host: str,
+    attempt: Callable[[str], Coroutine[object, object, T]],
+    discard: Callable[[T], object] = lambda _: None,
+) -> T:
+    """Make overlapping attempts at the IP addresses of a host, and return the first result.
+
+    The next attempt begins when one fails, or after `_HEAD_START_S`. Earlier attempts go on, since
+    they may only be slow. The caller limits the time.
+
+    Args:
+        host: a name or an IP address.
+        attempt: connects to an IP address, but does not log in. It leaves nothing open if it fails
+            or is cancelled.
+        discard: closes the result of an attempt that has succeeded, but has not won.
+
+    Raises:
+        OSError: of the lookup, of TLS, or of the last address.
+    """
+    untried = _interleaved(await addresses_of(host))
+    if len(untried) == 1:
+        return await attempt(untried[0])
+
+    attempts: list[asyncio.Task[T]] = []
+    try:
+        while untried or not all(task.done() for task in attempts):
+            if untried:
+                attempts.append(asyncio.create_task(attempt(untried.pop(0))))
+
+            running = [task for task in attempts if not task.done()]
+            wait_s = _HEAD_START_S if untried else None
+            await asyncio.wait(running, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+
+            if winner := next(filter(_ends_race, attempts), None):
+                attempts.remove(winner)
+                return winner.result()
+        return attempts[-1].result()
+    finally:
+        # Nothing is awaited here, because a cancellation would then lose the winner's connection.
+        for loser in attempts:
+            loser.cancel()
+            loser.add_done_callback(partial(_discard_result, discard))
+
+
+def _interleaved(ips: list[str]) -> list[str]:
+    """Alternate between IPv6 and IPv4, so that a broken family costs only one head start."""
+    families: dict[bool, list[str]] = {}
+    for ip in ips:
+        families.setdefault(":" in ip, []).append(ip)
+    return [ip for ip in chain(*zip_longest(*families.values())) if ip is not None]
+
+
+def _ends_race(attempt: asyncio.Task[T]) -> bool:
+    if not attempt.done():
+        return False
+
+    # After an error of TLS the server was reached, and another address would hide the cause.
+    error = attempt.exception()
+    return isinstance(error, ssl.SSLError) or not isinstance(error, OSError)
+
+
+def _discard_result(discard: Callable[[T], object], loser: asyncio.Task[T]) -> None:
+    if not loser.cancelled() and loser.exception() is None:
+        discard(loser.result())

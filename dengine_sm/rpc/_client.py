@@ -56,7 +56,10 @@ as silent. A single check could come just after the last input.
 """
 _NAP_S = 10
 """The seconds for which an idle connection skips its ticks, since each tick wakes the process."""
+_LAST_STREAM = (1 << 31) - 1
+"""The highest stream id of HTTP/2. A connection cannot use an id twice."""
 _TLS_DOUBT = "do both sides use TLS, and does the server accept your certificate?"
+_NOT_HTTP2 = f"the answer is not HTTP/2; {_TLS_DOUBT}"
 _HUNG_UP = "closed before the server answered; it may be starting or stopping"
 
 
@@ -156,6 +159,8 @@ class ClientConnection(Connection[Response]):
     preface = _frames.PREFACE
     _is_malformed = False  # whether the server has sent something that is no valid frame
     has_tls = False  # whether a handshake has completed
+    is_spent = False  # whether it has used its last stream id
+    _loss: Exception | None = None  # the error with which it has ended
 
     def __init__(self, limits: Limits, total: Total, address: str) -> None:
         super().__init__(limits, total, parse_response)
@@ -170,6 +175,35 @@ class ClientConnection(Connection[Response]):
         super().connection_made(transport)
         self.has_tls = self.about("ssl_object") is not None
         self.loop.call_later(1.0, self.tick)
+
+    def abort_after_handshake(self) -> None:
+        """End a cancelled attempt to connect.
+
+        After a handshake, the event loop would wait for the server's goodbye. uvloop cannot close
+        meanwhile.
+        """
+        if self.has_tls:
+            self.abort()
+
+    async def require_open(self) -> None:
+        """Raise an `OSError` with the cause if a new connection has ended before its first call.
+
+        That happens while the attempts at a name's addresses are decided, and `connection_lost`
+        then has no call to give the cause to.
+        """
+        if not self.is_closing:
+            return
+
+        self.abort()
+        if self._loss is not None and _is_tls_refusal(self._loss):
+            raise self._loss
+
+        if not self.is_greeted:
+            if self._is_malformed:
+                raise ConnectionError(_NOT_HTTP2)
+            if self.has_tls or await expects_tls(self._address):
+                raise ConnectionError(f"closed; {_TLS_DOUBT}")
+        raise ConnectionError(_HUNG_UP)
 
     def tick(self) -> None:
         """Check the connection's timeouts, and schedule the next tick, later if it is idle."""
@@ -204,6 +238,8 @@ class ClientConnection(Connection[Response]):
         if self.is_draining or self.is_closing:
             raise NotSentError(Status.UNAVAILABLE, "the connection is closing")
         self.last_stream = stream_id = self.last_stream + 2 if self.last_stream else 1
+        if stream_id == _LAST_STREAM:
+            self._retire()
         call = self.streams[stream_id] = ClientCall(self, stream_id)
         start = _frames.header_frames(stream_id, headers, 0)
         if message is None:
@@ -220,6 +256,15 @@ class ClientConnection(Connection[Response]):
             self.finish(call, _frames.frame(_frames.DATA, END_STREAM, stream_id))
         return call
 
+    def _retire(self) -> None:
+        """Leave later calls to a new connection, and close when the calls under way have ended.
+
+        The server gets no GOAWAY, which it could take as a reason to end a long stream.
+        """
+        self.is_spent = True
+        self.is_draining = True
+        self._wake_all()
+
     def headers_received(self, stream_id: int, headers: Response, ended: bool) -> None:
         """Pass headers to their call."""
         call = self.streams.get(stream_id)
@@ -231,8 +276,7 @@ class ClientConnection(Connection[Response]):
     def peer_allows(self, streams: int) -> None:
         """Note how many streams the server accepts, and wake the calls that wait for one."""
         self._allowed = streams
-        for _ in range(len(self._waiting)):
-            self._wake_next()
+        self._wake_all()
 
     def peer_leaves(self, last_stream: int) -> None:
         """Handle GOAWAY: fail the calls that the server will ignore, so that they are resent."""
@@ -250,13 +294,14 @@ class ClientConnection(Connection[Response]):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail all calls. If the server has never answered, find out whether TLS is the cause."""
+        self._loss = exc
         was_left = self.is_draining
         self.is_draining = True
 
         if self.is_greeted or was_left:
             self._end_calls(exc)
         elif self._is_malformed:
-            self._end_calls(ConnectionError(f"the answer is not HTTP/2; {_TLS_DOUBT}"))
+            self._end_calls(ConnectionError(_NOT_HTTP2))
         elif self.has_tls:
             text = f"{exc or 'closed'}; {_TLS_DOUBT}"
             if _is_tls_refusal(exc):  # with TLS 1.3, a refusal comes after the client's handshake
@@ -289,12 +334,15 @@ class ClientConnection(Connection[Response]):
 
     def _end_calls(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        for _ in range(len(self._waiting)):
-            self._wake_next()
+        self._wake_all()
 
     def _fail(self, error: FrameError) -> None:
         self._is_malformed = True
         super()._fail(error)
+
+    def _wake_all(self) -> None:
+        while self._waiting:
+            self._wake_next()
 
     def _wake_next(self) -> None:
         while self._waiting:
@@ -308,7 +356,8 @@ class Channel:
     """Calls a server, over one connection that is opened when needed, and again when it broke.
 
     If a call times out or is cancelled while the server is silent, later calls use a new
-    connection: TCP needs minutes to notice that a NAT has dropped the old one.
+    connection: TCP needs minutes to notice that a NAT has dropped the old one. They also do when
+    the connection has used all its stream ids. The calls under way go on in both cases.
 
     Args:
         address: `HOST:PORT`, or `unix:/PATH`.
@@ -331,6 +380,7 @@ class Channel:
         self._connection: ClientConnection | None = None
         self._connections: WeakSet[ClientConnection] = WeakSet()
         """The current connection, and earlier connections that still carry calls."""
+        self._spent_earlier = 0
         self._connecting = asyncio.Lock()
         self._is_closed = False
         if ssl_context is not None and not callable(ssl_context):
@@ -353,6 +403,11 @@ class Channel:
     def is_connected(self) -> bool:
         """Whether the next call would use an existing connection."""
         return self._connection is not None and not self._connection.is_draining
+
+    @property
+    def spent_connections(self) -> int:
+        """How many connections have used all their stream ids."""
+        return self._spent_earlier + (self._connection is not None and self._connection.is_spent)
 
     def disconnect(self) -> None:
         """Fail the calls under way; the next call connects again."""
@@ -410,7 +465,14 @@ class Channel:
         self, path: str, seconds: float | None, metadata: Mapping[str, str] | None
     ) -> ClientCall:
         """Start a call as `stream` does; the caller cancels it."""
-        return await (await self._connect()).open(self._headers(path, seconds, metadata), None)
+        headers = self._headers(path, seconds, metadata)
+        while True:
+            connection = await self._connect()
+            try:
+                return await connection.open(headers, None)
+            except NotSentError:
+                if not connection.is_spent:
+                    raise
 
     @contextlib.asynccontextmanager
     async def _limited(self, seconds: float | None) -> AsyncIterator[list[ClientCall]]:
@@ -451,6 +513,7 @@ class Channel:
             async with asyncio.timeout(self._limits.handshake_s), self._connecting:
                 if self._connection is connection:  # otherwise another call was faster
                     self._connection = await self._new_connection()
+                    self._spent_earlier += connection is not None and connection.is_spent
                 if self._is_closed:
                     await self.close()
         except OSError as exc:
@@ -466,22 +529,13 @@ class Channel:
         if callable(context := self._ssl_context):
             (context := context()).set_alpn_protocols(["h2"])
 
-        made: list[ClientConnection] = []
-
-        def protocol() -> ClientConnection:
-            made.append(ClientConnection(self._limits, self._memory, self.address))
-            return made[-1]
-
-        try:
-            _, connection = await dial(self.address, protocol, context)
-        except asyncio.CancelledError:
-            # After a handshake, the event loop would wait for the server's goodbye. uvloop cannot
-            # close meanwhile.
-            if made and made[-1].has_tls:
-                made[-1].abort()
-            raise
-
+        protocol = functools.partial(ClientConnection, self._limits, self._memory, self.address)
+        _, connection = await dial(
+            self.address, protocol, context, ClientConnection.abort_after_handshake
+        )
         self._connections.add(connection)
+
+        await connection.require_open()
         return connection
 
 

@@ -20,33 +20,56 @@ _TLS_RECORDS = b"\x15", b"\x16"
 
 
 async def dial(
-    address: str, protocol: Callable[[], P], context: ssl.SSLContext | None
+    address: str,
+    new_protocol: Callable[[], P],
+    context: ssl.SSLContext | None,
+    on_cancel: Callable[[P], object] = lambda _: None,
 ) -> tuple[asyncio.Transport, P]:
-    """Connect to `HOST:PORT` or `unix:/PATH`; the caller limits the time."""
-    create = partial(asyncio.get_running_loop().create_connection, protocol, ssl=context)
-    name = _name_in(address) if context else None
-    if path := _unix.path_in(address):
-        return await create(sock=_unix.connect(path), server_hostname=name)
+    """Connect to `HOST:PORT` or `unix:/PATH`; the caller limits the time.
 
-    port = int(address.rpartition(":")[2])
-    return await lookups.connect(
-        _name_in(address), lambda ip: create(ip, port, server_hostname=name)
-    )
+    Each attempt at an address of the host has its own protocol, which is passed to `on_cancel` if
+    the attempt is cancelled.
+    """
+    name = _name_in(address) if context else None
+    loop = asyncio.get_running_loop()
+    create = partial(loop.create_connection, ssl=context, server_hostname=name)
+    path = _unix.path_in(address)
+
+    async def attempt(place: str) -> tuple[asyncio.Transport, P]:
+        protocol = new_protocol()
+        try:
+            if path:
+                return await create(lambda: protocol, sock=_unix.connect(place))
+            return await create(lambda: protocol, place, int(address.rpartition(":")[2]))
+        except asyncio.CancelledError:
+            on_cancel(protocol)
+            raise
+
+    if path:
+        return await attempt(path)
+    return await lookups.race(_name_in(address), attempt, lambda made: made[0].abort())
 
 
 def _name_in(address: str) -> str:
     return "localhost" if _unix.path_in(address) else address.rpartition(":")[0].strip("[]")
 
 
+class _Reading(asyncio.StreamReaderProtocol):
+    """Has a reader of its own, which the end of another attempt's connection does not affect."""
+
+    def __init__(self) -> None:
+        self.reader = asyncio.StreamReader()
+        super().__init__(self.reader)
+
+
 async def expects_tls(address: str) -> bool:
     """Tell whether a server answers the first message of a TLS handshake."""
-    reader = asyncio.StreamReader()
     with suppress(OSError):
         async with asyncio.timeout(_ASK_S):
-            transport, _ = await dial(address, lambda: asyncio.StreamReaderProtocol(reader), None)
+            transport, reading = await dial(address, _Reading, None)
             try:
                 transport.write(_client_hello())
-                return await reader.read(1) in _TLS_RECORDS
+                return await reading.reader.read(1) in _TLS_RECORDS
             finally:
                 transport.abort()
     return False

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+from contextlib import suppress
 
 import pytest
 import trustme
 from dengine_sm_nats.options import NatsLogOptions
 from dengine_sm_nats.servers import Servers as Connection
+from dengine_sm_nats.servers import monitor
+from nats.aio.transport import TcpTransport
 from nats_machinery import Servers
 from support.polling import until_async
+from support.several_addresses import SILENT, SOUND, dropping_packets, name_for, sockets_to
 from support.slow_lookups import SlowName
 
 from dengine_sm.conformance._log_store.proxy import Direction, Proxy
@@ -71,3 +76,52 @@ async def test_attempts_share_a_slow_lookup_and_tls_checks_the_name(tmp_path, mo
             await connection.close()
 
     assert slow.lookups == 1
+
+
+@pytest.mark.slow
+async def test_a_node_connects_and_reconnects_at_the_second_address(tmp_path, monkeypatch):
+    servers = Servers(tmp_path, 1)
+    port = servers.port + 10
+    address = f"nats://{name_for(monkeypatch, SILENT, SOUND)}:{port}"
+    connection = Connection(NatsLogOptions(**servers.options(servers=[address])))
+    client = connection.client
+
+    with servers, dropping_packets(port):
+        try:
+            await connection.open()
+            client.abort()
+            await until_async(lambda: client.losses and client.is_connected)
+
+            assert sockets_to(SILENT, port) == 0
+            assert sockets_to(SOUND, port) == 1
+        finally:
+            await connection.close()
+
+
+@pytest.mark.slow
+async def test_an_address_that_connects_too_late_is_closed_without_a_login(tmp_path, monkeypatch):
+    servers = Servers(tmp_path, 1)
+    port = servers.port + 10
+    late = "127.0.0.3"
+    address = f"nats://{name_for(monkeypatch, late, SOUND)}:{port}"
+    connection = Connection(NatsLogOptions(**servers.options(servers=[address])))
+    connect = TcpTransport.connect
+    transports = []  # so that only an explicit close ends a connection
+
+    async def connect_late(transport, uri, *limits):
+        transports.append(transport)
+        await connect(transport, uri, *limits)
+        if uri.hostname == late:
+            with suppress(asyncio.CancelledError):  # as `wait_for` does if its task has just ended
+                await asyncio.Event().wait()
+
+    with servers, socket.create_server((late, port)) as listener:
+        await until_async(lambda: monitor(servers.options()["monitoring"][0], "/healthz"))
+        monkeypatch.setattr(TcpTransport, "connect", connect_late)
+        try:
+            await connection.open()
+
+            with listener.accept()[0] as loser:
+                assert loser.recv(1, socket.MSG_DONTWAIT) == b""
+        finally:
+            await connection.close()

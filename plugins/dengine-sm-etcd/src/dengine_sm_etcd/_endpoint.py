@@ -74,6 +74,13 @@ class Endpoint:
         self._has_warned = False
         self.is_starting = True
         """Afterwards, a password or certificate that is refused may be in rotation."""
+        self.replaced_connections = 0
+        """How many of the channel's spent connections have a successor that the link has probed."""
+
+    @property
+    def is_replacing(self) -> bool:
+        """Whether a connection has used all its stream ids, and the next has passed no probe."""
+        return self.replaced_connections < self.channel.spent_connections
 
     def disconnect(self) -> None:
         """Drop the connection and its token.
@@ -82,6 +89,7 @@ class Endpoint:
         until it reaches that index again.
         """
         self.channel.disconnect()
+        self.replaced_connections = self.channel.spent_connections
         self._needs_token = bool(self._options.user)
 
     async def call(self, request: Any) -> Any:

@@ -182,12 +182,7 @@ class Link:
                 task.cancel()
 
     async def _read_from(self, endpoint: Endpoint, request: Any) -> Any:
-        self._require_open()
-        probe = self._probe(endpoint)
-        await asyncio.wait([probe])
-        self._require_open()
-
-        outcome = probe.result()
+        outcome = await self._probed(endpoint)
         if not isinstance(outcome, Answer):
             raise outcome
         if outcome.home != self._home:
@@ -264,6 +259,10 @@ class Link:
                 timer.reschedule(0)
 
     async def _choose(self) -> Endpoint:
+        # This is a loop because a probe under way may still be on the spent connection.
+        while self.current is not None and self.current.is_replacing:
+            await self._probed(self.current)
+
         if self.current is not None:
             if self.current.channel.is_connected:
                 return self.current
@@ -339,15 +338,39 @@ class Link:
                 task.cancel()
         return survey
 
+    async def _probed(self, endpoint: Endpoint) -> Answer | CommitLogError:
+        """Return the outcome of a probe, unless the link is closed, which cancels the probe."""
+        self._require_open()
+        probe = self._probe(endpoint)
+        await asyncio.wait([probe])
+        self._require_open()
+        return probe.result()
+
     def _probe(self, endpoint: Endpoint) -> asyncio.Task[Answer | CommitLogError]:
         """Return the endpoint's only probe. It outlives its callers, so it does time out."""
         if endpoint not in self._probes or self._probes[endpoint].done():
-            self._probes[endpoint] = asyncio.create_task(self._read_head(endpoint))
+            self._probes[endpoint] = asyncio.create_task(self._run_probe(endpoint))
         return self._probes[endpoint]
 
-    async def _read_head(self, endpoint: Endpoint) -> Answer | CommitLogError:
+    async def _run_probe(self, endpoint: Endpoint) -> Answer | CommitLogError:
+        if endpoint.is_replacing:
+            return await self._replace_connection(endpoint)
+
         if not endpoint.channel.is_connected:
             self._disconnect(endpoint)
+        return await self._read_head(endpoint)
+
+    async def _replace_connection(self, endpoint: Endpoint) -> Answer | CommitLogError:
+        """Probe the successor of a spent connection, which keeps its calls and the watch."""
+        spent = endpoint.channel.spent_connections
+        outcome = await self._read_head(endpoint)
+        if isinstance(outcome, Answer) and outcome.home == self._home:
+            endpoint.replaced_connections = spent
+        else:
+            self._disconnect(endpoint)
+        return outcome
+
+    async def _read_head(self, endpoint: Endpoint) -> Answer | CommitLogError:
         try:
             async with asyncio.timeout(_PROBE_S):
                 response = await endpoint.call(self._head_request)

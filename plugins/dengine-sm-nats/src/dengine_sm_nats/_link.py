@@ -12,13 +12,13 @@ import ssl
 import time
 from collections import Counter, defaultdict
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from itertools import count
 from typing import Any
 
-from nats.aio.client import NO_RESPONDERS_STATUS, Client, Srv
+from nats.aio.client import DEFAULT_BUFFER_SIZE, NO_RESPONDERS_STATUS, Client, Srv
 from nats.aio.msg import Msg
+from nats.aio.transport import TcpTransport
 from nats.errors import Error as NatsError
 from nats.errors import NoRespondersError
 from nats.protocol.parser import AWAITING_CONTROL_LINE
@@ -183,22 +183,31 @@ class Link(Client):
             raise
 
     async def _connect_by_name(self, server: Srv) -> None:
-        """Give the library an IP address; its own lookup would begin anew with each attempt.
+        """Give the library a connection to the first address of a server that accepts one.
 
-        TLS starts later, and checks the name of `server`.
+        The library would begin a lookup anew with each attempt, and wait for a silent address. TLS
+        and the login follow on this connection only, and TLS checks the name of `server`.
         """
-        connect = super()._connect_to_server
         if server.uri.scheme in ("ws", "wss"):  # their handshake needs the name
-            return await connect(server)
+            return await super()._connect_to_server(server)
 
-        async def connect_to(ip: str) -> None:
+        timeout_s = self.options["connect_timeout"]
+
+        async def connect_to(ip: str) -> TcpTransport:
             host = f"[{ip}]" if ":" in ip else ip
             uri = server.uri._replace(netloc=f"{host}:{server.uri.port}")
-            await connect(replace(server, uri=uri))
+            transport = TcpTransport()  # type: ignore[no-untyped-call]
+            await transport.connect(uri, DEFAULT_BUFFER_SIZE, timeout_s)
+            return transport
 
         server.last_attempt = time.monotonic()
-        async with asyncio.timeout(self.options["connect_timeout"]):
-            return await lookups.connect(server.uri.hostname or "", connect_to)
+        # The caller has aborted the previous transport.
+        self._transport = TcpTransport()  # type: ignore[no-untyped-call]
+        self._transport_encrypted = False
+        async with asyncio.timeout(timeout_s):
+            name = server.uri.hostname or ""
+            self._transport = await lookups.race(name, connect_to, TcpTransport.close)
+        return None
 
     async def _close(self, status: int, do_cbs: bool = True) -> None:
         if status == Client.DISCONNECTED:  # an attempt at the first connection has failed

@@ -132,7 +132,7 @@ async def _read_line(name: str, port: int, context: ssl.SSLContext) -> bytes:
             if asking.transport is not None:
                 asking.transport.abort()
 
-    return await lookups.connect(name, read_from)
+    return await lookups.race(name, read_from)
 
 
 def _parsed(line: bytes) -> Greeting | Silence:
