@@ -31,7 +31,7 @@ SURVIVORS = Path(__file__).with_name("survivors.toml")
 SOURCES = {
     "lmdb": ["__init__.py", "_long_keys.py"],
     "sqlite": ["__init__.py", "_stamp.py"],
-    "rocksdb": ["__init__.py", "on_python_rocksdb.py"],
+    "rocksdb": ["__init__.py", "_deletes.py", "on_python_rocksdb.py"],
 }
 if sys.version_info >= (3, 13):
     SOURCES["rocksdb"].pop()  # that binding has no wheels there

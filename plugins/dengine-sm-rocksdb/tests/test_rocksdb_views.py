@@ -35,8 +35,10 @@ def between(rows, start, stop):
     ]
 
 
+@pytest.mark.parametrize("one_in", [1, 32], ids=["many deletes", "few deletes"])
 @pytest.mark.parametrize("seed", range(4))
-def test_views_agree_with_a_dict_during_writes(tmp_path, monkeypatch, seed):
+def test_views_agree_with_a_dict_during_writes(tmp_path, monkeypatch, seed, one_in):
+    monkeypatch.setattr("dengine_sm_rocksdb._deletes._ONE_IN", one_in)
     monkeypatch.setattr(dengine_sm_rocksdb, "_MOST_LATER_KEYS", 60)
     monkeypatch.setattr(dengine_sm_rocksdb, "_BYTES_PER_ITERATOR", (10, 1 << 20)[seed % 2])
     rng = random.Random(seed)

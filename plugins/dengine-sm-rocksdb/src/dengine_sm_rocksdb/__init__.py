@@ -14,8 +14,9 @@ import os
 import sys
 import threading
 from bisect import bisect_left
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack
+from functools import partial
 from heapq import merge
 from itertools import groupby
 from operator import itemgetter
@@ -27,6 +28,7 @@ from dengine_sm.contract import Survives
 from dengine_sm.kv import Engine, key_value_backend
 from dengine_sm.plugin_support import old_names
 from dengine_sm.plugins import Backend, hookimpl
+from dengine_sm_rocksdb._deletes import RecentDeletes
 from dengine_sm_rocksdb.options import Compression, RocksDBOptions
 
 try:
@@ -80,6 +82,8 @@ class _SeekingCursor(Protocol):
 
     def keys_before(self, stop: bytes) -> Iterator[bytes]: ...
 
+    def rows_through(self, start: bytes, last: bytes) -> Iterator[_Row]: ...
+
 
 class RocksDBView:
     """The rows at one point in time, which a snapshot of RocksDB keeps from its creation on.
@@ -109,10 +113,19 @@ class RocksDBView:
             self._is_open = False
             self._cursor.close()
 
-    def _walk(self, start: bytes, stop: bytes | None) -> Iterator[_Row]:
-        """Yield the rows of a range from the cursor's iterator, which has no bound."""
+    def _walk(
+        self,
+        start: bytes,
+        stop: bytes | None,
+        rows_from: Callable[[bytes], Iterator[_Row]] | None = None,
+    ) -> Iterator[_Row]:
+        """Yield the rows of a range from the cursor's iterator, which has no bound.
+
+        `rows_from` is another method of the cursor to use in place of `rows`.
+        """
+        rows_from = rows_from or self._cursor.rows
         while True:
-            self._moved_by = rows = self._cursor.rows(start)
+            self._moved_by = rows = rows_from(start)
             left_bytes = _BYTES_PER_ITERATOR
             for row in rows:
                 if stop is not None and row[0] >= stop:
@@ -208,6 +221,10 @@ class _SeekingView(RocksDBView):
     If a range has no row, the first seek still walks over the deleted rows that follow the range.
     """
 
+    def __init__(self, cursor: Cursor, deletes: RecentDeletes) -> None:
+        super().__init__(cursor)
+        self._deletes = deletes
+
     def scan(self, start: bytes, stop: bytes | None) -> Iterator[_Row]:
         cursor = cast("_SeekingCursor", self._cursor)
         first = cursor.first_row(start) if stop is None or start < stop else None
@@ -216,7 +233,13 @@ class _SeekingView(RocksDBView):
         yield first
 
         done, _ = first
+        few_deleted_until = self._deletes.after_a_few(done)
         for end in _ends_of_parts(done, stop):
+            # In the memtable, a step backwards costs over ten times as much as a step forwards.
+            if few_deleted_until is not None and few_deleted_until < end:
+                yield from self._walk_forwards(done, stop)
+                return
+
             backwards = cursor.keys_before(end)
             last = next(backwards)
             if last == done:
@@ -235,6 +258,18 @@ class _SeekingView(RocksDBView):
 
         if stop is None:
             yield from self._walk(done + b"\0", None)
+
+    def _walk_forwards(self, done: bytes, stop: bytes | None) -> Iterator[_Row]:
+        """Yield the rest of a range with many deleted rows, and pass only a few after its end."""
+        fence = None if stop is None else self._deletes.after_a_few(stop)
+        if fence is None:
+            return self._walk(done + b"\0", stop)
+
+        # A row between `stop` and `fence` ends both this seek and the walk. Without such a row,
+        # only the seek backwards can find the end of the range without passing all that follows.
+        cursor = cast("_SeekingCursor", self._cursor)
+        last = next(cursor.keys_before(fence))
+        return self._walk(done + b"\0", stop, partial(cursor.rows_through, last=last))
 
 
 def _ends_of_parts(first: bytes, stop: bytes | None) -> Iterator[bytes]:
@@ -277,6 +312,8 @@ class RocksDBEngine(Engine):
         self.__can_bound = hasattr(Cursor, "present_range")
         self.__writing = threading.Lock()
         """Keeps a write and its notes in the views together, if the binding can bound."""
+        self.__deletes = RecentDeletes()
+        """Guides the scans, if the binding cannot bound."""
 
         # Reads go straight to the binding, which saves one call for each.
         self.get = self._database.get  # type: ignore[method-assign]  # the signatures are equal
@@ -301,6 +338,7 @@ class RocksDBEngine(Engine):
     def write(self, rows: Mapping[bytes, bytes | None]) -> None:
         """Set and delete rows, in one atomic write batch."""
         if not self.__can_bound:
+            self.__deletes.note_write(rows)
             self._database.write(rows)
             return
 
@@ -321,7 +359,7 @@ class RocksDBEngine(Engine):
                 view = _BoundingView(self._database.cursor(), self.__writing)
                 self.__views.add(view)
         else:
-            view = _SeekingView(self._database.cursor())
+            view = _SeekingView(self._database.cursor(), self.__deletes)
             self.__views.add(view)
 
         return view

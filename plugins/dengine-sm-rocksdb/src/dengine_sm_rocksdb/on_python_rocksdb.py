@@ -56,12 +56,26 @@ class Cursor:
 
     def rows(self, start: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the rows from the key `start` on. Before each, RocksDB moves on to the next one."""
-        if self._rows is None:
-            self._rows = self._database.iteritems(None, True, True, self._snapshot)
-
-        self._rows.seek(start)
+        self._seek_row(start)
         while row := next(self._rows, None):
             yield row
+
+    def rows_through(self, start: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows from `start` through the row `last`, and move only when asked for one.
+
+        The row `last` has to exist, because `get` may crash an iterator that has no row.
+        """
+        if start > last:
+            return
+
+        self._seek_row(start)
+        while True:
+            row = self._rows.get()
+            yield row
+
+            if row[0] == last:
+                return
+            next(self._rows)
 
     def first_row(self, start: bytes) -> tuple[bytes, bytes] | None:
         """Return the first row from the key `start` on, without moving past that row."""
@@ -82,6 +96,12 @@ class Cursor:
             if (key := self._keys.get()) != stop:
                 yield key
             next(reversed(self._keys))
+
+    def _seek_row(self, start: bytes) -> None:
+        if self._rows is None:
+            self._rows = self._database.iteritems(None, True, True, self._snapshot)
+
+        self._rows.seek(start)
 
     def _require_keys(self) -> None:
         if self._keys is None:

@@ -1,0 +1,54 @@
+"""Estimates where a database has deleted rows, since python-rocksdb can only tell by walking."""
+
+from __future__ import annotations
+
+import threading
+from bisect import bisect_left, bisect_right, insort
+from collections import OrderedDict
+from collections.abc import Mapping
+from zlib import crc32
+
+_ONE_IN = 32
+"""The sample has one in so many deleted keys. A hash chooses them, so no pattern of writes can."""
+_MOST_KEYS = 16_384
+"""The sample stands for the last 500,000 deletes, which is more than a memtable holds."""
+_FEW_KEYS = 8
+"""So many keys of the sample stand for 256 deleted rows, which are cheap in either direction."""
+
+
+class RecentDeletes:
+    """A sample of the keys that were deleted last.
+
+    It only chooses between two ways to read the same rows. So it may lack keys, and it may have
+    keys that were written again or compacted.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._by_age: OrderedDict[bytes, None] = OrderedDict()
+        self._sorted: list[bytes] = []
+
+    def note_write(self, rows: Mapping[bytes, bytes | None]) -> None:
+        """Add a share of the keys that a write deletes."""
+        for key, value in rows.items():
+            if value is None and crc32(key) % _ONE_IN == 0:
+                self._add(key)
+
+    def after_a_few(self, start: bytes) -> bytes | None:
+        """Return a key that lies a few deleted rows after `start`, or None if fewer follow."""
+        with self._lock:
+            position = bisect_right(self._sorted, start) + _FEW_KEYS
+            return self._sorted[position] if position < len(self._sorted) else None
+
+    def _add(self, key: bytes) -> None:
+        with self._lock:
+            if key in self._by_age:
+                self._by_age.move_to_end(key)
+                return
+
+            self._by_age[key] = None
+            insort(self._sorted, key)
+
+            if len(self._sorted) > _MOST_KEYS:
+                oldest, _ = self._by_age.popitem(last=False)
+                del self._sorted[bisect_left(self._sorted, oldest)]
