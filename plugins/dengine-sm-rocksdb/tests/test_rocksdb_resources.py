@@ -71,7 +71,7 @@ def options_in_force(directory: Path, options: dict) -> dict:
 
 def test_each_start_has_its_options(tmp_path):
     own = attrs.fields_dict(RocksDBOptions).keys() - attrs.fields_dict(KeyValueOptions).keys()
-    assert own == FIRST.keys()
+    assert own == {*FIRST, "use_rocksdict"}
 
     for options in (FIRST, FIRST, CHANGED | {"bloom_bits_per_key": 0}, CHANGED):
         assert options | FIXED == options_in_force(tmp_path, options)

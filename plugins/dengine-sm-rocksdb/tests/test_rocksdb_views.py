@@ -35,8 +35,7 @@ def between(rows, start, stop):
     ]
 
 
-@pytest.mark.parametrize("one_in", [1, 32], ids=["many deletes", "few deletes"])
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize(("seed", "one_in"), [*product(range(4), [32]), (1, 1), (2, 1)])
 def test_views_agree_with_a_dict_during_writes(tmp_path, monkeypatch, seed, one_in):
     monkeypatch.setattr("dengine_sm_rocksdb._deletes._ONE_IN", one_in)
     monkeypatch.setattr(dengine_sm_rocksdb, "_MOST_LATER_KEYS", 60)

@@ -5,7 +5,7 @@ memory until 16 MiB of them become a table file, which RocksDB syncs. After a ki
 the state is that of the latest table file, and the node replays the entries after it.
 
 This module is the engine, its views and its hook. `on_python_rocksdb.py` and `on_rocksdict.py` have
-the calls of RocksDB's two bindings, and the version of Python selects one of them.
+the calls of RocksDB's two bindings, and the version of Python and `use_rocksdict` select one.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from heapq import merge
+from importlib import import_module
 from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
@@ -306,10 +307,11 @@ class RocksDBEngine(Engine):
     def open(self) -> None:
         """Open the database, or create it in an empty directory."""
         _require_free_descriptors()
-        self._database = Database(self._directory, self._tuning)
+        database_class, cursor_class = _binding(self._tuning)
+        self._database = database_class(self._directory, self._tuning)
         self.__views: WeakSet[RocksDBView] = WeakSet()
 
-        self.__can_bound = hasattr(Cursor, "present_range")
+        self.__can_bound = hasattr(cursor_class, "present_range")
         self.__writing = threading.Lock()
         """Keeps a write and its notes in the views together, if the binding can bound."""
         self.__deletes = RecentDeletes()
@@ -365,6 +367,15 @@ class RocksDBEngine(Engine):
         return view
 
 
+def _binding(tuning: RocksDBOptions) -> tuple[type[Database], type[Cursor]]:
+    """Return the classes of the binding that the options select."""
+    if not tuning.use_rocksdict:
+        return Database, Cursor
+
+    module = import_module("dengine_sm_rocksdb.on_rocksdict")
+    return module.Database, module.Cursor
+
+
 def _require_free_descriptors() -> None:
     """Raise `OSError` if the process has too few free descriptors for RocksDB's start.
 
@@ -396,6 +407,6 @@ old_names(
             "dengine_sm_rocksdb._compat:create_rocksdb",
             "select the backend by name",
         ),
-        "Binding": ("dengine_sm_rocksdb._compat:Binding", "the Python version decides"),
+        "Binding": ("dengine_sm_rocksdb._compat:Binding", "set the option use_rocksdict"),
     },
 )

@@ -10,7 +10,6 @@ keywords.
 
 from __future__ import annotations
 
-import logging
 import os
 import shutil
 import threading
@@ -21,7 +20,12 @@ from pathlib import Path
 
 import rocksdb
 
-from dengine_sm_rocksdb._limits import LOG_FILE_BYTES, LOG_FILES, ROW_CACHE_BYTES
+from dengine_sm_rocksdb._limits import (
+    LOG_FILE_BYTES,
+    LOG_FILES,
+    ROW_CACHE_BYTES,
+    common_compression,
+)
 from dengine_sm_rocksdb.options import Compression, RocksDBOptions
 
 _FIRST_LEVEL_BYTES = 64 << 20
@@ -216,13 +220,7 @@ def _compression_name(compression: Compression) -> str:
     if compression is Compression.NONE:
         return "no"
 
-    if compression is Compression.ZSTD:
-        logging.getLogger("dengine_sm.rocksdb").warning(
-            "compression 'zstd' needs Python 3.13 or newer, whose binding has it; using 'lz4'"
-        )
-        return "lz4"
-
-    return str(compression.value)
+    return str(common_compression(compression).value)
 
 
 def _close_descriptors_of(directory: str) -> None:

@@ -1,4 +1,4 @@
-"""RocksDB through `rocksdict`, for the Pythons for which python-rocksdb's fork has no wheels."""
+"""RocksDB through `rocksdict`: from Python 3.13 on, and before with the option `use_rocksdict`."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from pathlib import Path
 from rocksdict import (
     BlockBasedOptions,
     Cache,
+    ChecksumType,
     DBCompressionType,
     Options,
     Rdict,
@@ -18,7 +19,13 @@ from rocksdict import (
     WriteOptions,
 )
 
-from dengine_sm_rocksdb._limits import LOG_FILE_BYTES, LOG_FILES, ROW_CACHE_BYTES
+from dengine_sm_rocksdb._limits import (
+    HAS_TWO_BINDINGS,
+    LOG_FILE_BYTES,
+    LOG_FILES,
+    ROW_CACHE_BYTES,
+    common_compression,
+)
 from dengine_sm_rocksdb.options import RocksDBOptions
 
 
@@ -131,10 +138,17 @@ def _native_options(tuning: RocksDBOptions) -> Options:
         table.set_bloom_filter(tuning.bloom_bits_per_key, block_based=False)
     table.set_block_cache(Cache(tuning.block_cache_bytes))
 
+    compression = tuning.compression
+    if HAS_TWO_BINDINGS:
+        # A tool without the option, or an earlier release, opens these files with RocksDB 6.14.
+        table.set_format_version(5)
+        table.set_checksum_type(ChecksumType.xxhash())
+        compression = common_compression(compression)
+
     options = Options(raw_mode=True)
     options.create_if_missing(True)
     options.set_write_buffer_size(tuning.write_buffer_bytes)
-    options.set_compression_type(getattr(DBCompressionType, tuning.compression.value)())
+    options.set_compression_type(getattr(DBCompressionType, compression.value)())
     options.set_arena_block_size(64 << 10)
 
     # The default of 4 MiB takes most of the time of a start.

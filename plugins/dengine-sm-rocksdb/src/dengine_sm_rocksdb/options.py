@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import Enum
+from importlib import import_module
 
 import attrs
 from attrs.validators import ge
@@ -20,9 +21,23 @@ class Compression(Enum):
     ZSTD = "zstd"
 
 
+def _require_rocksdict(_options: object, _field: object, is_wanted: bool) -> None:
+    """Refuse the option before a node touches its state, if the binding does not load."""
+    if not is_wanted:
+        return
+
+    try:
+        import_module("dengine_sm_rocksdb.on_rocksdict")
+    except ImportError as exc:
+        raise ValueError(
+            f"use_rocksdict: this Python cannot import the binding rocksdict ({exc}); install "
+            "dengine-sm-rocksdb with its extra [rocksdict], or remove the option"
+        ) from exc
+
+
 @retired(
     durability=Retired("on_flush", "the commit log makes every write durable"),
-    binding=Retired("rocksdict", "the Python version decides which binding is used"),
+    binding=Retired("rocksdict", "the Python version and use_rocksdict decide the binding"),
     statistics=Retired(False, "RocksDB writes its basic statistics to its LOG file"),
 )
 @attrs.frozen(kw_only=True)
@@ -40,3 +55,8 @@ class RocksDBOptions(KeyValueOptions):
     """
     bloom_bits_per_key: int = attrs.field(default=10, validator=ge(0))
     """The size of the Bloom filters; 0 turns them off."""
+    use_rocksdict: bool = attrs.field(default=False, validator=_require_rocksdict)
+    """Whether Python 3.11 and 3.12 use the binding `rocksdict`, as later Pythons always do.
+
+    It needs the extra `rocksdict`. There, either binding opens the state of the other.
+    """
