@@ -16,7 +16,7 @@ from dengine_sm.errors import SnapshotError
 from dengine_sm.files import require_room, storage_errors
 from dengine_sm.snapshots._archive import verify_archive
 from dengine_sm.snapshots._crc import BothHashes, Hashed
-from dengine_sm.snapshots._room import room_needed
+from dengine_sm.snapshots._room import NeededRoom
 
 _SYNC_BYTES = 4 << 20
 """How many bytes of a snapshot are written between two syncs. A larger sync would delay the syncs
@@ -37,23 +37,23 @@ async def write_blocks(
     Raises:
         StorageError: the disk refused.
     """
-    return (await write_hashed(path, blocks, release, names_room=False)).checksum
+    return (await write_hashed(path, blocks, release, room=None)).checksum
 
 
 async def write_hashed(
-    path: Path, blocks: Iterable[bytes], release: Callable[[], None], *, names_room: bool
+    path: Path, blocks: Iterable[bytes], release: Callable[[], None], *, room: NeededRoom | None
 ) -> Hashed:
     """Do what `write_blocks` does, and also return the file's CRC.
 
-    With `names_room`, a full disk makes it delete the file and count the remaining blocks, so that
-    its error can say how much room the snapshot needs.
+    With `room`, a full disk makes it delete the file, and its error says how much room the snapshot
+    needs. That may read the remaining blocks.
     """
     begun, cancelled = threading.Event(), threading.Event()
 
     def write() -> Hashed:
         begun.set()
         try:
-            return _write(path, blocks, cancelled, names_room=names_room)
+            return _write(path, blocks, cancelled, room=room)
         finally:
             release()
 
@@ -73,11 +73,11 @@ async def write_hashed(
 
 def write_block_stream(path: Path, blocks: Iterable[bytes], cancelled: threading.Event) -> bytes:
     """Write a snapshot of one file in the calling thread, and return the snapshot's checksum."""
-    return _write(path, blocks, cancelled, names_room=False).checksum
+    return _write(path, blocks, cancelled, room=None).checksum
 
 
 def _write(
-    path: Path, blocks: Iterable[bytes], cancelled: threading.Event, *, names_room: bool
+    path: Path, blocks: Iterable[bytes], cancelled: threading.Event, *, room: NeededRoom | None
 ) -> Hashed:
     hashes = BothHashes()
     size = synced = 0
@@ -95,11 +95,14 @@ def _write(
                         sync_data(file.fileno())
                         synced = size
         except OSError as exc:
-            if names_room and exc.errno == errno.ENOSPC:
+            if room is not None and exc.errno == errno.ENOSPC:
                 path.unlink(missing_ok=True)  # the log needs this room while the rest is counted
-                size += sum(map(len, framed))
-                exc.strerror = f"{os.strerror(errno.ENOSPC)}; {room_needed(path.parent, size)}"
+                needed = room.describe(path.parent, size, framed)
+                exc.strerror = f"{os.strerror(errno.ENOSPC)}; {needed}"
             raise
+
+    if room is not None:
+        room.forget()
     return hashes.result(path.name, size)
 
 

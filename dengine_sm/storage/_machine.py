@@ -16,6 +16,7 @@ from dengine_sm.errors import (
     SnapshotError,
 )
 from dengine_sm.snapshots._crc import Hashed
+from dengine_sm.snapshots._room import NeededRoom
 from dengine_sm.storage._descriptors import StateFiles
 from dengine_sm.storage._emptying import empty_directory, finish_emptying
 from dengine_sm.storage._replacement import Handover, Replacement
@@ -62,6 +63,7 @@ class MachineOnEngine(BaseStateMachine):
         """
         self._complete_rows, self._applied_in = complete_rows, applied_in
         self.__handover = Handover()
+        self.__room = NeededRoom()
         # A node detects `SupportsDestroy` by the presence of `destroy_state`, so only an instance
         # whose engine can destroy its state gets that method.
         if (destroy := destroy_method(engine)) and not hasattr(self, "destroy_state"):
@@ -191,7 +193,9 @@ class MachineOnEngine(BaseStateMachine):
 
         # `stop` waits until the view is closed, and may block the event loop meanwhile. So the
         # thread that writes the snapshot has to close the view.
-        hashed = await write_snapshot(new_snapshot_dir, blocks(), release=view.close)
+        hashed = await write_snapshot(
+            new_snapshot_dir, blocks(), release=view.close, room=self.__room
+        )
         # The log will be purged up to this snapshot, so the state has to pass the whole background
         # check first.
         if isinstance(store := self._storage.store, StoredEngine):

@@ -20,6 +20,7 @@ from dengine_sm.errors import SnapshotCorruptionError
 from dengine_sm.snapshots import read_archived_blocks, read_blocks, write_block_stream
 from dengine_sm.snapshots._blocks import write_hashed
 from dengine_sm.snapshots._crc import Hashed
+from dengine_sm.snapshots._room import NeededRoom
 from dengine_sm.storage._rows import STATE, Block, blocks_of
 
 SNAPSHOT_FILE = "rows.cbor"
@@ -55,10 +56,16 @@ def encoded_blocks(blocks: Iterable[Block]) -> Iterator[bytes]:
 
 
 async def write_snapshot(
-    directory: Path, blocks: Iterable[bytes], release: Callable[[], None] = lambda: None
+    directory: Path,
+    blocks: Iterable[bytes],
+    release: Callable[[], None] = lambda: None,
+    room: NeededRoom | None = None,
 ) -> Hashed:
-    """Write `encoded_blocks` as `write_blocks` does; return the checksum and the file's CRC."""
-    return await write_hashed(directory / SNAPSHOT_FILE, blocks, release, names_room=True)
+    """Write `encoded_blocks` as `write_blocks` does; return the checksum and the file's CRC.
+
+    A caller that retries on a full disk passes the same `room` each time.
+    """
+    return await write_hashed(directory / SNAPSHOT_FILE, blocks, release, room=room or NeededRoom())
 
 
 def write_rows(directory: Path, rows: Iterable[tuple[bytes, bytes]]) -> bytes:
