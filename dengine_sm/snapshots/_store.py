@@ -247,21 +247,24 @@ class SnapshotStore:
                     logger.warning("this snapshot is not used: %s", exc)
         return sorted(found, key=lambda one: one.metadata.last_included, reverse=True)
 
-    def keep(self, count: int, also: PublishedSnapshot | None = None) -> int:
+    def keep(
+        self, count: int, also: PublishedSnapshot | None = None, *, trusts_verified: bool = False
+    ) -> int:
         """Keep the newest `count` undamaged snapshots, and delete the older snapshots.
 
-        If `also` is older than those, only the snapshots before `also` are deleted.
+        If `also` is older than those, only the snapshots before `also` are deleted. With
+        `trusts_verified`, a snapshot that this store has verified before is not read again.
 
         Returns:
             The last log index of the oldest snapshot that is kept. If there are fewer than `count`
             undamaged snapshots, nothing is deleted and the result is 0.
         """
         for place, snapshot in enumerate(self.list()):
-            # The newest snapshot has just been verified. The last of the `count` is always read,
+            # The newest snapshot has just been verified. The last of the `count` is read again,
             # because a rebuild falls back on it once the log before it is purged.
             skip = Skip.IF_UNCHANGED if place == 0 and count > 1 else Skip.NEVER
             try:
-                self.verify(snapshot, skip)
+                self.verify(snapshot, Skip.IF_VERIFIED if trusts_verified else skip)
                 count -= 1
             except SnapshotError as exc:
                 logger.warning("this snapshot is not used: %s", exc)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
+from contextlib import suppress
 
 from dengine_sm._base.shortage import is_shortage
 from dengine_sm._base.threads import in_thread
@@ -80,6 +81,19 @@ class NewestSnapshot:
         if replaced and replaced.directory != taken.directory:
             with storage_errors(replaced.directory, "delete"):
                 await in_thread(self._store.remove, replaced.directory)
+
+    async def replace_trimmed(self) -> None:
+        """Look up the newest snapshot again, if downloads have displaced one that is known here."""
+        known = self.snapshot
+        regular = self.regular
+        if regular is None or await in_thread(os.path.exists, regular.directory):
+            return
+
+        with suppress(StorageError):  # the next snapshot replaces the known one too
+            listed = await in_thread(self._store.list)
+            if self.snapshot is known:  # otherwise the node has taken a snapshot meanwhile
+                self.snapshot = next(iter(listed), None)
+                self.before_interim = None
 
     async def forget_damaged(self) -> None:
         """Verify the newest snapshot, unless the start has done so, and forget it if damaged."""

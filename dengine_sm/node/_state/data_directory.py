@@ -42,6 +42,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -135,6 +136,8 @@ class DataDirectory:
         """
         self._lock, self._is_locked = DirectoryLock(path), False
         self._record: _Record | None = None
+        self._deleting = threading.Lock()
+        """Held while old snapshots are deleted, which a rebuild and a snapshot may do at once."""
 
     def open(self, require_data: bool, *, ignores_move: bool = False) -> None:
         """Lock the directory, and find out which state is in use.
@@ -455,6 +458,16 @@ class DataDirectory:
         # is finished later.
         with suppress(StorageError):  # the next start repeats it
             self._list(self.states())
+
+    def delete_snapshots(self, delete: Callable[[], int]) -> int:
+        """Call a function that deletes old snapshots, and return its result.
+
+        Raises:
+            StorageError: the locked cache is gone, and its path may now belong to another node.
+        """
+        with self._deleting:
+            self._require_in_place()
+            return delete()
 
     def use_state(
         self, path: Path, backend: str, format: str = "", sessions: bytes = b"", opened_by: str = ""
