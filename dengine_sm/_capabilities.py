@@ -169,6 +169,8 @@ class Capabilities(_SupportsRevisions):
     operations: SupportsOperations | None
     upgrade_commands: Callable[[list[bytes]], list[bytes]] | None
     renewals_during: Callable[[EntryBlock], Renewals | None] | None
+    is_on_server: bool
+    """Whether the state is on a database server, where any read may wait for a slow write."""
     has_fast_get: bool
     """Whether `get` may run on the event loop."""
     may_be_bound: bool
@@ -203,8 +205,10 @@ class Capabilities(_SupportsRevisions):
             found["scan_prefix"] = lambda prefix, max_bytes, **options: scan(prefix, **options)
         declares_fast = attribute(machine, "has_fast_get") is True
         # A state that is stored outside its directory is on a server, which can be slow.
-        is_fast = declares_fast and not destroy_method(machine)
+        is_on_server = destroy_method(machine) is not None
+        is_fast = declares_fast and not is_on_server
         found.update(
+            is_on_server=is_on_server,
             has_fast_get=is_fast,
             may_be_bound=not (declares_fast or found["open_evaluator"]),
             machine=machine,
