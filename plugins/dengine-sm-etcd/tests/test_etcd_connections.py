@@ -100,4 +100,5 @@ async def test_no_call_uses_a_next_connection_that_leads_to_another_log(member, 
         outcomes = await asyncio.gather(*calls, return_exceptions=True)
 
     assert all(isinstance(outcome, CommitLogError | DataLossError) for outcome in outcomes)
-    assert not member.ctl("get", "/stray")
+    async with member.opened(prefix="/reader/") as store:
+        assert not (await store._link.call(pb.RangeRequest(key=b"/stray"))).kvs
