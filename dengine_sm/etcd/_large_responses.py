@@ -69,6 +69,11 @@ class LongAnswers:
         self._usual, self._oversized = asyncio.Lock(), asyncio.Lock()
         self._making: set[asyncio.Task[Any]] = set()
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether `make` would begin its first attempt without waiting."""
+        return not self._usual.locked()
+
     async def make(self, make: Make, most_bytes: int) -> bytes | None:
         """Build an encoded response of unknown size by calling `make`, when its turn has come.
 

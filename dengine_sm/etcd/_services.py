@@ -16,6 +16,8 @@ from typing import Any
 import attrs
 from google.protobuf.text_format import MessageToString
 
+from dengine_sm import kv
+from dengine_sm._capabilities import Capabilities
 from dengine_sm._server_parts.quota import number_of
 from dengine_sm.contract import ApplyResult, ReadConsistency
 from dengine_sm.etcd._auth import Auth, Logins
@@ -60,6 +62,8 @@ from dengine_sm.rpc import Later, RpcError, Status
 VERSION = "3.7.0"
 """The version of etcd that this server imitates and reports. Clients choose features by it."""
 _SHORT_RANGE_BYTES = 64 << 10
+_PAGE_KEYS = 16
+"""A range with at least this limit counts as a page of a list."""
 _TRANSACTION_BYTES = 32 << 20
 """A read-only transaction may return this many bytes, even if the configured limits are lower. A
 transaction that writes may return as much.
@@ -135,31 +139,53 @@ class Etcd(Recipes, Auth):
 
     async def _range(self, request: Any, consistency: ReadConsistency) -> Any:
         wanted = range_of(request)
+        most = self._max_range_bytes
+        make = self._long.make
 
-        async def read(max_bytes: int) -> RangeAnswer | None:
-            answer = await self._node.range(wanted, max_bytes=max_bytes, consistency=consistency)
-            return None if answer.more and not answer.entries else answer
+        # A page of a list is usually long, so a short attempt at it would be wasted.
+        if wanted.limit >= _PAGE_KEYS and await self._can_begin_long(consistency):
+            encode = partial(self._encode_range, wanted, _EVENTUAL)
+            if encoded := await make(encode, self._max_answer_bytes):
+                return encoded
+            make = self._long.make_oversized
 
-        answer = await read(_SHORT_RANGE_BYTES)
-        if answer is not None:
-            return range_response(answer, self._store.header(answer.revision))
+        short = await self._node.range(
+            wanted, max_bytes=_SHORT_RANGE_BYTES, consistency=consistency
+        )
+        if short.entries or not short.more:
+            return range_response(short, self._store.header(short.revision))
 
-        async def encode(max_bytes: int) -> bytes | None:
-            answer = await read(max_bytes)
-            if answer is None:
+        if encoded := await make(partial(self._encode_range, wanted, consistency), most):
+            return encoded
+        advice = "lower the limit" if wanted.limit else "set a limit"
+        text = f"the range has more than {most} bytes: {advice}, or raise max_range_bytes"
+        raise RpcError(Status.RESOURCE_EXHAUSTED, text)
+
+    async def _can_begin_long(self, consistency: ReadConsistency) -> bool:
+        """Tell whether a long answer can be read at once, without a queue or another barrier."""
+        # The barrier comes before the turn, so that an unreachable log delays no serializable read.
+        if consistency is not _EVENTUAL and self._long.is_idle:
+            await core_of(self._node).reads.barrier()
+        return self._long.is_idle
+
+    async def _encode_range(
+        self, wanted: kv.Range, consistency: ReadConsistency, max_bytes: int
+    ) -> bytes | None:
+        """Read and encode a range in one thread; return None if it exceeds `max_bytes`."""
+        header = self._store.header(0)
+
+        def read_and_encode(can: Capabilities) -> bytes | None:
+            answer = can.range(wanted, max_bytes)
+            if answer.more and not answer.entries:
                 return None
-            header = self._store.header(answer.revision)
+
+            header.revision = answer.revision
             response = pb.RangeResponse(header=header, more=answer.more, count=answer.count)
             entries = [*answer.entries]
             del answer  # see `encode_long`
-            return await asyncio.to_thread(encode_range, response, entries)
+            return encode_range(response, entries)
 
-        encoded = await self._long.make(encode, most := self._max_range_bytes)
-        if encoded is None:
-            advice = "lower the limit" if wanted.limit else "set a limit"
-            text = f"the range has more than {most} bytes: {advice}, or raise max_range_bytes"
-            raise RpcError(Status.RESOURCE_EXHAUSTED, text)
-        return encoded
+        return await core_of(self._node).reads.run(consistency, read_and_encode)
 
     async def RangeStream(self, call: Any) -> None:
         """Send a range of any size in chunks, all as of one revision."""

@@ -1,4 +1,4 @@
-"""Linearizable reads of one key through etcd's API, on a shared log."""
+"""Linearizable reads of one key or one page through etcd's API, on a shared log."""
 
 import asyncio
 import json
@@ -14,6 +14,7 @@ from dengine_sm.log.shared import SharedLog
 from dengine_sm.rpc import Channel, RpcError, Status
 
 RANGE, READ = "/etcdserverpb.KV/Range", pb.RangeRequest(key=b"k").SerializeToString()
+PAGE = pb.RangeRequest(key=b"k", range_end=b"l", limit=500).SerializeToString()
 
 
 @pytest.fixture
@@ -40,12 +41,36 @@ async def test_a_read_sees_the_write_of_another_node(cluster, monkeypatch, needs
     assert await asyncio.to_thread(over_http) == "NA=="
 
 
-async def test_a_failed_barrier_fails_the_read(cluster, monkeypatch):
+@pytest.mark.parametrize("read", [READ, PAGE], ids=["key", "page"])
+async def test_a_failed_barrier_fails_the_read(cluster, monkeypatch, read):
     async def fail(self):
         raise CommitLogError("unplugged")
 
     monkeypatch.setattr(SharedLog, "read_barrier", fail)
     async with Channel(cluster.addresses[0]) as channel:
         with pytest.raises(RpcError) as refused:
-            await channel.call(RANGE, READ)
+            await channel.call(RANGE, read)
     assert refused.value.status is Status.UNAVAILABLE
+
+
+async def test_a_page_that_waits_for_the_log_delays_no_serializable_range(cluster, monkeypatch):
+    await cluster.nodes[0].propose(encode_command(Put(b"k", bytes(100_000))))
+    is_waiting = asyncio.Event()
+    is_reachable = asyncio.Event()
+    read_barrier = SharedLog.read_barrier
+
+    async def wait(self):
+        is_waiting.set()
+        await is_reachable.wait()
+        return await read_barrier(self)
+
+    monkeypatch.setattr(SharedLog, "read_barrier", wait)
+    serializable = pb.RangeRequest(key=b"k", range_end=b"l", serializable=True)
+    async with Channel(cluster.addresses[0]) as channel:
+        page = asyncio.create_task(channel.call(RANGE, PAGE))
+        await is_waiting.wait()
+
+        assert len(await channel.call(RANGE, serializable.SerializeToString())) > 100_000
+        assert not page.done()
+        is_reachable.set()
+        assert len(await page) > 100_000
