@@ -58,6 +58,24 @@ async def purge(host):
         await host.call(lambda node: node.take_snapshot())
 
 
+@scenario
+async def test_a_node_that_purges_overtake_keeps_two_snapshots_and_reports_one_of_them(cluster):
+    ahead, lagging = await cluster.start("file", 2)
+    await purge(ahead)
+    await asyncio.sleep(1)
+    core = lagging.service.node._core
+
+    for _ in range(3):
+        with lagging.cut_off():
+            await purge(ahead)
+        await asyncio.sleep(10)
+
+        kept = core.manager.snapshots.list()
+        assert len(kept) == 2
+        assert kept[0].metadata.last_included == ahead.service.node.last_applied
+        assert core.snapshotter.newest.snapshot in kept
+
+
 @pytest.mark.parametrize("store", [{}, {"is_cut": True}, {"refusal": "a permission"}], ids=str)
 @scenario
 async def test_a_stop_during_the_download_of_a_snapshot_is_no_failure(cluster, store):
