@@ -45,8 +45,7 @@ class Keys(NamedTuple):
     range: Callable[..., Awaitable[Any]]
     put: Callable[[bytes, bytes], Awaitable[int]]
     """Returns the revision."""
-    delete: Callable[[bytes, bytes], Awaitable[int]]
-    """Returns how many keys there were."""
+    delete: Callable[[bytes, bytes], Awaitable[None]]
     compact: Callable[[], Awaitable[None]]
 
 
@@ -188,6 +187,19 @@ class Blobs:
         sizes = [len(await self._chunk(blob, number)) for number in samples]
         return sum(end_sizes) + round(len(middle) * fmean(sizes or [0]))
 
-    async def trim(self, oldest: Blob) -> int:
-        """Delete the blobs that began before one; return how many chunks they had."""
-        return await self._keys.delete(self._key(0), self._key(oldest.id))
+    async def count(self, at_most: int) -> int:
+        """Count the blobs up to a limit, also unfinished ones; this reads one key of each."""
+        start = self._key(0)
+        end = self._keys.root + b"blobs0"
+
+        for count in range(at_most):
+            found = (await self._keys.range(start, end, limit=1, keys_only=True)).kvs
+            if not found:
+                return count
+            blob_id = int(found[0].key.split(b"/")[-2])
+            start = self._key(blob_id + 1)
+        return at_most
+
+    async def trim(self, oldest: Blob) -> None:
+        """Delete the blobs that began before one."""
+        await self._keys.delete(self._key(0), self._key(oldest.id))

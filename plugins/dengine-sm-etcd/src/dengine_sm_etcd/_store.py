@@ -47,6 +47,7 @@ from dengine_sm.plugin_support import check_record
 from dengine_sm.rpc import ClientCall, RpcError
 from dengine_sm_etcd import EtcdLogOptions
 from dengine_sm_etcd._blobs import Blob, Blobs, Keys
+from dengine_sm_etcd._compaction import FEW_SNAPSHOTS, Compact, when_to_compact
 from dengine_sm_etcd._copies import Copies, Entries
 from dengine_sm_etcd._endpoint import Endpoint, NoSpaceError, tls_files
 from dengine_sm_etcd._link import Link
@@ -67,6 +68,8 @@ _TRIMMED_PAGES = 64
 _WAIT_S = 1.0
 _MEMBER_TTL_S = 3
 _COMPACT_S = 300.0
+_IDLE_S = 1.0
+"""A member that has no compaction under way says so within this time."""
 _WATCH_ID = 1 << 40
 """A member gives a watch the ID that the client asks for; grpc-proxy numbers them itself."""
 
@@ -142,6 +145,8 @@ class EtcdStore:
         self._watch: _Watch | None = None
         self._copies = Copies(self._when_damaged)
         self._compact_s = _COMPACT_S
+        self._has_deleted = False
+        """Whether this store may have deleted keys since it last asked for a compaction."""
 
         keys = Keys(self._root, self._range, self._set, self._delete, self._compact)
         self._blobs = Blobs(keys, options.timeout_s)
@@ -171,9 +176,20 @@ class EtcdStore:
         """Write a key, and return the revision."""
         return int((await self._change(_put(key, value))).header.revision)
 
-    async def _delete(self, start: bytes, end: bytes) -> int:
-        """Delete a range of keys, also in a full etcd; return how many there were."""
-        request = pb.DeleteRangeRequest(key=start, range_end=end)
+    async def _delete(self, start: bytes, end: bytes) -> None:
+        """Delete a range of keys, and note that they need a compaction."""
+        try:
+            count = await self._send_deletion(pb.DeleteRangeRequest(key=start, range_end=end))
+        except StoreUnavailableError:
+            # Only the answer may be lost, and the next attempt then finds nothing to delete.
+            self._has_deleted = True
+            raise
+
+        if count:
+            self._has_deleted = True
+
+    async def _send_deletion(self, request: Any) -> int:
+        """Delete keys, also in a full etcd; return how many there were."""
         try:
             response = await self._change(pb.RequestOp(request_delete_range=request))
         except NoSpaceError:  # it refuses a transaction, but no single deletion
@@ -435,25 +451,57 @@ class EtcdStore:
 
     async def trim(self, position: int) -> None:
         """Delete the full pages up to a position, the oldest first."""
-        end = min(position, (await self._head(Place()))[0]) // _PAGE
+        last, _ = await self._head(Place())
+        end = min(position, last) // _PAGE
         start = self._page_key(0)
         oldest = (await self._range(start, self._page_key(end), limit=1, keys_only=True)).kvs
-        if end and oldest:
-            page = int(oldest[0].key.split(b"/")[-2])
-            while page < end:
-                page = min(end, page + _TRIMMED_PAGES)
-                await self._delete(start, self._page_key(page))
+        first = int(oldest[0].key.split(b"/")[-2]) if end and oldest else end
+
+        for page in range(first, end, _TRIMMED_PAGES):
+            await self._delete(start, self._page_key(min(end, page + _TRIMMED_PAGES)))
+
+        await self._compact_if_due(range(first, end), retained_pages=last // _PAGE - end)
+
+    # Compactions
+
+    async def _compact_if_due(self, deleted_pages: range, retained_pages: int) -> None:
+        if not (self._options.compact and self._has_deleted):
+            return
+
+        # The count follows the deletion. A purge deletes its records and its snapshots in either
+        # order, and the later deletion has to see that only a few snapshots are left.
+        snapshots = await self._blobs.count(at_most=FEW_SNAPSHOTS + 1)
+        when = when_to_compact(snapshots, deleted_pages, retained_pages)
+        if when is Compact.NOW or (when is Compact.IF_IDLE and not await self._is_compacting()):
             await self._try_to_compact()
+
+    async def _is_compacting(self) -> bool:
+        """Tell whether the member in use is still at a compaction, whichever program has asked."""
+        # This request changes nothing, but etcd answers it only after all earlier compactions.
+        request = pb.CompactionRequest(revision=-1, physical=True)
+        wait_s = min(_IDLE_S, self._options.timeout_s / 2)  # the trim itself must not time out
+
+        try:
+            async with asyncio.timeout(wait_s):
+                with suppress(CommitLogError):  # the compaction then fails too, and is reported
+                    await self._open_link.call(request)
+        except TimeoutError:
+            return True
+        return False
 
     async def _compact(self) -> None:
         """Free the space of deleted and replaced values, if the operator has asked for it."""
         if not self._options.compact:
             return
+
         self._compacted_s = time.monotonic()
+        # This precedes the read of the revision, which does not cover a deletion that ends later.
+        self._has_deleted = False
         try:
             revision = (await self._head(Place()))[1]
             await self._open_link.call(pb.CompactionRequest(revision=revision))
         except StoreUnavailableError:
+            self._has_deleted = True
             raise
         except CommitLogError as exc:
             logger.warning(self._cannot_compact, exc)
@@ -480,8 +528,8 @@ class EtcdStore:
 
     async def trim_blobs(self, reference: Any) -> None:
         """Delete the blobs that began earlier."""
-        if await self._blobs.trim(Blob(*reference)):
-            await self._try_to_compact()
+        await self._blobs.trim(Blob(*reference))
+        await self._compact_if_due(deleted_pages=range(0), retained_pages=0)
 
     async def read_manifest(self) -> tuple[bytes, int]:
         """Return the manifest and its version."""

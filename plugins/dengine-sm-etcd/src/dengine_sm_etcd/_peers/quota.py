@@ -17,7 +17,7 @@ _LONG_S = 600.0
 
 
 class Quota:
-    """Frees the space of a keeper's own member, again and again."""
+    """Frees the space of a keeper's own member, at each check."""
 
     def __init__(self, cluster: Cluster, host: str, quota_bytes: int) -> None:
         self._cluster = cluster

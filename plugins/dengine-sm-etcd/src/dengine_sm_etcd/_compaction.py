@@ -1,0 +1,47 @@
+"""Decides whether a deletion is followed by a compaction, which frees its space and erases it.
+
+etcd never merges compactions, and each one walks through all retained records. Under a long
+history, a compaction for each deletion would queue up, and etcd would free its space ever later.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+
+FEW_SNAPSHOTS = 4
+"""A purge, or a log without a retention, keeps two snapshots; the others allow for uploads."""
+
+
+class Compact(Enum):
+    """When to ask etcd for a compaction."""
+
+    NOW = auto()
+    IF_IDLE = auto()
+    """Now, unless a compaction is under way."""
+    LATER = auto()
+
+
+def when_to_compact(snapshots: int, deleted_pages: range, retained_pages: int) -> Compact:
+    """Decide on a compaction after a deletion.
+
+    Args:
+        snapshots: how many are still stored; all numbers above `FEW_SNAPSHOTS` mean the same.
+        deleted_pages: the numbers of the pages of records that were just deleted, if any.
+        retained_pages: how many full pages remain.
+    """
+    if snapshots <= FEW_SNAPSHOTS:
+        return Compact.NOW
+
+    step = _step(retained_pages)
+    passes_a_multiple = deleted_pages.start // step < deleted_pages.stop // step
+    return Compact.IF_IDLE if passes_a_multiple else Compact.LATER
+
+
+def _step(retained_pages: int) -> int:
+    """Return the largest power of two up to an eighth of the pages, but at least 1.
+
+    A multiple of one such step is a multiple of all smaller ones. So the hosts agree without shared
+    state, also while the history grows or shrinks.
+    """
+    eighth = max(1, retained_pages // 8)
+    return 1 << (eighth.bit_length() - 1)
