@@ -1,4 +1,4 @@
-"""A real Valkey or Redis server is killed under a node, and comes back with its last save."""
+"""A real Valkey or Redis server is killed under a node, and comes back with a save."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import logging
 import signal
 from collections.abc import Iterator
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from random import Random
 
@@ -21,7 +22,9 @@ from dengine_sm import DEngineError, Node, StorageError
 pytestmark = pytest.mark.slow
 
 KILLS = 12
+ROUNDS = 6
 RELEASE_0_12_0 = "1f7307f"
+RELEASE_0_13_0 = "7285cde"
 TESTS = Path(__file__).parents[1]
 each_kind = pytest.mark.parametrize("kind", [KeyValueDriver, MachineDriver])
 
@@ -84,6 +87,59 @@ async def test_kills_of_the_server_lose_nothing(valkey, client, tmp_path, caplog
 
     assert len(rebuilds(caplog)) == KILLS
     assert all("the database has gone back" in text for text in rebuilds(caplog))
+
+    client.run([b"FLUSHALL"])
+    async with driver.new_node() as node:
+        await driver.check(node)
+
+
+async def save_in_some_runs(valkey: Valkey, driver: Driver, random: Random) -> list[bytes]:
+    """Run the node up to three times, and return two saves of each run, the oldest first."""
+    saves = []
+    for _ in range(random.randint(1, 3)):
+        async with driver.new_node() as node:
+            for _ in range(2):
+                for _ in range(random.randint(1, 10)):
+                    await driver.add(node)
+                saves.append(valkey.save())
+    return saves
+
+
+@each_kind
+@pytest.mark.parametrize("seed", range(EFFORT))
+async def test_saves_in_any_order_lose_nothing(valkey, client, tmp_path, caplog, kind, seed):
+    """Each round saves in several runs, starts on one of those saves, and returns to another."""
+    driver = kind("overlaying", tmp_path / "data")
+    random = Random(seed)
+    saves: list[bytes] = []
+    async with driver.new_node() as node:
+        await driver.add(node)
+
+    for number in range(ROUNDS):
+        # A rebuild moves the state to a new table, so only these saves have its rows.
+        recent = await save_in_some_runs(valkey, driver, random)
+        saves += recent
+
+        # Chance alone seldom brings back a save that has more writes than the node's state.
+        if number % 2:
+            starting = recent[0]
+            returning = recent[-1]
+        else:
+            starting = random.choice(recent)
+            returning = random.choice(random.choice([recent, saves]))
+
+        valkey.restart_from(starting)
+        async with driver.new_node() as node:
+            await driver.add(node)
+            assert rebuilds(caplog) == []
+
+            change = Plan(client, random.randrange(20), partial(valkey.restart_from, returning))
+            await work_until(change, driver, node, random)
+            await driver.add(node)
+            await driver.check(node)
+
+        assert ["the database has gone back" in text for text in rebuilds(caplog)] == [True]
+        caplog.clear()
 
     client.run([b"FLUSHALL"])
     async with driver.new_node() as node:
@@ -214,3 +270,16 @@ async def test_release_0_12_0_may_write_before_and_between_runs(valkey, client, 
         valkey.restart()  # this loses the writes of 0.12.0, which have no numbers
         await driver.check(node)
         assert len(rebuilds(caplog)) == 1
+
+
+async def test_release_0_13_0_may_write_before_and_between_runs(valkey, client, tmp_path, caplog):
+    driver = MachineDriver("overlaying", tmp_path / "data")
+    earlier = unpacked(tmp_path, RELEASE_0_13_0)
+
+    for _ in range(2):
+        add_in_process(earlier, valkey, driver)
+        async with driver.new_node() as node:
+            await driver.check(node)
+            await driver.add(node)
+
+    assert rebuilds(caplog) == []

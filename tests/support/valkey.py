@@ -153,8 +153,16 @@ class Valkey:
         with closing(Client(self.path)) as client:
             return client.run([command])
 
-    def save(self) -> None:
+    def save(self) -> bytes:
+        """Save all data, and return the saved file."""
         self._run(b"SAVE")
+        return (self._directory / "dump.rdb").read_bytes()
+
+    def restart_from(self, saved: bytes) -> None:
+        """Come back with any result of `save`, as a replica or a former primary would."""
+        self.kill()
+        (self._directory / "dump.rdb").write_bytes(saved)
+        self.start()
 
     def kill(self) -> None:
         if self._process is not None:
