@@ -119,6 +119,7 @@ class PostgresEngine(Engine):
             self._table.run(
                 "CREATE TABLE IF NOT EXISTS {} (key bytea PRIMARY KEY, value bytea NOT NULL)"
             )
+            self._reader = self._connect()  # so that `get` does not wait for a large write
         except BaseException:
             self._table.close()
             raise
@@ -127,6 +128,7 @@ class PostgresEngine(Engine):
         """Close all connections."""
         while self._idle:
             self._idle.pop().close()
+        self._reader.close()
         self._table.close()
 
     def destroy_state(self) -> None:
@@ -140,7 +142,7 @@ class PostgresEngine(Engine):
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None when it is absent."""
-        return self._table.get(key)
+        return self._reader.get(key)
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return several values in one round trip."""

@@ -5,14 +5,18 @@ from __future__ import annotations
 import shutil
 import tarfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 from support import postgres
+from support.polling import until
 
 from dengine_sm import Machine, NodeBuilder, NodeConfig, StorageError, command, query
 from dengine_sm._admin import recover
+from dengine_sm._identity import create_identity
 from dengine_sm._loader.load import backend_source
 from dengine_sm.config import NodeSection, StateMachineSection
 from dengine_sm.kv import Put, encode_command, state_id
@@ -63,6 +67,22 @@ def test_the_loader_leaves_no_table(database: Database) -> None:
     backend_source("postgres", {"dsn": database.dsn})
 
     assert database.tables() == set()
+
+
+@pytest.mark.slow
+def test_a_read_does_not_wait_for_a_write(database: Database, tmp_path: Path) -> None:
+    from postgres_engine import PostgresEngine, PostgresOptions
+
+    create_identity(tmp_path, "postgres")
+    engine = PostgresEngine(tmp_path, PostgresOptions(dsn=database.dsn))
+    engine.open()
+
+    with closing(engine), ThreadPoolExecutor() as pool, psycopg.connect(database.dsn) as other:
+        other.execute(f"LOCK TABLE state_{state_id(tmp_path)} IN SHARE MODE")
+        pool.submit(engine.write, {b"key": b"value"})
+        until(lambda: database.execute("SELECT FROM pg_locks WHERE NOT granted").rowcount)
+
+        assert pool.submit(engine.get, b"key").result(timeout=5) is None
 
 
 @pytest.mark.slow
