@@ -108,6 +108,7 @@ def run(
     sizes: Sequence[int] = _JOBS,
     earlier: Sequence[Path] = (),
     with_rocksdict: bool = False,
+    titles: Sequence[str] = (*_QUEUES,),
 ) -> None:
     """Print a table for each number of jobs."""
     here = Path(__file__).parents[1]
@@ -118,7 +119,8 @@ def run(
 
     for jobs in sizes:
         _print_row(f"{jobs:,} jobs", [*columns])
-        for title, queue in _QUEUES.items():
+        for title in titles:
+            queue = _QUEUES[title]
             with tempfile.TemporaryDirectory(dir=directory) as root:
                 _print_row(title, _measure(Path(root), [*columns.values()], queue, jobs))
 
@@ -126,6 +128,7 @@ def run(
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(prog="python -m benchmarks.aged_queue", description=__doc__)
     parser.add_argument("--jobs", type=int, nargs="+", default=_JOBS)
+    parser.add_argument("--queues", nargs="+", choices=_QUEUES, default=[*_QUEUES], metavar="TITLE")
     parser.add_argument("--earlier", type=Path, nargs="+", default=[], metavar="CHECKOUT")
     parser.add_argument("--rocksdict", action="store_true", help="add a column with use_rocksdict")
     with command_line(parser) as (scratch, asked):
@@ -135,4 +138,4 @@ if __name__ == "__main__":
             if not (checkout / "plugins/dengine-sm-rocksdb/src").is_dir():
                 parser.error(f"{str(checkout)!r} is no checkout with the plugin for RocksDB")
 
-        run(scratch, asked.jobs, asked.earlier, asked.rocksdict)
+        run(scratch, asked.jobs, asked.earlier, asked.rocksdict, asked.queues)

@@ -30,8 +30,8 @@ def _require_rocksdict(_options: object, _field: object, is_wanted: bool) -> Non
         import_module("dengine_sm_rocksdb.on_rocksdict")
     except ImportError as exc:
         raise ValueError(
-            f"use_rocksdict: this Python cannot import the binding rocksdict ({exc}); install "
-            "dengine-sm-rocksdb with its extra [rocksdict], or remove the option"
+            f"this Python cannot import the binding rocksdict ({exc}); install dengine-sm-rocksdb "
+            "with its extra [rocksdict], or remove the option use_rocksdict"
         ) from exc
 
 
