@@ -29,7 +29,7 @@ from benchmarks.measure import command_line, process
 from benchmarks.soak_limits import BACKENDS, node_config
 from benchmarks.soak_machine import ORDERS, Tally
 from benchmarks.soak_servers import SHARED_LOGS
-from benchmarks.soak_usage import Folder, Process, Samples, cpu_s
+from benchmarks.soak_usage import Folder, Process, Samples
 from benchmarks.soak_workers import Progress, Request, serve, visit
 from dengine_sm.errors import ConfigError
 
@@ -45,6 +45,7 @@ _SAMPLE_S = 5.0
 _PROGRESS_S = 60.0
 _ANSWER_S = 120.0
 _SETTLE_S = 60.0
+_ENOUGH_SHARE = 0.8
 
 
 @dataclass(frozen=True)
@@ -54,6 +55,15 @@ class Plan:
     minutes: float = 30.0
     rate: float = 40.0
     full_caches: bool = False
+
+
+@dataclass(frozen=True)
+class _Report:
+    orders: int
+    rate: float
+    resent: int
+    cores: float
+    problems: list[str]
 
 
 @dataclass
@@ -136,7 +146,12 @@ def _started(root: Path, plan: Plan) -> Iterator[_Subjects]:
 
 
 def _sample(subjects: _Subjects, plan: Plan) -> Samples:
-    """Measure all subjects at equal intervals until the time is over."""
+    """Start the load, and measure all subjects at equal intervals until the time is over."""
+    workers = {name: Process(progress.pid) for name, progress in subjects.ask("start").items()}
+    measured = [*workers.items(), *subjects.servers.items(), *subjects.folders.items()]
+    for _, subject in measured:
+        subject.usage()  # the CPU time of the start does not count
+
     samples = Samples()
     total_s = plan.minutes * 60
     count = 3 * math.ceil(total_s / _SAMPLE_S / 3)
@@ -149,9 +164,8 @@ def _sample(subjects: _Subjects, plan: Plan) -> Samples:
 
         answers = subjects.ask("progress")
         for name, progress in answers.items():
-            samples.add(name, Process(progress.pid).usage())
             samples.add(name, {"python_blocks_k": progress.python_blocks / 1000})
-        for name, subject in [*subjects.servers.items(), *subjects.folders.items()]:
+        for name, subject in measured:
             samples.add(name, subject.usage())
 
         if due_s >= next_line_s:
@@ -159,7 +173,7 @@ def _sample(subjects: _Subjects, plan: Plan) -> Samples:
             memory = ", ".join(
                 f"{name} {samples.series['memory_mib'][name][-1]:.1f}" for name in answers
             )
-            done = f"{due_s / 60:.1f} of {plan.minutes:g} min, {_acknowledged(answers):,} commands"
+            done = f"{due_s / 60:.1f} of {plan.minutes:g} min, {_acknowledged(answers):,} orders"
             print(f"{done}; private MiB: {memory}", file=sys.stderr)
 
     return samples
@@ -202,44 +216,55 @@ def _lasting_problems(subjects: _Subjects) -> list[str]:
         time.sleep(0.5)
 
 
+def _print_text(report: _Report, samples: Samples) -> None:
+    print(*samples.tables(), sep="\n")
+    print(
+        f"{report.orders:,} orders, {report.rate:g} a second, {report.resent} sent again; "
+        f"all processes used {report.cores:g} cores."
+    )
+    if not report.problems:
+        print("No acknowledged command was lost or doubled.")
+
+
+def _print_json(report: _Report, samples: Samples, plan: Plan) -> None:
+    asked = asdict(plan)
+    if plan.log != "directory":
+        del asked["backend"]
+
+    figures = {"thirds": samples.thirds(), "samples": samples.series}
+    print(json.dumps({"plan": asked, **asdict(report), **figures}))
+
+
 def run(directory: Path, plan: Plan | None = None, as_json: bool = False) -> None:
     """Run a soak in an empty directory, and print its report."""
     plan = plan or Plan()
 
     with _started(directory, plan) as subjects:
-        subjects.ask("start")
         began_s = time.monotonic()
-        began_cpu_s = cpu_s()
-
         samples = _sample(subjects, plan)
         answers = subjects.ask("stop")
         took_s = time.monotonic() - began_s
-        cores = (cpu_s() - began_cpu_s) / took_s
 
-        problems = _lasting_problems(subjects)
-        commands = _acknowledged(answers)
-        resent = sum(progress.resent for progress in answers.values())
+        report = _Report(
+            orders=_acknowledged(answers),
+            rate=round(_acknowledged(answers) / took_s, 1),
+            resent=sum(progress.resent for progress in answers.values()),
+            cores=round(samples.cores(), 2),
+            problems=_lasting_problems(subjects),
+        )
 
         # The report comes before the processes stop, so that a stuck one cannot cost the figures.
         if as_json:
-            asked = asdict(plan)
-            if plan.log != "directory":
-                del asked["backend"]
-            totals = {"commands": commands, "resent": resent, "cores": round(cores, 2)}
-            figures = {"thirds": samples.thirds(), "samples": samples.series}
-            print(json.dumps({"plan": asked, **totals, "problems": problems, **figures}))
+            _print_json(report, samples, plan)
         else:
-            print(*samples.tables(), sep="\n")
-            print(
-                f"{commands:,} commands, {commands / took_s:.0f} a second, {resent} resent", end=""
-            )
-            print(f"; all processes used {cores:.2f} cores")
-            if not problems:
-                print("No acknowledged command was lost or doubled.")
+            _print_text(report, samples)
         sys.stdout.flush()
 
-    if problems:
-        raise SystemExit("\n  - ".join(["the final check has failed:", *problems]))
+    if report.rate < _ENOUGH_SHARE * plan.rate:
+        rates = f"{report.rate:g} of {plan.rate:g} orders a second"
+        print(f"the writers reached only {rates}, so the caches filled later", file=sys.stderr)
+    if report.problems:
+        raise SystemExit("\n  - ".join(["the final check has failed:", *report.problems]))
 
 
 def _positive(text: str) -> float:

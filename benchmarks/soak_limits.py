@@ -17,7 +17,6 @@ from dengine_sm.config import (
 )
 
 _MIB = 1 << 20
-_CACHE_DIVISOR = 32
 
 BACKENDS: dict[str, dict[str, int]] = {
     "sqlite": {"cache_bytes": _MIB // 4, "checkpoint_bytes": _MIB},
@@ -28,13 +27,15 @@ BACKENDS: dict[str, dict[str, int]] = {
 """The options that scale down the caches of each backend."""
 
 _FIXED_CACHES = (
-    ("dengine_sm.storage._store", "_RECENT_BYTES"),
-    ("dengine_sm.storage._pages", "_CACHED_BYTES"),
-    ("dengine_sm.application._containers.layout", "_CACHE_BYTES"),
-    ("dengine_sm.application._hosted.connect.feed", "_KEPT_BYTES"),
-    ("dengine_sm_rocksdb._limits", "ROW_CACHE_BYTES"),
+    ("dengine_sm.storage._store", "_RECENT_BYTES", 2 * _MIB),
+    ("dengine_sm.storage._pages", "_CACHED_BYTES", 2 * _MIB),
+    ("dengine_sm.application._containers.btree", "_CACHED_PAGES", 128),
+    ("dengine_sm.application._containers.layout", "_CACHE_BYTES", _MIB // 16),
+    ("dengine_sm.application._hosted.connect.feed", "_KEPT_BYTES", _MIB // 2),
+    ("dengine_sm_rocksdb._deletes", "_MOST_KEYS", 256),
+    ("dengine_sm_rocksdb._limits", "ROW_CACHE_BYTES", _MIB),
 )
-"""The module and the constant of each cache that has no setting."""
+"""The module, the constant and the soak's value for each cache that has no setting."""
 
 ETCD_FLAGS = "--snapshot-count=2000", "--max-wals=1", "--max-snapshots=1"
 POSTGRES_SETTINGS = {
@@ -47,13 +48,13 @@ POSTGRES_SETTINGS = {
 
 def shrink_fixed_caches() -> None:
     """Scale down the caches of this process. It must not have opened a state yet."""
-    for module_name, constant in _FIXED_CACHES:
-        full_bytes = getattr(import_module(module_name), constant)
+    for module_name, constant, small in _FIXED_CACHES:
+        full = getattr(import_module(module_name), constant)
 
         # Other modules may have imported the constant by its name.
         for name, module in sys.modules.copy().items():
-            if name.startswith("dengine_sm") and vars(module).get(constant) is full_bytes:
-                setattr(module, constant, full_bytes // _CACHE_DIVISOR)
+            if name.startswith("dengine_sm") and vars(module).get(constant) is full:
+                setattr(module, constant, small)
 
 
 def node_config(name: str, where: Path | str, backend: str, full_caches: bool) -> NodeConfig:

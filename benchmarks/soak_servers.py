@@ -105,10 +105,9 @@ def _nats(stack: ExitStack, directory: Path) -> Servers:
     servers = _at(start_for_url(stack, directory, "nats"))
 
     started = [child for child in psutil.Process().children() if child not in earlier]
-    for number, child in enumerate(started, 1):
-        servers.processes[f"server {number}"] = Process(child.pid)
-    for number, path in enumerate(sorted(filter(Path.is_dir, directory.iterdir())), 1):
-        servers.folders[f"server {number}"] = Folder(path)
+    for number, child in enumerate(sorted(started, key=psutil.Process.cmdline)):
+        servers.processes[f"server {number + 1}"] = Process(child.pid)
+        servers.folders[f"server {number + 1}"] = Folder(directory / f"server-{number}")
     return servers
 
 

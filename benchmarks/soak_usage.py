@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
+import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import fmean
 
@@ -21,27 +22,32 @@ TITLES = {
     "mapped_mib": "Mapped files, MiB",
     "descriptors": "Descriptors",
     "threads": "Threads",
+    "cpu_percent": "CPU, % of a core",
     "disk_mib": "Disk, MiB",
     "files": "Files",
 }
 """The heading of each measure, in the order of the report."""
 
 
-@dataclass(frozen=True)
+@dataclass
 class Process:
     """A process and its descendants, which count as one."""
 
     pid: int
     with_parent: bool = True
     with_children: bool = True
+    _measured_s: float = field(default_factory=time.monotonic, init=False)
+    _cpu_s: float = field(default=0.0, init=False)
 
     def usage(self) -> dict[str, float]:
+        """Return the present usage, and the CPU load since the previous call."""
         parent = psutil.Process(self.pid)
         members = [parent] if self.with_parent else []
         if self.with_children:
             members += parent.children(recursive=True)
 
         usage = dict.fromkeys(("memory_mib", "mapped_mib", "descriptors", "threads"), 0.0)
+        cpu_s = 0.0
         for member in members:
             with suppress(psutil.NoSuchProcess):  # a connection's process of PostgreSQL may end
                 # `shared` is the resident part of files and of shared memory. The rest of the
@@ -51,6 +57,14 @@ class Process:
                 usage["mapped_mib"] += memory.shared / _MIB
                 usage["descriptors"] += member.num_fds()
                 usage["threads"] += member.num_threads()
+
+                times = member.cpu_times()
+                cpu_s += times.user + times.system + times.children_user + times.children_system
+
+        now_s = time.monotonic()
+        usage["cpu_percent"] = 100 * (cpu_s - self._cpu_s) / (now_s - self._measured_s)
+        self._measured_s = now_s
+        self._cpu_s = cpu_s
         return usage
 
 
@@ -76,16 +90,6 @@ class Folder:
                 yield from (Path(folder, name) for name in names)
 
 
-def cpu_s() -> float:
-    """Return the CPU time of this process and all its descendants."""
-    total_s = 0.0
-    for process in psutil.Process(), *psutil.Process().children(recursive=True):
-        with suppress(psutil.NoSuchProcess):
-            times = process.cpu_times()
-            total_s += times.user + times.system + times.children_user + times.children_system
-    return total_s
-
-
 class Samples:
     """The values of each measure and subject, which were taken at equal intervals."""
 
@@ -104,6 +108,10 @@ class Samples:
             measure: {subject: _means_of_thirds(values) for subject, values in subjects.items()}
             for measure, subjects in self.series.items()
         }
+
+    def cores(self) -> float:
+        """Return the mean CPU load of all processes together."""
+        return sum(map(fmean, self.series["cpu_percent"].values())) / 100
 
     def tables(self) -> Iterator[str]:
         """Yield the lines of a table for each measure."""

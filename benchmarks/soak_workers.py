@@ -5,6 +5,7 @@ Each answers a `Request` on its pipe with its `Progress`, and ends at None.
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import random
@@ -30,7 +31,7 @@ Request = Literal["start", "progress", "stop", "ledger"]
 
 _REPEAT_EVERY = 10
 _WATCH_EVERY = 20
-_CLIENT_EVERY_S = 10.0
+_CLIENT_EVERY_S = 20.0
 
 logger = logging.getLogger("soak")
 
@@ -174,5 +175,6 @@ def visit(pipe: Pipe, name: str, full_caches: bool, where: Path | str) -> None:
         with connect(Shop, where) as shop:
             writer.write(shop)
         report()
+        gc.collect()  # a real job would exit, and closed connections must not pass for a leak
 
     _answer(pipe, writer.progress, step, _CLIENT_EVERY_S, report)
