@@ -296,7 +296,8 @@ def _parser() -> argparse.ArgumentParser:
 def main() -> None:
     """Run the soak that the command line describes."""
     parser = _parser()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # it cleans up as Ctrl-C does
+    for number in signal.SIGINT, signal.SIGTERM:  # a shell's background job would ignore SIGINT
+        signal.signal(number, signal.default_int_handler)
 
     try:
         with command_line(parser) as (scratch, asked):
