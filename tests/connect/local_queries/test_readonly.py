@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import errno
+import gc
 import itertools
 import multiprocessing
 import os
 import shutil
 import tempfile
 import threading
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -244,3 +246,22 @@ async def test_watches_yield_each_change(data):
         assert next(first) == await anext(second) == "2"
     with pytest.raises(ClientError, match="closed"):
         await anext(second)
+
+
+def test_closing_frees_the_rows_without_the_garbage_collector(data):
+    with service_in(data) as service:
+        for _ in range(20):
+            service.execute(SITE.do, ADD % 100_000)
+
+    gc.disable()
+    tracemalloc.start()
+    try:
+        with connect(SITE, data, readonly=True) as reader:
+            assert reader.query(SITE.show, COUNT) == "21"
+            open_bytes, _ = tracemalloc.get_traced_memory()
+        closed_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+        gc.enable()
+
+    assert open_bytes - closed_bytes > 1_800_000

@@ -47,7 +47,12 @@ from dengine_sm.application._hosted.connect.follower_view import LogTail, Tailed
 from dengine_sm.application._hosted.connect.idle_watches import IdleWatches
 from dengine_sm.application._hosted.connect.log_follower import LogFollower
 from dengine_sm.application._hosted.connect.primary_link import PrimaryLink, PrimaryTail
-from dengine_sm.application._hosted.connect.read_cache import FedReadCache, PastReadCache, ReadCache
+from dengine_sm.application._hosted.connect.read_cache import (
+    FedReadCache,
+    PastReadCache,
+    ReadCache,
+    drop_rows,
+)
 from dengine_sm.application._hosted.connect.readonly_rows import RevokedError, open_readonly
 from dengine_sm.application._hosted.connect.shared_rows import SharedRows, open_shared_rows
 from dengine_sm.application._runtime.queries import ReadableState
@@ -295,7 +300,7 @@ class LocalReader:
         with holding(self._lock):
             if (source := self._source) is not None and (not own or own is source[0]):
                 return
-            if self._worker and self.is_closed:
+            if self.is_closed and (self._worker or self._follower):
                 raise ClientError("the connection was closed", code="CLOSED")
             if not own and time.monotonic() < self._retry_s:
                 raise NotLocalError
@@ -419,8 +424,15 @@ class LocalReader:
             self._barriers.close()
         self._threads.close()
         with self._lock:
+            state = self.state
             self.release()
             self._end_warning()
+
+            # A query is listed as running before it looks for the state. So one that is not listed
+            # after the release can no longer find these rows. A worker's rows may still be part
+            # of a deploy's dry run.
+            if self._worker is None and not self.running:
+                drop_rows(state)
 
     def next_commit(self) -> Future[None]:
         """Return a future that is done soon after the next commit, or when the reader closes.

@@ -71,6 +71,12 @@ class _LimitedEngine(MemoryEngine):
         if self.size_bytes > self._max_bytes:
             raise TooLargeError(f"the state has more than {self._max_bytes} bytes")
 
+    def close(self) -> None:
+        # The state holds the `get` of this dict, so replacing the dict would not free its rows.
+        if not self._views:
+            self._rows.clear()
+        super().close()
+
 
 def require_readable(application: Application, path: Path, format: str = "") -> None:
     """Raise `ConfigError` if the application cannot read a directory's formats, or `format`."""
@@ -117,6 +123,16 @@ def replayed(
         engine.close()  # a reference cycle would keep its rows for long
         raise
     return application
+
+
+def drop_rows(state: object) -> None:
+    """Free the rows of a state that `replayed` has made, and that nothing will read again.
+
+    The state is part of reference cycles. The garbage collector is not aware of its size, and would
+    let a process collect several copies. Any other state stays as it is.
+    """
+    if isinstance(state, ApplicationState) and isinstance(state.store, _LimitedEngine):
+        state.store.close()
 
 
 class ReadCache:
