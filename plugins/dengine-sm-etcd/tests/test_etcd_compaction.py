@@ -10,6 +10,7 @@ import pytest
 from dengine_sm_etcd._compaction import FEW_SNAPSHOTS, Compact, when_to_compact
 from dengine_sm_etcd._link import Link
 from dengine_sm_etcd._local import program
+from dengine_sm_etcd._store import EtcdStore
 from etcd_machinery import ask, members, one_member, skip_without_etcd, until
 
 from dengine_sm import NodeBuilder
@@ -94,14 +95,15 @@ def compactions(monkeypatch):
     return requests
 
 
+async def chunks():
+    yield b"first"
+    yield b"second"
+
+
 @pytest.fixture
 def long_history(monkeypatch, tmp_path):
     """Open a store with 40 pages and seven snapshots, and yield it with their references."""
     monkeypatch.setattr("dengine_sm_etcd._store._PAGE", 1)  # so the history is quick to write
-
-    async def chunks():
-        yield b"first"
-        yield b"second"
 
     @asynccontextmanager
     async def opened(etcd, **options):
@@ -184,7 +186,19 @@ async def oldest_readable_values(store):
 
 
 @pytest.mark.slow
-async def test_a_purge_erases_a_long_history_while_a_compaction_is_under_way(busy, tmp_path):
+async def test_a_purge_erases_a_long_history_while_a_compaction_is_under_way(
+    busy, tmp_path, monkeypatch
+):
+    write_blob = EtcdStore.write_blob
+
+    async def write_beside_others(store, snapshot):
+        reference = await write_blob(store, snapshot)
+        for _ in range(FEW_SNAPSHOTS):  # as by hosts that were overtaken or killed
+            await write_blob(store, chunks())
+        return reference
+
+    monkeypatch.setattr(EtcdStore, "write_blob", write_beside_others)
+    monkeypatch.setattr("dengine_sm_etcd._store._IDLE_S", 0.05)
     etcd, user = busy
     config = etcd.config(tmp_path, compact=True, **user)
     config = attrs.evolve(config, history=HistorySection(max_age_s="30d"))

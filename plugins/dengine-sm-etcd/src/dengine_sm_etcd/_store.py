@@ -464,12 +464,16 @@ class EtcdStore:
 
     # Compactions
 
+    async def erase_trimmed(self) -> None:
+        """Compact for a purge, even if other hosts' uploads make the history look long."""
+        await self._try_to_compact()
+
     async def _compact_if_due(self, deleted_pages: range, retained_pages: int) -> None:
         if not (self._options.compact and self._has_deleted):
             return
 
-        # The count follows the deletion. A purge deletes its records and its snapshots in either
-        # order, and the later deletion has to see that only a few snapshots are left.
+        # The count follows the deletion. Records and snapshots are deleted in either order, and the
+        # later deletion has to see if only a few snapshots are left.
         snapshots = await self._blobs.count(at_most=FEW_SNAPSHOTS + 1)
         when = when_to_compact(snapshots, deleted_pages, retained_pages)
         if when is Compact.NOW or (when is Compact.IF_IDLE and not await self._is_compacting()):
