@@ -38,7 +38,7 @@ examples:
   python -m benchmarks.soak peers                          30 minutes on three peers
   python -m benchmarks.soak postgres --json > soak.json    with every sample
   python -m benchmarks.soak --backend rocksdb              on a directory
-  python -m benchmarks.soak etcd --minutes 1 --rate 20     a quick trial
+  python -m benchmarks.soak etcd --minutes 1 --rate 50     a quick trial
 """
 _HOST_BACKENDS = "sqlite", "rocksdb", "lmdb"
 _SAMPLE_S = 5.0
@@ -53,7 +53,7 @@ class Plan:
     log: str = "directory"
     backend: str = "sqlite"
     minutes: float = 30.0
-    rate: float = 40.0
+    rate: float = 20.0
     full_caches: bool = False
 
 
