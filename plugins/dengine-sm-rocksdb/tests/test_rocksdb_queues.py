@@ -103,6 +103,15 @@ def test_new_jobs_end_the_walk_before_the_deleted_rows_after_the_queue(engine, s
     assert count_passed(JOBS, steps_backwards) < FEW_ROWS
 
 
+def test_the_last_row_may_directly_follow_the_stuck_job(engine):
+    left = [JOBS[0], JOBS[0] + b"\0"]
+    engine.write(dict.fromkeys(JOBS + FOLLOWING) | dict.fromkeys(left, VALUE))
+
+    with closing(engine._database.cursor()) as cursor:
+        assert [*cursor.rows_through(left[1], last=left[1])] == [(left[1], VALUE)]
+    assert scan_queue(engine) == left
+
+
 def test_the_sample_forgets_the_keys_that_were_deleted_first(monkeypatch):
     monkeypatch.setattr(_deletes, "_ONE_IN", 1)
     monkeypatch.setattr(_deletes, "_FEW_KEYS", 0)
@@ -113,3 +122,7 @@ def test_the_sample_forgets_the_keys_that_were_deleted_first(monkeypatch):
         deletes.note_write({key: None, b"written": VALUE})
 
     assert [*map(deletes.after_a_few, (b"", b"a", b"c"))] == [b"a", b"c", None]
+
+    deletes.note_write({b"d": None})
+
+    assert [*map(deletes.after_a_few, (b"", b"a"))] == [b"a", b"d"]
