@@ -60,3 +60,12 @@ class RocksDBOptions(KeyValueOptions):
 
     It needs the extra `rocksdict`. There, either binding opens the state of the other.
     """
+
+    def __getstate__(self) -> dict[str, object]:
+        """Return the options for a pickle."""
+        return attrs.asdict(self, recurse=False)
+
+    def __setstate__(self, state: dict[str, object]) -> None:
+        """Load a pickle, which may be of a release with fewer options."""
+        for name, value in {"use_rocksdict": False, **state}.items():
+            object.__setattr__(self, name, value)
