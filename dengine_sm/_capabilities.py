@@ -138,10 +138,12 @@ def check_capabilities(machine: object) -> tuple[list[str], list[str]]:
                 (broken if is_strict else ignored).extend(
                     mismatches(OPTIONAL_METHODS[name], method)
                 )
+
         # A stub of `SupportsEvaluation` breaks the contract: without the machine's evaluator, the
         # bytes of clients would become log entries.
         for name in stubs_in(machine, protocol):
             (broken if protocol is SupportsEvaluation else ignored).append(f"{name}: {ONLY_A_STUB}")
+
     return broken, ignored
 
 
@@ -198,11 +200,14 @@ class Capabilities(_SupportsRevisions):
         for read in (*_PUBLIC_READS, *methods_of(_SupportsRevisions)):
             missing = read if read in _PUBLIC_READS else f"key-value revisions or leases ({read})"
             found[read] = optional(read) or partial(_raise_missing, name, missing)
+
         if "get" not in stubs:
             found["get"] = lambda key: machine.get(key)  # a machine may rebind it while it runs
+
         events, scan = found["events"], optional("scan_prefix")
         if scan and mismatches(SupportsScan.scan_prefix, scan):
             found["scan_prefix"] = lambda prefix, max_bytes, **options: scan(prefix, **options)
+
         declares_fast = attribute(machine, "has_fast_get") is True
         # A state that is stored outside its directory is on a server, which can be slow.
         is_on_server = destroy_method(machine) is not None

@@ -55,6 +55,7 @@ def _released_guess(machine: object) -> Traits:
         return Traits(MachineKind.APPLICATION)
     if can.upgrade_commands:
         return Traits(MachineKind.KEY_VALUE if has_store_name else MachineKind.CUSTOM)
+
     has_keys = attribute(machine, "has_key_value_commands")
     if not has_store_name or has_keys is False:
         return CUSTOM

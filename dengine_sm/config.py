@@ -236,7 +236,8 @@ class HistorySection:
 
         A limit that was left at its default is stored as a `DefaultFloat` or a `DefaultInt`.
         """
-        age, size = self.max_age_s, self.max_bytes
+        age = self.max_age_s
+        size = self.max_bytes
         is_unset = not size and (age is defaults.NO_AGE or age is defaults.ONE_LIMIT)
         size = defaults.DefaultInt() if is_unset else size
         return {"max_age_s": defaults.marked(age), "max_bytes": size}
@@ -457,12 +458,14 @@ class ServerSection:
             problems.append("tls_client_ca: expected tls_cert and tls_key as well")
         if 0 < len(self.root_token) < _SHORTEST_TOKEN:
             problems.append(f"root_token: expected at least {_SHORTEST_TOKEN} characters")
+
         is_safe = self.tls_cert and (self.root_token or self.tls_client_ca)
         if self.enabled and not (is_safe or self.allow_insecure or is_loopback(self.listen)):
             problems.append(
                 f"other machines can connect to {self.listen}: expected tls_cert, tls_key, and "
                 "root_token or tls_client_ca; or allow_insecure = true"
             )
+
         if problems:
             raise ValueError("\n".join(problems))
 
@@ -535,14 +538,17 @@ def load_config(
                 continue
         _put(document, place, _of_variable(place, text))
         sources.append(name)
+
     for name, value in overrides.items():
         if value is not None:
             _put(document, name.split("."), value)
+
     if only:
         section, _, beginning = only.partition(".")
         table = document.get(section)
         fields = table.items() if isinstance(table, dict) else ()
         document = {section: {name: value for name, value in fields if name.startswith(beginning)}}
+
     try:
         _refuse_hidden(document)
         config = structure(NodeConfig, document, where="")
@@ -556,6 +562,7 @@ def load_config(
         where = f" ({', '.join(sources)})" if sources else ""
         text = "\n  - ".join([f"the configuration{where} is wrong:", *exc.problems])
         raise ConfigError(text, problems=exc.problems) from None
+
     return config
 
 
@@ -731,7 +738,8 @@ def config_to_toml(config: NodeConfig) -> str:
 
 def sections_to_toml(document: Mapping[str, Any]) -> str:
     """Return the text of a configuration, given as a table for each section."""
-    lines, has_url = [], bool(document.get("log", {}).get("url"))
+    lines = []
+    has_url = bool(document.get("log", {}).get("url"))
     for section, fields in document.items():
         lines.append(f"\n[{section}]")
         for name, value in fields.items():

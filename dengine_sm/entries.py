@@ -94,11 +94,13 @@ class EntryBlock(_Columns[Entry]):
         return len(self.payloads)
 
     def _item(self, position: int) -> Entry:
-        times, data = self.times[position], self.payloads[position]
+        times = self.times[position]
+        data = self.payloads[position]
         return Entry(self.first_index + position, self.term, *times, data, format=self.format)
 
     def __iter__(self) -> Iterator[Entry]:
-        term, format = self.term, self.format
+        term = self.term
+        format = self.format
         for index, (time_ms, elapsed_ms), data in zip(
             count(self.first_index), self.times, self.payloads
         ):

@@ -186,7 +186,8 @@ def checked_content(data: bytes, path: Path) -> bytes:
     Raises:
         CorruptionError: the checksum does not match; the message names `path`.
     """
-    content, crc = data[:-_CRC_BYTES], data[-_CRC_BYTES:]
+    content = data[:-_CRC_BYTES]
+    crc = data[-_CRC_BYTES:]
     if len(data) < _CRC_BYTES or zlib.crc32(content).to_bytes(_CRC_BYTES, "big") != crc:
         raise CorruptionError(f"{path}: damaged: its checksum does not match", path=path)
     return content
@@ -249,6 +250,7 @@ class DirectoryLock:
                 self._lock(stack, self._path.parent, os.O_RDONLY, is_reader)
                 self._held = stack.pop_all()
             return
+
         with storage_errors(self._path, "lock"), ExitStack() as stack:
             # The directory is locked as well as the lock file, because people delete lock files. On
             # NFS, only the file can be locked.
@@ -257,6 +259,7 @@ class DirectoryLock:
             flags = os.O_RDONLY if is_reader else os.O_RDWR | os.O_CREAT
             fd = self._lock(stack, self._path, flags, is_reader)
             self._held, self._locked = stack.pop_all(), self._path.parent.stat()
+
         if not is_reader:
             # The process id only serves the error message of other processes.
             with suppress(OSError):
@@ -275,6 +278,7 @@ class DirectoryLock:
                 f"{self._path.parent}: in use by another node (process {holder}); nothing changed",
                 path=self._path.parent,
             ) from None
+
         return fd
 
     @contextmanager

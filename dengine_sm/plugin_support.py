@@ -185,6 +185,7 @@ class LogMigration:
             raise RuntimeError("there is nothing to publish; call convert first")
         if await self.is_published():
             return
+
         snapshot, time_ms = self._converted
         logger.info("migrating: uploading and verifying %d bytes", snapshot.size_bytes)
         resume_at = Position(position, snapshot.metadata.last_included.index, time_ms)

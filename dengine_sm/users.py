@@ -110,6 +110,7 @@ class Users:
             raise ValueError(f"expected SetUsers, observed {type(command).__name__}")
         if not command.users:
             return cls(revision=command.revision)
+
         try:
             is_enabled, packed, roles = decode(command.users)
             users = {
@@ -119,6 +120,7 @@ class Users:
             permissions = {name: tuple(Permission(*one) for one in held) for name, held in roles}
         except (TypeError, ValueError):  # nobody may log in but with the `root_token`
             is_enabled, users, permissions = True, {}, {}
+
         return cls(is_enabled, users, permissions, command.revision)
 
     def to_command(self) -> bytes:
@@ -238,6 +240,7 @@ class Login:
             return True
         if right.kind == "session":
             return "write" in self._granted or "call" in self._granted
+
         start, stop = _span(right.key, right.end)
         for low, high in self._granted.get(right.kind, ()):
             if low > start:
@@ -245,6 +248,7 @@ class Login:
             if high is None or (stop is not None and stop <= high):
                 return True
             start = max(start, high)
+
         return False
 
 
@@ -266,6 +270,7 @@ def rights_for(operation: Operation | Compare | CompareAndSwap) -> Iterable[Righ
             return [Right("read", key, end)]
         case CompareAndSwap(key):
             return [Right("write", key), Right("read", key)]
+
     end = operation.end if isinstance(operation, Delete) else b""
     kinds = ("write", "read") if operation.returns_previous else ("write",)
     rights = [Right(kind, operation.key, end) for kind in kinds]
@@ -274,6 +279,7 @@ def rights_for(operation: Operation | Compare | CompareAndSwap) -> Iterable[Righ
         # attach a key that the owner of the lease may not write, and the owner could no longer
         # revoke the lease.
         rights.append(Right("write", lease=operation.lease))
+
     return rights
 
 

@@ -64,13 +64,17 @@ def to_log(
                     f"or incomplete; to move it all the same, delete {data_dir / MOVED}",
                     path=data_dir,
                 )
+
             if noted and noted["end"] == end and log.origin == LogId(*noted["origin"]):
                 _verify_seed(log, noted["checksum"])  # the earlier attempt has seeded it
                 return noted["origin"][1], name
+
             if log.has_data():
                 raise CommitLogError(f"{name} has data, expected a new log; nothing was changed")
+
             _require_no_nodes(log)
             log.reserve()
+
         # `MOVED` is written before the seed, so that the directory and the log never accept writes
         # at the same time.
         last, checksum = snapshot.metadata.last_included, snapshot.metadata.checksum.hex()
@@ -85,6 +89,7 @@ def to_log(
         )
         with on_servers(config, scratch, may_be_filling=True) as log:
             _verify_seed(log, checksum, snapshot)
+
         return last.index, name
 
 
@@ -118,6 +123,7 @@ def to_directory(
         _require_empty(directory)
         if not log.has_data():
             raise CommitLogError(f"{log.name} has no data; nothing was changed")
+
         _require_no_nodes(log)
         log.refresh()
         directory.open(require_data=False, ignores_move=True)
@@ -129,6 +135,7 @@ def to_directory(
             # An interrupted move may have left these directories.
             for path in (staged, directory.log, directory.snapshots):
                 remove_directory(path)
+
             log_range = range_of(log, OLDEST, None)
             restore_range(log_range, staged, "", report)
             _verify_copy(staged, log_range)
@@ -140,11 +147,13 @@ def to_directory(
             _require_unused(log, log_range)  # a write may have come just before the seal
             for name in _FILLED:
                 (staged / name).rename(data_dir / name)
+
             remove_directory(staged)
             hand_to_owner(data_dir)
             sync_path(data_dir)
             (data_dir / MOVED).unlink()
             sync_path(data_dir)
+
         return log_range, log.name
 
 

@@ -85,6 +85,7 @@ async def survey(config: NodeConfig, machine: Any = None) -> Survey:
         directory.open_to_read()
         if is_first_release(directory.path):
             return Survey(*await in_thread(adapter(EarlierDirectory).survey, directory.path))
+
         problem = ""
         try:
             await in_thread(check_log, directory.log)
@@ -92,6 +93,7 @@ async def survey(config: NodeConfig, machine: Any = None) -> Survey:
             if is_shortage(exc):
                 raise
             problem = str(exc)
+
         found: list[LogId | str] = []
         for restore in (_from_log, _from_state):
             try:
@@ -107,6 +109,7 @@ async def survey(config: NodeConfig, machine: Any = None) -> Survey:
                 if is_shortage(exc):
                     raise
                 found.append(source.mask(str(exc)))
+
         return Survey(problem, *found)
 
 
@@ -148,6 +151,7 @@ async def _recover(
     """
     with storage_errors(directory.snapshots, "create"):
         make_directory(directory.snapshots)
+
     found, sessions = await (_from_state if from_state else _from_log)(directory, source, directory)
     try:
         store = SnapshotStore(directory.snapshots)
@@ -157,6 +161,7 @@ async def _recover(
         times = read_times() if read_times else (0, 0)
     finally:
         await in_thread(found.stop)
+
     # The replayed state is discarded while the file STATES still lists it. Otherwise its data on a
     # server would be left behind.
     await in_thread(directory.discard_others, source.discard)
@@ -164,6 +169,7 @@ async def _recover(
     published = store.publish(written, metadata, sessions.pack()).directory
     with storage_errors(aside, "move the old data aside"):
         _move_aside(directory, published, aside)
+
     create_log(directory.log, metadata.last_included, times)
     return metadata.last_included, aside
 
@@ -236,14 +242,17 @@ def _checked_source(config: NodeConfig, machine: Any) -> MachineSource:
             f"log engine {config.log.engine!r}: only the log in the data directory is recovered; "
             "start a new shared log with 'dengine-sm cluster seed'"
         )
+
     if machine is None or machine == "":
         machine = config.state_machine.backend
+
     source = source_for_tool(config, machine)
     directory = DataDirectory(config.node.data_dir)
     directory.refuse_empty()
     if not is_first_release(directory.path):
         refuse_foreign(directory.path)
         check_formats(source, directory.path)
+
     return source
 
 
@@ -277,7 +286,8 @@ async def _from_state(
         (copy := await in_thread(directory.new_state, source.discard)).rmdir()
         await in_thread(copy_files, path, copy)
         await in_thread((machine := source.create(copy)).start)
-    table, last = SessionTable(directory.sessions), machine.last_applied().index
+    table = SessionTable(directory.sessions)
+    last = machine.last_applied().index
     for block in read_sound(directory.log, table.index + 1) if table.is_used else ():
         if block.first_index <= table.index + 1 <= min(last, block.last_id.index):
             part = block[table.index + 1 - block.first_index : last + 1 - block.first_index]
@@ -290,7 +300,8 @@ async def _from_log(
     directory: DataDirectory, source: MachineSource, work: DataDirectory
 ) -> tuple[StateMachine, SessionTable]:
     """Replay snapshot and log into a new state in `work`."""
-    versions, store = versions_of(source, directory), SnapshotStore(directory.snapshots)
+    versions = versions_of(source, directory)
+    store = SnapshotStore(directory.snapshots)
     machine, _, table = await begin_state(source, work, store, versions)
     try:
         if versions is None:

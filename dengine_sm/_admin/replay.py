@@ -109,11 +109,13 @@ def replay_answers(
             f"--replay: {source.name!r} is no custom state machine, so edited code cannot change "
             "what its log means; to check the deploy of a Machine, use 'dengine-sm plan'"
         )
+
     if source.is_one_instance or source.shares_state:
         raise ConfigError(
             f"--replay: two instances of {source.name!r} share their state, so a replay could "
             "change that of the service; keep it in the instance, or in its directory"
         )
+
     versions = Versions(sample, None)
     with scratch_for(source) as scratch, read_errors():
         if isinstance(where, Path):
@@ -133,8 +135,12 @@ class _Replay:
         versions: Versions,
         since: Moment | None,
     ) -> None:
-        self._history, self._notes, self._source, self._versions = history, notes, source, versions
-        self._since, self._found = since or Moment(0), Replayed()
+        self._history = history
+        self._notes = notes
+        self._source = source
+        self._versions = versions
+        self._since = since or Moment(0)
+        self._found = Replayed()
         self._snapshot_at = cache(history.snapshot)
         self._first_format = cache(partial(first_format, history))
         """Returns the format at the log's first entry; cached, because it may read the whole log.
@@ -151,9 +157,11 @@ class _Replay:
         """
 
     def run(self, scratch: Path, report: Callable[[int], object]) -> Replayed:
-        found, starts = self._found, self._history.starts()
+        found = self._found
+        starts = self._history.starts()
         if (start := self._first_start(starts)) is None:
             return found
+
         self._skipped_to, snapshot = start.index, self._snapshot_at(start)
         self._versions.begin(self._format_at(start))
         sessions = SessionTable(sessions_in(snapshot.directory) if snapshot else b"")
@@ -163,6 +171,7 @@ class _Replay:
         ):
             if snapshot is not None:
                 runner.run(_load(machine, self._source.name, snapshot, scratch / "snapshot"))
+
             # The log is read outside the event loop, because a shared log runs its own.
             parts = chain.from_iterable(map(split_by_version, self._blocks(start)))
             for stored, unescaped, change in parts:
@@ -176,7 +185,9 @@ class _Replay:
                     summary = FailedCommand.of(self._source.name, machine, entries, exc).summary
                     found.failure = f"{summary}: {one_line(exc)}"
                     break
+
                 report(sum(map(len, stored.payloads)))
+
         found.compared = len(self._compared) - self._compared.count(_NOTHING)
         found.has_compared_value = _VALUE in self._compared
         if (told := found.difference) is not None:
@@ -191,17 +202,21 @@ class _Replay:
         """
         if not starts:
             raise StorageError(NO_START)
+
         if not self._has_own_commands(starts[-1]):
-            newest, own = as_declared(self._format_at(starts[-1])), self._versions.own
+            newest = as_declared(self._format_at(starts[-1]))
+            own = self._versions.own
             is_namesake = without_version(newest) == without_version(own)
             if not (is_namesake or newest in self._versions.readable):
                 raise ConfigError(other_machine("the data", newest, self._source.name, own))
             self._found.other_version = newest
             return None
+
         if (time_ms := self._since.time_ms) is None:
             count = bisect_right(starts, self._since.index or 0, key=lambda one: one.index)
         else:
             count = bisect_right(starts, time_ms, key=self._history.time_at)
+
         # A binary search works because versions only rise. It saves downloads: a shared log has to
         # download a snapshot to tell its format.
         return starts[bisect_left(starts, True, max(0, count - 1), key=self._has_own_commands)]
@@ -219,7 +234,9 @@ class _Replay:
         return self._history.blocks(start)
 
     def _compare(self, entries: EntryBlock, results: Sequence[ApplyResult]) -> None:
-        found, since, answers = self._found, self._since, checksums_of(results)
+        found = self._found
+        since = self._since
+        answers = checksums_of(results)
         indexes = range(entries.first_index, entries.last_id.index + 1)
         is_own = entries.format == self._versions.own
         for index, times, command, answer in zip(
@@ -228,9 +245,11 @@ class _Replay:
             if index < (since.index or 0) or times[0] < (since.time_ms or 0):
                 self._skipped_to = index
                 continue
+
             self._compared.append(_NOTHING)
             if not command:
                 continue
+
             found.replayed += 1
             found.without_value += answer == NO_VALUE or (self._may_omit and self._notes is None)
             noted = self._notes.answer_to(index, times, command) if self._notes and is_own else None
@@ -238,6 +257,7 @@ class _Replay:
                 self._compared[-1] = min(_kind_of(answer), _kind_of(noted))
                 if not is_same_answer(answer, noted, self._may_omit):
                     found.difference = found.difference or Told(index, index, noted, True, "")
+
         if is_own and self._notes is None:
             self._comparison.add(entries.first_index, entries.payloads, answers)
 

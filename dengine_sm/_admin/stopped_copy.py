@@ -78,8 +78,10 @@ def _copy_directory(directory: DataDirectory, target: Path) -> None:
             for path in SnapshotStore(directory.snapshots).paths():
                 with needing("symbolic links", may_be_denied=True):
                     (target / "snapshots" / path.name).symlink_to(path.absolute())
+
         if (directory.path / "STATE").is_file():
             shutil.copyfile(directory.path / "STATE", target / "STATE")
+
         for folder in folders:
             if folder and folder.is_dir():
                 copy_files(folder, target / folder.name)

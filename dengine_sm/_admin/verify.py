@@ -50,7 +50,8 @@ class Installer:
             SnapshotError: it does not install, or that could not be tried.
             ConfigError: it belongs to another state machine.
         """
-        index, format = snapshot.metadata.last_included.index, snapshot.metadata.format
+        index = snapshot.metadata.last_included.index
+        format = snapshot.metadata.format
         if format not in (readable := self.source.formats()):
             if not is_newest:
                 self.skipped[index] = format
@@ -58,6 +59,7 @@ class Installer:
             if format.partition("/")[0] != readable[0].partition("/")[0]:
                 text = other_machine("the snapshot", format, self.source.name, readable[0])
                 raise ConfigError(text)
+
         with scratch_for(self.source) as scratch:
             try:
                 asyncio.run(try_install(self.source, snapshot, scratch / "trial"))
@@ -66,6 +68,7 @@ class Installer:
             except SnapshotError as exc:
                 place = raised_at(exc.__cause__ or exc)
                 raise SnapshotError(str(exc).removesuffix(place) + place) from exc
+
         self.installed.add(index)
 
 
@@ -102,9 +105,11 @@ def _verify(data_dir: Path, installer: Installer | None) -> Iterator[Finding]:
     if unknown := _find_unknown(data_dir):
         yield unknown
         return
+
     newest = LogId.ZERO
     with storage_errors(data_dir / "snapshots", "read"):
         paths = sorted(SnapshotStore(data_dir / "snapshots").paths())
+
     for path in paths:
         try:
             snapshot = describe(path)
@@ -115,6 +120,7 @@ def _verify(data_dir: Path, installer: Installer | None) -> Iterator[Finding]:
             yield Finding(path, newest)
         except (SnapshotError, StorageError) as exc:
             yield _damage(path, exc)
+
     log = data_dir / "log"
     names = {path.name for path in log.glob("*") if not is_clutter(path.name)}
     if not names or "SYNCED" in names or segment_paths(log):
@@ -152,7 +158,9 @@ def _verify_log(path: Path, snapshot: LogId) -> Finding:
         segments, _ = check_log(path)
     except StorageError as exc:
         return _damage(path, exc)
-    before, last = segments[0].before, segments[-1].last_id
+
+    before = segments[0].before
+    last = segments[-1].last_id
     if not before <= snapshot <= last:
         return Finding(
             path,
@@ -160,6 +168,7 @@ def _verify_log(path: Path, snapshot: LogId) -> Finding:
             f"{path}: follows {before} and ends at {last}, but the newest sound "
             f"snapshot ends at {snapshot}",
         )
+
     if last < (reached := reached_in(path.parent)):
         return Finding(path, None, f"{path}: ends at {last}, but the node had applied {reached}")
     return Finding(path, last)
@@ -203,7 +212,8 @@ def _verify_branch(
     report: Callable[[int], object],
     installer: Installer | None,
 ) -> Verified:
-    starts, found = backup.starts(), Verified(backup.name, backup.branch.number)
+    starts = backup.starts()
+    found = Verified(backup.name, backup.branch.number)
     found.oldest = LogPosition(starts[0].index, backup.time_at(starts[0]))
     for start in starts:
         try:
@@ -212,9 +222,11 @@ def _verify_branch(
                 installer.install(snapshot, is_newest=start == starts[-1])
         except (*DAMAGE, StorageFormatError, SnapshotError) as exc:
             found.problems.append(str(exc))
+
         remove_directory(store)
         if found.last and found.last.index >= start.index:
             continue
+
         # This reads the whole log, or after damage the log from the next snapshot on.
         found.last = LogPosition(start.index, backup.time_at(start))
         try:
@@ -223,6 +235,7 @@ def _verify_branch(
                 report(sum(map(len, block.payloads)))
         except (*DAMAGE, StorageFormatError) as exc:
             found.problems.append(str(exc))
+
     found.problems += backup.catalog.damaged.values()
     found.notes = [
         f"the object {name} is missing beside its parts. The writer may be uploading or deleting "

@@ -69,7 +69,8 @@ class Catalog:
         listings: dict[int, Listing],
         known: dict[str, Any] | None = None,
     ) -> None:
-        self._target, self.listings = target, listings
+        self._target = target
+        self.listings = listings
         self._known = {} if known is None else known
         self.damaged: dict[str, str] = {}
         """Maps the name of each damaged branch record or snapshot to its error message. It has only
@@ -95,20 +96,24 @@ class Catalog:
         `backup/1`. In that format, the record is rebuilt from the branch's oldest readable
         manifest, and has no owner.
         """
-        listing, name = self.listings[number], layout.branch_name(number)
+        listing = self.listings[number]
+        name = layout.branch_name(number)
         error: Exception = ObjectMissingError(f"{self._target.name}: the object {name} is missing")
         try:
             if listing.has_record:
                 return self._once(name, layout.read_branch, number)
         except LOST as exc:
             error = exc
+
         if isinstance(error, CorruptionError):
             self.damaged[name] = str(error)
+
         oldest = None
         for found in self._repetitions(number):
             if found.branch:
                 return found.branch
             oldest = found if isinstance(found, Manifest) else oldest
+
         if oldest is None:
             raise error
         return Branch(number, "", "", oldest.format, oldest.created_ms, oldest.last)

@@ -35,7 +35,8 @@ class Downloads:
     """
 
     def __init__(self, target: RetryingTarget, scratch: Path) -> None:
-        self._target, self._scratch = target, scratch
+        self._target = target
+        self._scratch = scratch
         self._early: dict[str, tuple[threading.Thread, list[bytes]]] = {}
         self._kept: dict[str, tuple[int, int]] = {}
         self._file: IO[bytes] | None = None
@@ -51,6 +52,7 @@ class Downloads:
             # A few objects are not worth it, since each concurrent request may need a connection or
             # a process.
             return
+
         for name in wanted:
             if name not in self._early and name not in self._kept:
                 result: list[bytes] = []

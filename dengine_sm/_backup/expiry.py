@@ -40,20 +40,25 @@ def _snapshots_behind(catalog: Catalog, newest: int) -> Iterator[tuple[int, int]
 
     Snapshots of a history that was abandoned by a restore to an earlier point are left out.
     """
-    parent, fork = newest, None
+    parent = newest
+    fork = None
     for number in reversed(catalog.listings):
         if number > parent:
             continue
+
         follows: Sequence[int] = ()
         for index in reversed(catalog.listings[number].snapshots):
             counts = number < parent or fork is None or index <= fork
             if counts and catalog.is_whole(number, index):
                 yield number, index
                 follows = catalog.manifest(number, index).follows or follows
+
         if follows:
             parent, fork = follows
             continue
-        parent, fork = number - 1, None
+
+        parent = number - 1
+        fork = None
         with suppress(*LOST):
             if (branch := catalog.branch(number)).parent:
                 parent, fork = branch.parent, branch.fork
@@ -69,7 +74,9 @@ def before(target: BackupTarget, catalog: Catalog, branch: int, index: int) -> l
     for number, found in catalog.listings.items():
         if number > branch:
             break
-        snapshots, parts = found.snapshots, found.parts
+
+        snapshots = found.snapshots
+        parts = found.parts
         ranges = sorted([*map(layout.Range, found.ranges), *found.merged])
         if number == branch:
             snapshots = [one for one in snapshots if one < index]
@@ -86,8 +93,10 @@ def before(target: BackupTarget, catalog: Catalog, branch: int, index: int) -> l
                 with suppress(*LOST):  # some of these parts may belong to a large range that stays
                     own = layout.parts_of_range(target, branch, begun)
                     parts = [one for one in parts if one[1] not in own]
+
         for at in snapshots:
             manifests += [layout.manifest_name(number, at, copy) for copy in found.copies[at]]
+
         firsts += [layout.range_name(number, *one) for one in ranges if one.first == 1]
         later += [layout.range_name(number, *one) for one in ranges if one.first > 1]
         later += [name for _, name in parts]
@@ -97,6 +106,7 @@ def before(target: BackupTarget, catalog: Catalog, branch: int, index: int) -> l
             records += [layout.saving_name(number, one) for one in found.closings]
             records += [layout.closing_name(number, one) for one in found.closings]
             records.append(layout.branch_name(number))
+
     return groups
 
 
@@ -107,9 +117,11 @@ def orphans(
 
     No upload may be under way in that branch, because its parts would look abandoned too.
     """
-    listing, names = catalog.listings[branch], list[str]()
+    listing = catalog.listings[branch]
+    names = list[str]()
     for index, group in groupby(listing.parts, itemgetter(0)):
-        parts, copies = {name for _, name in group}, listing.copies.get(index, [])
+        parts = {name for _, name in group}
+        copies = listing.copies.get(index, [])
         # Parts after `end` are kept, because the request that creates their range may have seemed
         # to fail, and still arrive.
         if index <= end and len({name.rpartition("/")[0] for name in parts}) > len(copies):
@@ -119,6 +131,7 @@ def orphans(
                 names += sorted(
                     parts - {*(parts_of_range(index) if index in listing.ranges else ())}
                 )
+
     return names
 
 

@@ -290,6 +290,7 @@ def by_branch(names: Iterable[str]) -> dict[int, Listing]:
                 found[int(branch)].copies.setdefault(int(index), []).append(int(copy or 0))
             case ("parts", branch, str(index), str(), str()):
                 found[int(branch)].parts.append((int(index), name))
+
     return dict(sorted(found.items()))
 
 
@@ -328,15 +329,19 @@ def read_object(target: BackupTarget, name: str) -> bytes:
         data = target.read(name)
     except ObjectMissingError as exc:
         raise ObjectMissingError(f"{target.name}: the object {name} is missing") from exc
-    head, content = data[: len(_HEAD) + 32], data[len(_HEAD) + 32 :]
+
+    head = data[: len(_HEAD) + 32]
+    content = data[len(_HEAD) + 32 :]
     is_sound = head[len(_HEAD) :] == _checksum(name, content)
     if is_sound and head.startswith(_READABLE):
         return content
+
     if (other := re.match(rb"backup/[0-9]+(?=\n)", head)) and not head.startswith(_READABLE):
         raise StorageFormatError(
             f"{target.name}: the object {name} has the format {other[0].decode()}, expected "
             f"{FORMAT}; use the release that wrote it; nothing was changed"
         )
+
     raise CorruptionError(f"{target.name}: the object {name} is damaged")
 
 
@@ -349,7 +354,8 @@ class PartStream:
     """Presents the downloaded parts of a snapshot as one stream, with one part in memory."""
 
     def __init__(self, contents: Iterable[bytes]) -> None:
-        self._contents, self._rest = iter(contents), memoryview(b"")
+        self._contents = iter(contents)
+        self._rest = memoryview(b"")
 
     def read(self, size: int, /) -> bytes:
         """Return at most `size` bytes; none at the end."""
@@ -430,7 +436,9 @@ def write_range(
     target: BackupTarget, branch: int, blocks: list[EntryBlock]
 ) -> tuple[bytes, list[str]]:
     """Upload log entries as one range; return its content, and its parts' names if it is large."""
-    first_index, content, names = blocks[0].first_index, encode_range(blocks), []
+    first_index = blocks[0].first_index
+    content = encode_range(blocks)
+    names = []
     stored = content
     if len(content) > _INLINE_BYTES:
         starts = range(0, len(content), PART_BYTES)
@@ -438,6 +446,7 @@ def write_range(
         for name, at in zip(names := parts.names(), starts, strict=True):
             write_object(target, name, content[at : at + PART_BYTES])
         stored = encode(attrs.asdict(parts))
+
     write_object(target, range_name(branch, first_index), stored)
     return content, names
 
@@ -477,6 +486,7 @@ def decode_range(content: bytes, first_index: int) -> list[EntryBlock]:
             blocks[-1].extend(block)
         else:
             blocks.append(block)
+
     return blocks
 
 

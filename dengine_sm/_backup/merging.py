@@ -36,7 +36,10 @@ class Merger:
         delete: Callable[[Sequence[str]], None],
         settled: int,
     ) -> None:
-        self._target, self._branch, self._known, self._delete = target, branch, known, delete
+        self._target = target
+        self._branch = branch
+        self._known = known
+        self._delete = delete
         self.settled = settled
 
     def merge(self, listing: layout.Listing, end: int) -> Iterator[None]:
@@ -55,9 +58,11 @@ class Merger:
                 yield
             if (extent := self._known.extent(self._target, self._branch, one)) is None:
                 continue
+
             if extent.last <= reach and self._is_covered(extent, group):
                 covered.append(one)  # an interrupted merge has copied it, but not deleted it
                 continue
+
             is_large = not one.last and extent.size_bytes >= LARGE_BYTES
             size_bytes += PART_BYTES if is_large else extent.size_bytes
             if group and (extent.first != reach + 1 or size_bytes > PART_BYTES):
@@ -65,7 +70,9 @@ class Merger:
                 self.settled, group, covered = reach, {}, []
                 size_bytes = PART_BYTES if is_large else extent.size_bytes
                 yield
+
             group[one], reach = extent, extent.last
+
         self._replace(_youngest(group), covered)
 
     def _name(self, one: Range) -> str:
@@ -89,7 +96,9 @@ class Merger:
             for name in names:
                 self._known.release(name)
             self._known.create(self._target, self._branch, merged, content)
-            kept, replaced = self._name(merged), replaced + names
+            kept = self._name(merged)
+            replaced = replaced + names
+
         self._delete(replaced)
         return kept
 

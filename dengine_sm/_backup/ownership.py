@@ -197,6 +197,7 @@ def decide(
         return _refuse(
             f"this is a copy of the directory that is backed up to {note.target}; {_IF_MOVED}"
         )
+
     if note.refusal:
         return _refuse(note.refusal)
     if seen is None:
@@ -205,16 +206,20 @@ def decide(
         return _for_empty_directory(empty_dir, note.target, seen)
     if seen.outage:
         return Decision(Verdict.WAIT, seen.outage)
+
     if seen.newest is None:
         is_gone = note.has_branch or seen.has_objects
         return Decision(Verdict.WAIT, GONE) if is_gone else Decision(Verdict.BRANCH)
+
     if seen.newest.owner != note.owner:
         return _for_takeover(note, seen.newest, seen.end, format)
+
     if seen.foreign_index is not None:
         return _refuse(
             f"the backup has an entry at position {seen.foreign_index} that is missing here, so "
             "this directory is an older copy, or has lost entries"
         )
+
     return Decision(Verdict.BRANCH if seen.has_gap else Verdict.CONTINUE)
 
 
@@ -234,12 +239,14 @@ def _for_empty_directory(path: Path, target: str, seen: Seen) -> Decision:
             f"{path}: is empty, and its backup cannot be checked, so this may be a lost disk: "
             f"{seen.outage}"
         )
+
     if seen.has_objects or seen.newest:
         return _refuse(
             f"{path}: is empty, but {target} has a backup. If its writer has lost its disk and has "
             f"stopped, run: {restore_command(target, path)}\nA new service needs a target of its "
             "own. For a container without a lasting disk, set [backup] auto_restore"
         )
+
     return Decision(Verdict.BRANCH)
 
 
@@ -249,13 +256,16 @@ def _for_takeover(note: Note, newest: Branch, end: tuple[int, ...], format: str 
         if newest.owner.startswith(f"{note.token}-"):
             reason += f"; this one is a copy of it; {_IF_MOVED}"
         return _refuse(reason)
+
     if note.backup_id not in ("", newest.backup_id):
         return _refuse("this directory was restored from another backup")
+
     if note.end and end > tuple(note.end):
         return _refuse(
             "the backup has grown since this directory was restored; its writer may be live. To "
             "take over, stop it, and restore again, or move the directory again"
         )
+
     # 0.5.0 stored a custom machine without the prefix that `format` may have.
     own = () if format is None else (format, as_declared(format))
     if own and without_version(newest.format) not in map(without_version, own):
@@ -266,6 +276,7 @@ def _for_takeover(note: Note, newest: Branch, end: tuple[int, ...], format: str 
                 f"snapshot_format = {as_declared(newest.format)!r} before it uses readable_formats"
             )
         return _refuse(reason)
+
     return Decision(Verdict.BRANCH)
 
 

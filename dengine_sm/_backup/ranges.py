@@ -100,4 +100,5 @@ class KnownRanges:
             self.forget(name)
             target.delete(name)
             raise
+
         self.add(name, Extent(one.first, one.last, len(content)), content)

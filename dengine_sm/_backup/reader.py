@@ -101,13 +101,15 @@ class InContinuousBackup:
         omits_old_branches: bool = False,
     ) -> None:
         self._target = RetryingTarget(target, RealClock(), lambda: BRIEF_S, time.sleep)
-        self._fetched, self.name = scratch / "fetched", target.name
+        self._fetched = scratch / "fetched"
+        self.name = target.name
         self.report: Callable[[int], object] = lambda _: None
         """Is called with the size of each part that `snapshot` downloads."""
         names = self._target.list("")
         self._target = RetryingTarget(target, RealClock(), lambda: READ_S, time.sleep)
         self._downloads = Downloads(self._target, scratch)
-        self.omits_old_branches, self._known = omits_old_branches, dict[str, Any]()
+        self.omits_old_branches = omits_old_branches
+        self._known = dict[str, Any]()
         self._show(names, number)
 
     def _settled(self, names: Sequence[str]) -> Sequence[str]:
@@ -130,9 +132,11 @@ class InContinuousBackup:
         self.numbers = [*self._listings]
         if not self.numbers:
             raise ConfigError(f"{no_backup(self.name, names)}; check the path or the URL")
+
         if number is not None and number not in self.numbers:
             known = _some(self._with_data() or self.numbers)
             raise ConfigError(f"{self.name}: has no branch {number}, only {known}")
+
         self._spans = self._current() if number is None else self._lineage(number)
         self.branch = self._spans[-1].branch
         self.format = self.branch.format
@@ -143,6 +147,7 @@ class InContinuousBackup:
         for span in reversed(self._spans):
             for index in span.snapshots:
                 self._snapshots.setdefault(index, []).append(span)
+
         self._published: dict[int, PublishedSnapshot | None] = {}
 
     def refresh(self) -> None:
@@ -214,11 +219,14 @@ class InContinuousBackup:
         The oldest states are left out if they have lost a part, or the log entries after them. That
         happens in an object store that deletes objects by age (a lifecycle rule).
         """
-        first, indexes = self._spans[0], sorted(self._snapshots)
+        first = self._spans[0]
+        indexes = sorted(self._snapshots)
         if not first.branch.start.index:
             indexes = sorted({0, *indexes})
+
         while len(indexes) > 1 and self._has_expired(indexes[0]):
             del indexes[0]
+
         if not indexes:
             number = self.branch.number
             indexes = [index for index, _ in self._listings[number].parts]
@@ -229,6 +237,7 @@ class InContinuousBackup:
             if any(self._listings[one].copies or self._listings[one].holding(1) for one in earlier):
                 text += f"; --branch {earlier[-1]} has an earlier state"
             raise ObjectMissingError(text)
+
         return [LogId(0, index) for index in indexes]
 
     def _has_expired(self, index: int) -> bool:
@@ -255,6 +264,7 @@ class InContinuousBackup:
                 logger.warning(_LEFT_OUT, exc, following.index)
                 starts = starts[starts.index(following) :]
                 break
+
         while len(starts) > 1 and starts[1].index <= last:
             try:
                 self.snapshot(starts[0])
@@ -262,6 +272,7 @@ class InContinuousBackup:
             except SnapshotCorruptionError as exc:
                 starts = starts[1:]
                 logger.warning(_LEFT_OUT, exc, starts[0].index)
+
         return starts
 
     def _manifest(self, start: LogId) -> layout.Manifest | None:
@@ -314,6 +325,7 @@ class InContinuousBackup:
                 return snapshot
             finally:
                 self._downloads.join()
+
         if error := next(iter(errors.values()), None):
             raise SnapshotCorruptionError(str(error)) from error
         return None
@@ -352,13 +364,16 @@ class InContinuousBackup:
         The listing may be outdated or incomplete, so the branch is listed again if no listed range
         has it.
         """
-        number, errors = span.branch.number, dict[layout.Range, Exception | None]()
-        listing, prefix = span.listing, f"log/{number:08}/"
+        number = span.branch.number
+        errors = dict[layout.Range, Exception | None]()
+        listing = span.listing
+        prefix = f"log/{number:08}/"
         for is_relisted in (False, *[True] * _RETRIES):
             # A listing during a merge may lack both the merged range and its sources.
             if is_relisted and (found := layout.list_branches(self._target, prefix).get(number)):
                 listing.merged = sorted({*listing.merged, *found.merged})
                 listing.ranges = sorted({*listing.ranges, *found.ranges})
+
             for one in [one for one in listing.holding(index) if one not in errors]:
                 self._downloads.begin(self._from(span, one))
                 try:
@@ -369,6 +384,7 @@ class InContinuousBackup:
                 if (blocks := layout.decode_range(content, one.first))[-1].last_id.index >= index:
                     return blocks
                 errors[one] = None
+
         missing = f"{self.name}: the object {layout.range_name(number, index)} is missing"
         raise next(filter(None, errors.values()), ObjectMissingError(missing))
 
@@ -387,6 +403,7 @@ class InContinuousBackup:
             if not (earlier := [one for one in self.starts() if one.index <= start.index]):
                 raise self._expired()
             start = earlier[-1]
+
         if spans := self._snapshots.get(start.index):
             copy = spans[0].listing.copies[start.index][-1]
             name = layout.manifest_name(spans[0].branch.number, start.index, copy)
@@ -395,6 +412,7 @@ class InContinuousBackup:
             first = self._spans[0]
             name = layout.range_name(first.branch.number, 1)
             is_gone = bool(first.listing.holding(1)) and not self._target.list(name)
+
         if is_gone:
             raise self._expired()
 
@@ -415,7 +433,8 @@ class InContinuousBackup:
 
 def _some(numbers: list[int]) -> str:
     """Format the last few branch numbers for a message, and say how many more there are."""
-    text, more = ", ".join(map(str, numbers[-_SHOWN_BRANCHES:])), len(numbers) - _SHOWN_BRANCHES
+    text = ", ".join(map(str, numbers[-_SHOWN_BRANCHES:]))
+    more = len(numbers) - _SHOWN_BRANCHES
     return f"{text}, and {more} more from {numbers[0]} on" if more > 0 else text
 
 

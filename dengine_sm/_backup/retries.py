@@ -27,7 +27,8 @@ READ_S = 60.0
 """For how long a program that reads a backup retries a failed request, once its first request has
 succeeded. The time is long, because giving up would waste all downloads so far.
 """
-_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.05, 1.0
+_FIRST_PAUSE_S = 0.05
+_LONGEST_PAUSE_S = 1.0
 _SINGLE_DELETES = 8
 
 
@@ -50,8 +51,11 @@ class RetryingTarget:
         patience_s: Callable[[], float],
         pause: Callable[[float], object],
     ) -> None:
-        self.target, self.name = target, target.name
-        self._clock, self._patience_s, self._pause = clock, patience_s, pause
+        self.target = target
+        self.name = target.name
+        self._clock = clock
+        self._patience_s = patience_s
+        self._pause = pause
         self.can_seek = targets.optional(target, SupportsListFrom) is not None
         """Whether `list_from` is cheaper than `list`."""
         is_bulk = targets.optional(target, SupportsBulkDelete) is not None
@@ -74,7 +78,8 @@ class RetryingTarget:
         return result
 
     def _until_deadline(self, request: Callable[..., T], *arguments: Any) -> T:
-        began_s, pause_s = self._clock.now(), _FIRST_PAUSE_S
+        began_s = self._clock.now()
+        pause_s = _FIRST_PAUSE_S
         while True:
             try:
                 return request(*arguments)

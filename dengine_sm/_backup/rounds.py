@@ -71,11 +71,15 @@ class Rounds:
         clock: BackupClock,
         interval_s: float,
     ) -> None:
-        self._node, self.note, self._open, self._clock = node, note, target, clock
+        self._node = node
+        self.note = note
+        self._open = target
+        self._clock = clock
         self._interval_s = interval_s
         self.patience_s = BRIEF_S
         """For how long a request is repeated before it counts as an outage."""
-        self._loop, self._pid = asyncio.get_running_loop(), os.getpid()
+        self._loop = asyncio.get_running_loop()
+        self._pid = os.getpid()
         self.format = ""
         """The format of the state machine, which the shipper sets before the first round."""
         self.writer: BranchWriter | None = None
@@ -149,7 +153,8 @@ class Rounds:
 
         The result is 0 if all of them are heartbeats, which record the time and have no command.
         """
-        last, heartbeats = self._node.log.last_log_id.index, self._node.heartbeats
+        last = self._node.log.last_log_id.index
+        heartbeats = self._node.heartbeats
         return 0 if index + 1 in heartbeats and last in heartbeats else max(0, last - index)
 
     def run(self, now: float, is_urgent: bool = False, is_check: bool = False) -> BranchWriter:
@@ -196,6 +201,7 @@ class Rounds:
         finally:
             if not (self.first_round.done() or self.is_abandoned):
                 self._loop.call_soon_threadsafe(self._end_first_round)
+
         self.report("log", None)
         return writer
 
@@ -213,26 +219,32 @@ class Rounds:
 
     def _ship(self, is_due: bool, is_urgent: bool, is_check: bool, mark: int = 0) -> BranchWriter:
         self._progress()
-        began_s, is_new = self._clock.wall(), self.writer is None
+        began_s = self._clock.wall()
+        is_new = self.writer is None
         writer = self.writer or self._reopen()
-        waits, gate = bool(self.waiting(writer.end)), self._node.gate
+        waits = bool(self.waiting(writer.end))
+        gate = self._node.gate
         ships = is_new or is_urgent or (is_due if waits else is_check)
         if ships or is_check:
             writer.require_own()
             if ships:
                 self._copy_log(writer)
+
             if (
                 is_urgent
                 or writer.marked < mark
                 or (is_check and not mark and self.waiting(writer.marked))
             ):
                 writer.mark()
+
             if is_urgent or is_check:
                 writer.drop_old_marks()
             if self.is_stopping and is_urgent and gate:
                 self._close(writer, gate)
+
         if ships or is_check or (is_due and gate):
             self._confirm(writer)
+
         if writer.is_restorable and not self.has_failed("loss"):
             if ships or is_check:
                 self.shipped = writer.end
@@ -240,6 +252,7 @@ class Rounds:
                 self.caught_up_s = began_s
             if not self._errors:
                 self._remember(behind_since_ms=0)
+
         return writer
 
     def _copy_log(self, writer: BranchWriter) -> None:
@@ -264,6 +277,7 @@ class Rounds:
             # The successor repeats each task whose outcome is not in the log.
             grace_s = _TASKS_SHARE * handover_s(self._interval_s)
             wait([asyncio.run_coroutine_threadsafe(gate.end_jobs(grace_s), self._loop)], grace_s)
+
         self._close(writer, gate)
         if writer.is_closed:
             text = (
@@ -316,7 +330,8 @@ class Rounds:
         ).result(saving_s(self._interval_s))
 
     def _reopen(self) -> BranchWriter:
-        files, last = self._node.data_dir / "log", self._node.log.last_log_id.index
+        files = self._node.data_dir / "log"
+        last = self._node.log.last_log_id.index
         source = Source(files, self.note, self.format, last, self._new_start, self._node.settings)
         if self._node.gate:
             source = attrs.evolve(source, interval_s=self._interval_s)
@@ -364,13 +379,16 @@ class Rounds:
 
         The beginning and the end of an outage are each logged once.
         """
-        had_failed, name = bool(self._errors), self.note.target
+        had_failed = bool(self._errors)
+        name = self.note.target
         if error is None:
             self._errors.pop(subject, None)
         else:
             self._errors[subject] = str(error) or repr(error)
+
         if self.is_abandoned or had_failed == bool(self._errors):
             return
+
         if error is None:
             logger.warning("the backup to %s works again", name)
         else:

@@ -49,7 +49,9 @@ class Schedule:
     """
 
     def __init__(self, node: ShippedNode, rounds: Rounds, clock: BackupClock) -> None:
-        self._node, self._rounds, self._clock = node, rounds, clock
+        self._node = node
+        self._rounds = rounds
+        self._clock = clock
         self.wake = threading.Event()
         """Is set to wake the backup's thread before the time that the last `step` has returned."""
         self._flushes: deque[tuple[bool, Future[Exception | None]]] = deque()
@@ -92,7 +94,8 @@ class Schedule:
 
     def close(self) -> None:
         """Tell the backup's thread that the node is stopping, so that its next step is the last."""
-        self._closing_s, self._rounds.patience_s = self._clock.now(), CLOSE_S
+        self._closing_s = self._clock.now()
+        self._rounds.patience_s = CLOSE_S
         self._rounds.is_stopping = True
         self.wake.set()
 
@@ -116,6 +119,7 @@ class Schedule:
                 return None
             for _, done in flushes:
                 done.set_result(error)
+
         return None if is_last else self._due_s()
 
     def _leave_snapshot(self, writer: BranchWriter) -> None:
@@ -141,6 +145,7 @@ class Schedule:
         except Exception as exc:  # this includes a bug in the state machine
             text = "%s: gets no last snapshot, so the next instance replays the log: %r"
             logger.warning(text, rounds.note.target, exc)
+
         rounds.require_wanted()
         with suppress(Exception):  # if this fails, the successor's wait times out
             writer.end_saving()
@@ -153,7 +158,8 @@ class Schedule:
 
     def _ship(self, now: float, is_urgent: bool, erases: bool) -> Exception | None:
         """Upload the log, and then maintain the backup; return the error, or None."""
-        rounds, may_keep = self._rounds, erases or now >= self._retry_s
+        rounds = self._rounds
+        may_keep = erases or now >= self._retry_s
         # The snapshot is looked up before the round, so that the round uploads the log up to it.
         snapshot, index = self._newest()
         is_wanted = self._closing_s == math.inf or self.is_overdue or not self.is_checked
@@ -162,13 +168,16 @@ class Schedule:
             writer = rounds.run(now, is_urgent or index > rounds.reached, is_check)
         except Exception as exc:
             return exc
+
         if not may_keep:
             return None
         if not writer.is_restorable:  # the round may have taken the branch's first snapshot
             snapshot, index = self._newest()
+
         first = writer.branch.start.index + writer.has_start
         if not max(first, writer.snapshot + 1) <= index <= writer.end:
             snapshot = None
+
         try:
             self._keep(writer, snapshot, is_check, index if erases else None)
         except OtherWriterError as exc:
@@ -185,6 +194,7 @@ class Schedule:
             self._retry_s = self._clock.now() + RETRY_UPKEEP_S
             rounds.report("upkeep", exc)
             return exc
+
         return None
 
     def _keep(
@@ -199,15 +209,18 @@ class Schedule:
         `snapshot` is the snapshot to upload, if any, and `is_check` says that a check is due.
         `erased` is the index of a snapshot before which a purge deletes all history, or None.
         """
-        rounds, keeper = self._rounds, self._keeper
+        rounds = self._rounds
+        keeper = self._keeper
         if keeper is None or keeper.branch != writer.branch:
             target = rounds.target.through(self._request)
             keeper = self._keeper = Keeper(target, rounds, writer, self._clock.wall)
             self._merging, is_check = None, is_check or self._closing_s == math.inf
+
         if snapshot and not self.is_checked and writer.is_restorable:
             self._heal(keeper)  # the check tells whether a stop has to wait for the upload
         if snapshot and snapshot.metadata.last_included.index > writer.snapshot:
             self._upload(keeper, snapshot)
+
         if is_check := is_check or snapshot is not None or erased is not None:
             self._heal(keeper)
             if erased is not None:
@@ -217,6 +230,7 @@ class Schedule:
             else:
                 self._merging = keeper.merge()
             self._owes_expiry = self._is_renewing = False
+
         if self._merging and not (self._is_flushing or self._closing_s < math.inf):
             for _ in self._merging:
                 if self.wake.is_set() or self._clock.now() >= rounds.due_s:
@@ -231,7 +245,8 @@ class Schedule:
 
         This normally acts only after a new snapshot has been uploaded.
         """
-        is_first, self._has_tried_expiry = not self._has_tried_expiry, True
+        is_first = not self._has_tried_expiry
+        self._has_tried_expiry = True
         if self._owes_expiry:
             return keeper.expire(self._node.kept_count)
         # A writer that was replaced deletes nothing after its last snapshot, so its successor has
@@ -246,7 +261,8 @@ class Schedule:
         return writer
 
     def _upload(self, keeper: Keeper, snapshot: PublishedSnapshot) -> None:
-        index, since = snapshot.metadata.last_included.index, self._node.log.bytes_since
+        index = snapshot.metadata.last_included.index
+        since = self._node.log.bytes_since
         self._rounds.fence(0)
         previous = self._writer(keeper).snapshot or keeper.branch.start.index
         self._is_uploading = True
@@ -254,6 +270,7 @@ class Schedule:
             keeper.upload(snapshot, since(previous) - since(index))
         finally:
             self._is_uploading = False
+
         # A copy of the same snapshot is no reason to shorten the history.
         self._owes_expiry = (
             self._owes_expiry or index > previous or not self._writer(keeper).snapshot
@@ -282,9 +299,11 @@ class Schedule:
                 keeper.delete_leftovers()
                 if not self.is_overdue:
                     break
+
             snapshot = self._take_snapshot()
             rounds.run(self._clock.now(), is_urgent=True)
             self._upload(keeper, snapshot)
+
         if rounds.has_failed("loss"):
             rounds.report("loss", None)
             rounds.fence(0)
@@ -308,11 +327,13 @@ class Schedule:
         This runs between the requests of a snapshot's upload, a check or a merge. It raises
         `Abandoned` if a stopping node need not finish that work.
         """
-        rounds, now = self._rounds, self._clock.now()
+        rounds = self._rounds
+        now = self._clock.now()
         rounds.require_wanted()
         # The next primary worker need not wait for the upload of a snapshot, unless the snapshot is
         # overdue or a restore needs it.
-        is_late, may_wait = self._is_late(), self.is_checked and not self._is_renewing
+        is_late = self._is_late()
+        may_wait = self.is_checked and not self._is_renewing
         is_announced = rounds.writer is not None and rounds.writer.is_saving
         gives_up = is_late and may_wait and bool(rounds.shipped) and not is_announced
         is_urgent = gives_up or (is_late and not self._has_shipped_rest)
@@ -320,6 +341,7 @@ class Schedule:
             with suppress(Exception):  # the round has reported its error
                 rounds.run(now, is_urgent)
                 self._has_shipped_rest = is_late
+
         if gives_up and rounds.writer and rounds.writer.is_restorable:
             raise Abandoned
 

@@ -72,20 +72,25 @@ def checked_target(config: NodeConfig, has_own_log: bool) -> str:
     """
     if not config.backup.target or config.backup.is_off:
         return ""
+
     if not has_own_log:
         raise ConfigError(
             "backup: only for the log 'embedded'; for a shared log, remove this setting, and "
             "schedule 'dengine-sm backup FILE --target URL'"
         )
+
     with closing(open_target(config.backup.target)) as target:
         name = target.name
+
     if not inputs.scheme(name):
-        one, other = Path(name).resolve(), Path(config.node.data_dir).resolve()
+        one = Path(name).resolve()
+        other = Path(config.node.data_dir).resolve()
         if one.is_relative_to(other) or other.is_relative_to(one):
             raise ConfigError(
                 f"backup: {name} overlaps the data directory, and would be lost with it; expected "
                 "a directory of its own on another disk, or a URL"
             )
+
     return name
 
 
@@ -107,7 +112,9 @@ class Shipper:
     def __init__(
         self, section: BackupSection, node: ShippedNode, clock: BackupClock | None = None
     ) -> None:
-        self._section, self._node, self._clock = section, node, clock or RealClock()
+        self._section = section
+        self._node = node
+        self._clock = clock or RealClock()
         self._log_dir = node.data_dir / "log"
         self._target: BackupTarget | None = None
         self._rounds: Rounds | None = None
@@ -125,27 +132,33 @@ class Shipper:
             DataLossError: the directory is empty, but the backup has data or is out of reach.
             ConfigError: the target is new to the directory, and belongs to another directory.
         """
-        path, where = self._node.data_dir, self._section.target
+        path = self._node.data_dir
+        where = self._section.target
         old = await in_thread(read_note, path)
         if self._section.is_off:
             if old.target:
                 logger.warning("%s: is no longer backed up to %s", path, old.target)
                 await in_thread(write_note, path, old.with_target(""))
             return
+
         if not (where or old.target):
             return
+
         note, name, is_new = old, old.target, self._node.is_new
         if where:
             self._target = open_target(where)
             name = shown_target(where, self._target.name)
+
         if is_new:
             note = Note(name)
             await self._refuse_lost_disk(note)
+
         place = await in_thread(self._place) or old.place
         self._is_first = is_new or (bool(where) and (name, place) != (old.target, old.place))
         if self._is_first:
             token = note.token or secrets.token_hex(16)
             note = attrs.evolve(note.with_target(name), token=token, place=place)
+
         if self._is_first and not is_new:
             with suppress(StorageError, TimeoutError):  # the thread reports an outage
                 await self._ask(
@@ -153,8 +166,10 @@ class Shipper:
                     note,
                     START_S,
                 )
+
         if note != old:
             await in_thread(write_note, path, note)
+
         rounds = self._rounds = Rounds(
             self._node, note, lambda: self._opened(note), self._clock, self._section.interval_s
         )
@@ -162,6 +177,7 @@ class Shipper:
         # With `auto_restore`, the node refuses to start instead.
         if rounds.refusal and self._node.gate is None:
             logger.error("%s: no backup is made: %s", path, rounds.refusal)
+
         self._schedule = Schedule(self._node, rounds, self._clock)
 
     def _place(self) -> str:
@@ -197,13 +213,17 @@ class Shipper:
 
     async def _refuse_lost_disk(self, note: Note) -> None:
         path = self._node.data_dir
-        cause, has_objects = None, partial(has_backup, clock=self._clock)
+        cause = None
+        has_objects = partial(has_backup, clock=self._clock)
         try:
             seen = Seen(has_objects=await self._ask(has_objects, note, EMPTY_START_S))
         except (StorageError, TimeoutError) as exc:
-            seen, cause = Seen(outage=str(exc) or f"{note.target} does not answer"), exc
+            seen = Seen(outage=str(exc) or f"{note.target} does not answer")
+            cause = exc
+
         if (decision := decide(note, seen, empty_dir=path)).verdict is Verdict.REFUSE:
             raise lasting_like(cause, DataLossError(decision.reason, path=path)) from cause
+
         # A first start looks exactly like a lost disk beside a wrong or unmounted target.
         logger.warning(
             "%s: is empty, and %s has no backup, so a new, empty service starts. To forbid that, "
@@ -285,15 +305,18 @@ class Shipper:
 
         Entries that the backup lacks are kept, unless they take too much room.
         """
-        rounds, log = self._rounds, self._node.log
+        rounds = self._rounds
+        log = self._node.log
         if rounds is None or rounds.refusal or index < rounds.reached:
             return index
+
         held_bytes = log.bytes_since(rounds.reached) - log.bytes_since(index)
         free_bytes = shutil.disk_usage(self._node.data_dir).free
         if held_bytes <= min(self._section.max_pending_bytes, free_bytes):
             # The last shipped entry stays, so that a writer can compare it with the end of the
             # backup.
             return rounds.reached - 1
+
         logger.error(
             "%d bytes of the log wait for the backup %s, which is too much room. They are purged, "
             "so the backup will have a gap, and will resume from a new snapshot",

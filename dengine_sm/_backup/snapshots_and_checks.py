@@ -73,8 +73,12 @@ class Keeper:
         writer: BranchWriter,
         wall: Callable[[], float],
     ) -> None:
-        self._target, self._rounds, self._wall = target, rounds, wall
-        self.branch, self._number, self._log = writer.branch, writer.branch.number, writer.log
+        self._target = target
+        self._rounds = rounds
+        self._wall = wall
+        self.branch = writer.branch
+        self._number = writer.branch.number
+        self._log = writer.log
         self._writer, self._end = writer, writer.end
         """The `BranchWriter`, and the last log index that it had uploaded, when `check` last listed
         the backup. Deletions rely on that listing, so they stop if the writer is replaced.
@@ -95,13 +99,18 @@ class Keeper:
 
         The branch must already have the log up to the snapshot's index.
         """
-        target, metadata, count = self._target, snapshot.metadata, 0
-        last, time_ms = metadata.last_included, 0
+        target = self._target
+        metadata = snapshot.metadata
+        count = 0
+        last = metadata.last_included
+        time_ms = 0
         with suppress(PurgedError, StorageError):  # the log may be purged meanwhile
             time_ms = time_at(self._log, last.index)
+
         prefix = layout.new_parts_prefix(self._number, last.index)
         for count, content in enumerate(_in_parts(send_files(snapshot.directory)), 1):
             layout.write_object(target, layout.part_name(prefix, count - 1), content)
+
         parts = Parts(prefix, count)
         try:
             if verify_archive(layout.PartStream(layout.read_parts(target, parts))) != metadata:
@@ -109,6 +118,7 @@ class Keeper:
         except (SnapshotError, *LOST):
             target.delete_many(parts.names())
             raise
+
         found = layout.list_branches(target, layout.manifest_name(self._number, last.index))
         copy = found[self._number].copies[last.index][-1] + 1 if found else 0
         facts = time_ms, int(self._wall() * 1000), snapshot.size_bytes, parts, log_bytes
@@ -134,9 +144,11 @@ class Keeper:
         self._notice_vanished({*names})
         if (newest := max(listings, default=0)) > self._number:
             raise taken_over(self._target, newest)
+
         if not (own := listings.setdefault(self._number, layout.Listing())).has_record:
             layout.write_branch(self._target, self.branch)
             own.has_record = True
+
         self._records[layout.branch_name(self._number)] = self.branch
         self._catalog = Catalog(self._target, listings, self._records)
         return self._health(
@@ -153,19 +165,24 @@ class Keeper:
             del self._records[name]
 
     def _health(self, spans: list[Span], is_hurried: Callable[[], bool]) -> Health:
-        first, fork = spans[0].branch, spans[0].fork
+        first = spans[0].branch
+        fork = spans[0].fork
         self._follows = () if fork is None else (first.number, fork)
         if (index := self._catalog.newest_whole(spans[0])) is not None:
             created_ms = self._catalog.manifest(first.number, index).created_ms
         elif not first.start.index:
-            index, created_ms = 0, first.time_ms
+            index = 0
+            created_ms = first.time_ms
         else:
             return Health("it has no whole snapshot")
+
         if self._end and self._is_slow_to_read(spans, index):
             return Health()
+
         is_old = bool(self._end) and self._wall() - created_ms / 1000 > SNAPSHOT_AGE_S
         wants_snapshot = is_old or index < self._writer.snapshot
-        known, began = self._rounds.known, len(self._rounds.known.extents)
+        known = self._rounds.known
+        began = len(self._rounds.known.extents)
         for span in spans:
             while index < (self._end if span.fork is None else span.fork):
                 if not (last := self._reach(span, index + 1)):
@@ -174,6 +191,7 @@ class Keeper:
                 if len(known.extents) > began and is_hurried():
                     return Health("", wants_snapshot)
                 index = last if span.fork is None else min(last, span.fork)
+
         return Health("", wants_snapshot)
 
     def _is_slow_to_read(self, spans: list[Span], index: int) -> bool:
@@ -199,7 +217,8 @@ class Keeper:
 
     def _reach(self, span: Span, index: int) -> int:
         """Find an intact log range with the entry at `index`; return its last index, or 0."""
-        known, number = self._rounds.known, span.branch.number
+        known = self._rounds.known
+        number = span.branch.number
         for one in span.listing.holding(index):
             if one.last and layout.range_name(number, *one) not in known.extents:
                 return one.last
@@ -238,9 +257,11 @@ class Keeper:
         A merged range that has entries on both sides of the index is rewritten without the older
         ones.
         """
-        listing, known = self._catalog.listings[self._number], self._rounds.known
+        listing = self._catalog.listings[self._number]
+        known = self._rounds.known
         if index not in listing.copies or not self._catalog.is_whole(self._number, index):
             raise StorageError("the newest snapshot is not shipped yet")
+
         if mixed := [one for one in listing.holding(index + 1) if one.last and one.first <= index]:
             blocks = layout.read_range(self._target, self._number, *mixed[0])
             later = [one[max(0, index + 1 - one.first_index) :] for one in blocks]
@@ -249,6 +270,7 @@ class Keeper:
             if rest not in listing.merged or not known.extent(self._target, self._number, rest):
                 known.create(self._target, self._number, rest, content)
             listing.merged = sorted({*listing.merged, rest} - {*mixed})
+
         self._delete_groups(expiry.before(self._target, self._catalog, self._number, index))
         self._delete([layout.range_name(self._number, *one) for one in mixed])
 

@@ -108,8 +108,10 @@ class Takeover:
         progress: Callable[[], None],
         silent: set[int] | None = None,
     ) -> None:
-        self._target, self._scratch = _retrying(target, READ_S), scratch
-        self._progress, self._silent = progress, set() if silent is None else silent
+        self._target = _retrying(target, READ_S)
+        self._scratch = scratch
+        self._progress = progress
+        self._silent = set() if silent is None else silent
         self._backup = InContinuousBackup(target, scratch, omits_old_branches=True)
         self._last = LogId.ZERO
         """The id of the last log entry that was restored so far, from a snapshot or from the log.
@@ -188,9 +190,11 @@ class Takeover:
         Raises:
             ExpiredError: the backup has changed so that the restore has to begin again.
         """
-        name, stored = self._target.name, self._backup.format
+        name = self._target.name
+        stored = self._backup.format
         logger.warning("%s: is empty, so it is restored from %s", data_dir, name)
-        time_ms, fence = self._fetch_snapshot(data_dir / "snapshots"), 0
+        time_ms = self._fetch_snapshot(data_dir / "snapshots")
+        fence = 0
         note = Note(token=secrets.token_hex(16))
 
         def blocks() -> Iterator[EntryBlock]:
@@ -208,6 +212,7 @@ class Takeover:
         create_log(data_dir / "log", start := self._last, (time_ms, 0), blocks())
         if not is_built_in(stored) and start != self._last:
             self._fetch_last_snapshot(data_dir / "snapshots", start)
+
         note, index = attrs.evolve(note, place=place_of(data_dir)), self._last.index
         self._open_branch(fence + 1, note.owner, self._backup.parent_at(index))
         write_note(data_dir, note)
@@ -216,6 +221,7 @@ class Takeover:
             text += (
                 ". If later commits were lost, their revisions and fencing tokens are used again"
             )
+
         logger.warning(text, data_dir, index, name)
 
     def _news(self) -> Iterator[EntryBlock]:
@@ -243,6 +249,7 @@ class Takeover:
             )
             logger.warning(text, self._target.name)
             return False
+
         patience_s = 0 if number in self._silent else handover_s(settings["interval_s"])
         deadline_s = time.monotonic() + patience_s
         while not self._is_closed(number):
@@ -255,6 +262,7 @@ class Takeover:
                 logger.warning(text, self._target.name)
                 break
             time.sleep(min(patience_s / _LOOKS, 1.0))
+
         return True
 
     def _fetch_last_snapshot(self, directory: Path, start: LogId) -> None:
@@ -274,6 +282,7 @@ class Takeover:
                     start = newer
                 except SnapshotError as exc:
                     cause = f"their snapshot is damaged: {exc}"
+
         if start.index < self._last.index:
             logger.warning(
                 "%s: the entries %d to %d are replayed, because %s. If this code has other rules, "
@@ -323,8 +332,10 @@ class Takeover:
                 if start == starts[0]:
                     raise
                 logger.warning("trying an older snapshot: %s", exc)
+
         if snapshot is None:
             return 0
+
         self._last, self._first_format = snapshot.metadata.last_included, snapshot.metadata.format
         return self._backup.time_at(start)
 

@@ -47,13 +47,16 @@ def open_target(where: str | os.PathLike[str]) -> BackupTarget:
     where = os.fspath(where)
     if supplied := SUPPLIED.get({}).get(where):
         return supplied()
-    scheme, url = inputs.scheme(where).partition("+")[0], inputs.unquote(where)
+
+    scheme = inputs.scheme(where).partition("+")[0]
+    url = inputs.unquote(where)
     try:
         if scheme in ("", "file"):
             return DirectoryTarget(_directory(url if scheme else where))
         return load_target(scheme, url)
     except (ValueError, ConfigError) as exc:
         text = without_secrets(f"the backup target is wrong: {exc}", url)
+
     # The error is raised outside the `except` block, so that it has no context that quotes the URL.
     raise ConfigError(text)
 

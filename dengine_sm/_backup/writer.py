@@ -58,14 +58,18 @@ def survey(target: BackupTarget, note: Note) -> Seen:
             newest = layout.read_branch(target, max(numbers))
             if newest.owner == note.owner:
                 return Seen(newest=newest)
+
     if not (listings := layout.list_branches(target)):
         return Seen()
+
     try:
         newest = Catalog(target, listings).branch(max(listings))
     except ObjectMissingError:
         return Seen(has_objects=True)
+
     if not (newest.owner or note.may_take_over):
         return Seen(has_objects=True)
+
     lasts = ((number, found.reach) for number, found in listings.items() if found.reach)
     return Seen(newest=newest, end=max(lasts, default=()))
 
@@ -119,14 +123,17 @@ class BranchWriter:
     def __init__(
         self, target: RetryingTarget, source: Source, branch: Branch, end: LogId, found: Listing
     ) -> None:
-        self._target, self.log, self.branch = target, source.log, branch
+        self._target = target
+        self.log = source.log
+        self.branch = branch
         self._source = source
         self.end = end.index
         """The index of the last entry in the branch."""
         self.snapshot = max(found.snapshots, default=0)
         """The index of the branch's newest snapshot; 0 if it has none."""
         self._tail = Tail(self.log, end, has_node=True)
-        self._ends, self.settled = found.ends, 0
+        self._ends = found.ends
+        self.settled = 0
         if self._ends:
             self.settled = min((mark := self._read_mark()).settled, self.end)
             if source.interval_s not in (0, mark.settings.get("interval_s")):
@@ -136,6 +143,7 @@ class BranchWriter:
                 self.mark()
         else:
             self.mark()
+
         self.is_closed = False
         """Whether this writer has marked the branch as closed. That tells a node that takes the
         backup over that all acknowledged commands are uploaded.
@@ -165,28 +173,35 @@ class BranchWriter:
         Raises:
             OtherWriterError: the backup is another directory's, or has other entries.
         """
-        log, note = source.log, source.note
+        log = source.log
+        note = source.note
         seen = survey(target, note)
         if earlier and _has_vanished(target, earlier, seen.newest):
             seen = Seen(newest=earlier)
         if fenced := _fenced_branch(target, source, seen.newest):
             seen = Seen(newest=fenced)
+
         newest = seen.newest
         parent, fork = (note.parent, note.fork) if newest else (0, 0)
         if newest and newest.owner == note.owner:
             found = _listing_near(target, newest.number, source.last_index)
             end, seen = _compare_end(target, log, newest, found)
-            parent, fork = newest.number, end.index
+            parent = newest.number
+            fork = end.index
+
         if enforce(decide(note, seen, format=source.format), target) is Verdict.CONTINUE:
             assert newest is not None
             if not _has_record(target, newest.number):
                 layout.write_branch(target, newest)
             return cls(target, source, newest, end, found)
+
         if fenced:
             raise taken_over(target, fenced.number + 1)
+
         if (start := _shared_entry(target, log, parent, fork)) is None:
             start = source.new_start()
             parent, fork = (0, 0) if start.index <= fork else (parent, fork)
+
         number, backup_id = (newest.number, newest.backup_id) if newest else (0, "")
         facts = backup_id or secrets.token_hex(16), note.owner, source.format, now_ms
         layout.write_branch(target, branch := Branch(number + 1, *facts, start, parent, fork))
@@ -224,12 +239,15 @@ class BranchWriter:
             size_bytes += sum(map(len, block.payloads)) + _ENTRY_BYTES * len(block)
             if size_bytes >= layout.PART_BYTES:
                 yield self._append(blocks, known)
-                blocks, size_bytes = [], 0
+                blocks = []
+                size_bytes = 0
+
         if blocks:
             yield self._append(blocks, known)
 
     def _append(self, blocks: list[EntryBlock], known: KnownRanges) -> int:
-        first, number = blocks[0].first_index, self.branch.number
+        first = blocks[0].first_index
+        number = self.branch.number
         # An earlier range of this name may have vanished.
         known.forget(name := layout.range_name(number, first))
         content, parts = layout.write_range(self._target, number, blocks)
@@ -243,7 +261,8 @@ class BranchWriter:
         Without it, a reader could not notice that the newest log ranges have been lost.
         """
         if self.end > max(self._ends, default=-1):
-            settings, interval_s = self._source.settings(), self._source.interval_s
+            settings = self._source.settings()
+            interval_s = self._source.interval_s
             settings |= {"interval_s": interval_s} if interval_s else {}
             mark = layout.Mark(self.branch, self.settled, settings)
             layout.write_mark(self._target, self.branch.number, self.end, mark)
@@ -326,6 +345,7 @@ class BranchWriter:
             if (newest := max(numbers, default=0)) > self.branch.number:
                 raise taken_over(self._target, newest) from None
             raise
+
         if owner != self.branch.owner:
             raise OtherWriterError(self._target, "the backup of another directory is there now")
 
@@ -369,7 +389,8 @@ def _has_vanished(target: BackupTarget, branch: Branch, newest: Branch | None) -
 
 def _listing_near(target: RetryingTarget, number: int, index: int) -> Listing:
     """List a branch's backup marks and snapshots, and its ranges from shortly before `index`."""
-    prefix, names = f"log/{number:08}/", list[str]()
+    prefix = f"log/{number:08}/"
+    names = list[str]()
     for back in (64, 64**2, 64**3, index) if target.can_seek else (index,):
         names = [*target.list_from(prefix, layout.range_name(number, max(0, index - back)))]
         if back >= index or (names and names[0] < layout.range_name(number, index + 1)):
@@ -387,7 +408,9 @@ def _compare_end(
     The result is the id of the branch's last entry, and a `Seen`. The `Seen` says whether the
     branch has an entry that the local log lacks, and whether there is a gap between the two.
     """
-    end, last, is_broken = branch.start, None, False
+    end = branch.start
+    last = None
+    is_broken = False
     if holding := found.holding(max([0, *found.ranges[-1:], *(one.last for one in found.merged)])):
         try:
             last = layout.read_range(target, branch.number, *holding[0])[-1][-1]
@@ -395,19 +418,21 @@ def _compare_end(
         # The name of a damaged range stays taken, so a new branch continues from the entry before
         # that range.
         except LOST:
-            end, is_broken = LogId(0, holding[0].first - 1), True
+            end = LogId(0, holding[0].first - 1)
+            is_broken = True
+
     if (index := max(found.snapshots, default=0)) > end.index and not is_broken:
         with suppress(*LOST):  # the ranges before this snapshot have vanished
-            end, last = (
-                Catalog(target, {branch.number: found}).manifest(branch.number, index).last,
-                None,
-            )
+            end = Catalog(target, {branch.number: found}).manifest(branch.number, index).last
+            last = None
+
     local = _entry_at(log, end.index)
     is_same = local == last if last else local is not None and local.term == end.term
     foreign = None if is_same or is_broken or _is_purged(log, end) else end.index
     reach = max(found.reach, *found.ends, 0)
     if reach > max(end.index, first_id(log).index) and _entry_at(log, reach) is None:
         foreign = reach
+
     has_gap = is_broken or end.index < first_id(log).index
     return end, Seen(newest=branch, foreign_index=foreign, has_gap=has_gap)
 
@@ -422,12 +447,15 @@ def _shared_entry(target: RetryingTarget, log: Path, parent: int, fork: int) -> 
         return None
     if (local := _entry_at(log, fork)) is None:
         return first if first.index == fork else None
-    found, shared = _listing_near(target, parent, fork), LogId(local.term, fork)
+
+    found = _listing_near(target, parent, fork)
+    shared = LogId(local.term, fork)
     with suppress(*LOST):
         for one in found.holding(fork)[:1]:
             for block in layout.read_range(target, parent, *one):
                 if block.first_index <= fork <= block.last_id.index:
                     return shared if block[fork - block.first_index] == local else None
+
     return shared  # the next check of the backup finds out whether the parent's log is complete
 
 

@@ -162,7 +162,8 @@ class LogClock:
 
     def present(self) -> tuple[int, int]:
         """Return the wall-clock time and the elapsed time; warn if the wall clock jumped ahead."""
-        wall_ms, boot_ms = self._source.wall_ms(), self._source.boot_ms()
+        wall_ms = self._source.wall_ms()
+        boot_ms = self._source.boot_ms()
         before_ms, self._wall_at_boot_ms = self._wall_at_boot_ms, wall_ms - boot_ms
         if (ahead_ms := self._wall_at_boot_ms - before_ms) > JUMP_MS:
             logger.warning("the wall clock has jumped ahead by %s", _duration(ahead_ms))
@@ -171,7 +172,8 @@ class LogClock:
     def stamp(self) -> tuple[int, int]:
         """Return `(time_ms, elapsed_ms)` for entries that are appended now."""
         if (wall_ms := self._source.wall_ms()) >= self._wall_ms:
-            self._wall_ms, self._has_warned = wall_ms, False
+            self._wall_ms = wall_ms
+            self._has_warned = False
         elif self._wall_ms - wall_ms > JUMP_MS and not self._has_warned:
             self._has_warned = True
             logger.warning(_STANDS_STILL, _duration(self._wall_ms - wall_ms))

@@ -101,5 +101,6 @@ def keeps_defaults(cls: type[T]) -> type[T]:
             object.__setattr__(self, field.name, value)
 
     patched = cast("Any", cls)
-    patched.__getstate__, patched.__setstate__ = get_state, set_state
+    patched.__getstate__ = get_state
+    patched.__setstate__ = set_state
     return cls

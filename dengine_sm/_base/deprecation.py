@@ -58,10 +58,12 @@ def adapter(protocol: Callable[..., T]) -> T:
 
 def warn(what: str, advice: str) -> None:
     """Warn that `what` is deprecated, at the nearest caller outside this package."""
-    frame, level = sys._getframe(), 1
+    frame = sys._getframe()
+    level = 1
     inner = ("dengine_sm", "contextlib")  # contextlib calls this package's context managers
     while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in inner:
-        frame, level = frame.f_back, level + 1
+        frame = frame.f_back
+        level = level + 1
     warnings.warn(f"{what} is deprecated; {advice}", DeprecationWarning, stacklevel=level)
 
 
@@ -113,7 +115,9 @@ class _OldMember:
     """
 
     def __init__(self, what: str, target: Any, advice: str) -> None:
-        self._what, self._target, self._advice = what, target, advice
+        self._what = what
+        self._target = target
+        self._advice = advice
 
     def __get__(self, instance: object, owner: type) -> Any:
         member = self._target
@@ -164,14 +168,17 @@ def old_parameters(
     def translate(what: str, keywords: dict[str, Any]) -> dict[str, Any]:
         if old.isdisjoint(keywords):
             return keywords
+
         for name in sorted(renamed.keys() & keywords):
             if renamed[name] in keywords:
                 raise TypeError(f"{what}() got both {renamed[name]!r} and its old name {name!r}")
             warn(f"{what}({name}=...)", f"use {renamed[name]}")
             keywords[renamed[name]] = keywords.pop(name)
+
         given = {name: keywords.pop(name) for name in dropped if name in keywords}
         for name in given:
             warn(f"{what}({name}=...)", dropped[name][1])
+
         if given and convert:
             convert(given, keywords)
         return keywords

@@ -23,7 +23,8 @@ from pathlib import Path
 from dengine_sm.errors import SnapshotFormatError, StorageFormatError, UpgradeRequiredError
 
 KEY_VALUE_FORMAT = "kv/3"
-_MACHINE, _CUSTOM = "machine ", "custom machine: "
+_MACHINE = "machine "
+_CUSTOM = "custom machine: "
 
 
 class MachineKind(Enum):
@@ -126,18 +127,21 @@ def check_readable(path: Path, name: str, readable: Sequence[str]) -> None:
     own = readable[0]
     if own.startswith(_CUSTOM):  # release 0.5.0 stored such a format without the prefix
         name = as_custom(name)
+
     if (
         name in readable
         or not (machine := without_version(name))
         or machine != without_version(own)
     ):
         return
+
     text = f"{path}: {_unknown(name, readable)}"
     if is_older(own, name) and not newest_built_in(name):
         text += ". This node needs the upgrade"
         raise UpgradeRequiredError(
             text, path=path, expected=as_declared(own), observed=as_declared(name)
         )
+
     if newest_built_in(name) or not is_older(name, own):
         raise StorageFormatError(text, path=path)
 

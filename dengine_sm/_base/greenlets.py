@@ -35,11 +35,13 @@ class _Tracer:
         # manual describes the two functions that change it.
         if task := loop and asyncio.current_task(loop):
             asyncio._leave_task(task.get_loop(), task)
+
         vars(origin)["_asyncio"] = loop, task, sys.get_asyncgen_hooks()
         loop, task, hooks = vars(target).get("_asyncio", (None, None, (None, None)))
         asyncio._set_running_loop(loop)
         if task:
             asyncio._enter_task(task.get_loop(), task)
+
         sys.set_asyncgen_hooks(*hooks)
         if self._earlier is not None:
             self._earlier(event, greenlets)

@@ -29,7 +29,8 @@ class Handoff(Generic[T]):
 
     def reply(self, outcome: T | BaseException) -> None:
         """Pass on what the call has returned or raised; the other thread calls this."""
-        self._outcome, self.is_done = outcome, True
+        self._outcome = outcome
+        self.is_done = True
         if self._awaited is None:
             self._signal.put(None)
         else:

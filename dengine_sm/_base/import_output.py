@@ -10,7 +10,8 @@ import sys
 from collections.abc import Hashable, Iterator
 from contextlib import ExitStack, contextmanager, redirect_stdout, suppress
 
-_STDOUT, _STDERR = 1, 2
+_STDOUT = 1
+_STDERR = 2
 
 _diverted: set[Hashable] | None = None
 """What has been imported during the present command; None outside the command line."""

@@ -139,23 +139,28 @@ def duration(
             readings come with a warning.
     """
     clean = " ".join(unquote(text).split()) if len(text) < 200 else ""
-    sign, clean = -1 if clean.startswith("-") else 1, re.sub("^[-+]", "", clean)
+    sign = -1 if clean.startswith("-") else 1
+    clean = re.sub("^[-+]", "", clean)
     for pattern, readings in _AMBIGUOUS.items():
         if found := re.fullmatch(pattern, clean.lower() if is_wait else clean):
             raise AmbiguousError(f"{text!r:.80} may mean {readings.format(*found.groups())}")
+
     if not is_wait and (found := _MINUTES_OR_MONTHS.search(clean)) and clean[0] not in "Pp":
         number = Decimal(found[1] or found[2])
         reading = f"{number * 31}d" if is_retention else f"{number}m"
         clean = clean[: found.start()] + reading + clean[found.end() :]
         warning = "the M in %s may mean minutes or months, and is read as %s; write m, or days"
         warn_once(logger.name, warning, repr(text), reading)
+
     clean = clean.lower()
     for pattern, replacement in _SPELLINGS.items():
         clean = re.sub(pattern, replacement, clean)
+
     if unit and re.fullmatch(rf"{_NUMBER}(e[-+]?[0-9]{{1,3}})?|inf(inity)?", clean):
         return sign * Decimal(clean)
     if _PART.sub("", clean) or not clean[-1:].isalpha():
         raise ValueError(f"expected a duration such as 500ms, 60s or 1h30m, observed {text!r:.80}")
+
     sizes_ms = dict(enumerate(_UNITS_MS.values(), 2))
     parts_ms = (Decimal(part[1]) * sizes_ms[part.lastindex or 0] for part in _PART.finditer(clean))
     return sign * sum(parts_ms, Decimal()) / (1 if unit == "ms" else 1000)
@@ -169,12 +174,15 @@ def path(text: str) -> str:
     """
     if "\0" in text:
         raise ValueError(f"expected a path, observed {text!r:.80}")
+
     clean = unquote(text)
     if clean == text and not text.startswith("~") and not _VARIABLE.search(text):
         return text
+
     if has_data(text):
         logger.warning("using %r, which exists under this literal name", os.path.abspath(text))
         return text
+
     expanded = os.path.expanduser(clean)
     if re.match("~[^/]*/", expanded):
         raise ValueError(f"{text!r}: {clean.partition('/')[0]!r} is no known home directory")

@@ -69,6 +69,7 @@ def _entry_points(group: str, _cache_key: object) -> EntryPoints:
             rivals = [one.value for one in points if one.name == point.name]
             if not (point.value in rivals or (rivals and _is_leftover(distribution))):
                 points.append(point)
+
     return EntryPoints(points)
 
 
@@ -178,6 +179,7 @@ def _arguments(origin: dict[str, Any], name: str, extras: str) -> list[str]:
         url = url.replace("file:///", "file://localhost/").replace(" ", "%20")
         fragment = f"#subdirectory={folder}" if folder else ""
         return [f"{name}{extras} @ {vcs['vcs']}+{url}@{vcs['commit_id']}{fragment}"]
+
     if url.startswith("file:"):
         path = Path(unquote(urlsplit(url).path))
         if (path / folder / "pyproject.toml").is_file():
@@ -186,6 +188,7 @@ def _arguments(origin: dict[str, Any], name: str, extras: str) -> list[str]:
         wheel = path.with_name(path.name.replace("dengine_sm", name.replace("-", "_"), 1))
         if wheel.suffix == ".whl" and wheel.is_file():
             return [f"{wheel}{extras}"]
+
     return [f"{Path('/path/to/clone', folder)}{extras}"]
 
 

@@ -73,6 +73,7 @@ def dumps(data: Any, *, ensure_ascii: bool = False, default: Any = None) -> str:
             return str(_decimal(data) if type(data) is int else data)
         if not isinstance(data, list | dict):
             raise
+
     write = partial(dumps, ensure_ascii=ensure_ascii, default=default)
     if isinstance(data, list):
         return f"[{', '.join(map(write, data))}]"
@@ -91,6 +92,8 @@ def _decimal(number: int) -> Decimal:
     """
     if number.bit_length() <= _SHORT_BITS:
         return Decimal(number)
-    exact, bits = Context(prec=MAX_PREC, Emax=MAX_EMAX), number.bit_length() // 2
-    high, low = number >> bits, number & ((1 << bits) - 1)
+    exact = Context(prec=MAX_PREC, Emax=MAX_EMAX)
+    bits = number.bit_length() // 2
+    high = number >> bits
+    low = number & ((1 << bits) - 1)
     return exact.fma(_decimal(high), exact.power(2, bits), _decimal(low))

@@ -93,6 +93,7 @@ def _expanded_url(url: str) -> str:
             "is expanded, and only in the login and the host"
         )
         warn_once(inputs.logger.name, text, scheme)
+
     return f"{scheme}://{authority}{slash}{path}"
 
 
@@ -148,6 +149,7 @@ def directory_path(text: str) -> Path:
         warn_once(inputs.logger.name, warning, form)
     elif _form_of(str(Path(text)), _DIRECTORY_FORMS):
         return Path(text).absolute()  # `Path` drops the "./" that makes it a path
+
     return Path(text)
 
 

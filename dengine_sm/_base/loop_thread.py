@@ -140,7 +140,8 @@ class _Call(Generic[T]):
     """
 
     def __init__(self, work: Coroutine[Any, Any, T], wake: Callable[[], object]) -> None:
-        self.work, self.wake = work, wake
+        self.work = work
+        self.wake = wake
         self.task: asyncio.Task[T] | None = None
 
     def start(self) -> None:
@@ -196,7 +197,8 @@ class LoopThread:
             self._loop = _EventLoop()
             self._last: asyncio.Future[Coroutine[Any, Any, object]] = self._loop.create_future()
         start_in_empty_context(self._thread)
-        self._pid, self._is_open = os.getpid(), True
+        self._pid = os.getpid()
+        self._is_open = True
 
     def stop(self, last: Coroutine[Any, Any, object]) -> None:
         """Cancel what still runs, run a last coroutine, and end the thread."""

@@ -86,7 +86,9 @@ def modules_of(cls: type) -> dict[str, Loaded]:
     These are the modules of the class's package, and all others that are not installed libraries.
     """
     package = cls.__module__.partition(".")[0]
-    standard, is_bundled, modules = _standard_library(), is_frozen(), {}
+    standard = _standard_library()
+    is_bundled = is_frozen()
+    modules = {}
     for name, module in sys.modules.copy().items():  # another thread may import meanwhile
         top = name.partition(".")[0]
         try:
@@ -97,6 +99,7 @@ def modules_of(cls: type) -> dict[str, Loaded]:
         is_own = top == package or not (is_library or top in (*MAIN, "dengine_sm"))
         if is_own and (one := _loaded(name, module)):
             modules[MAIN[0] if name in MAIN else name] = one
+
     return modules
 
 
@@ -112,6 +115,7 @@ def _loaded(name: str, module: object) -> Loaded | None:
         # IPython's `%run` uses a script's module again, but gives it a new string as `__file__`.
         if (known := _known.get(name)) and known.origin is origin and known.file is file:
             return known
+
         if found := _digest_of(file):
             # A note is used once, since a later module of that name may bypass the import hook.
             if (noted := _imported.pop(name, None)) and noted.file == file:
@@ -120,6 +124,7 @@ def _loaded(name: str, module: object) -> Loaded | None:
                 known = Loaded(file, found, boot_time_ns(), origin)
             _known[name] = known
             return known
+
     return None
 
 

@@ -52,14 +52,18 @@ def masked(value: Any, cls: Any = None) -> Any:
             name: HIDDEN if _is_secret(cls, name, one) else masked(one, _type_of(cls, name))
             for name, one in value.items()
         }
+
     if isinstance(value, list | tuple):
         items = [masked(one, cls) for one in value]
         return items if isinstance(value, list) else tuple(items)
+
     if isinstance(value, Path) and (text := masked(str(value))) != str(value):
         return text
+
     if isinstance(value, str):
         for pattern in _CREDENTIALS:
             value = re.sub(pattern, HIDDEN, value)
+
     return value
 
 
@@ -111,6 +115,7 @@ def secrets_in(value: Any, cls: Any, is_secret: bool = False) -> Iterator[tuple[
     """Yield each form in which a message could quote a value's secrets, and its replacement."""
     if isinstance(value, Mapping | list | tuple) and cls:
         yield observed_text(value), observed_text(masked(value, cls))
+
     if isinstance(value, Mapping):
         for name, one in value.items():
             hides = is_secret or _is_secret(cls, name, one)

@@ -28,7 +28,9 @@ _IS_MACOS: bool = sys.platform == "darwin"
 IS_FREE_THREADED = "t" in getattr(sys, "abiflags", "")
 """Whether this build of Python can run without the GIL."""
 
-_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER, _PR_SET_PTRACER = 1, 36, 0x59616D61
+_PR_SET_PDEATHSIG = 1
+_PR_SET_CHILD_SUBREAPER = 36
+_PR_SET_PTRACER = 0x59616D61
 _F_GETPATH, _F_FULLFSYNC, _MAXPATHLEN, _OPEN_MAX = 50, 51, 1024, 10_240  # of macOS
 _UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
 DESCRIPTORS = "/proc/self/fd"

@@ -80,10 +80,12 @@ def moment(given: At) -> Moment:
         return _of_time(given)
     if type(given) is int and 0 <= given < 1 << 63:
         return Moment(given)
+
     if isinstance(given, str) and len(given) < 100:
         text = " ".join(inputs.unquote(given).split())
         if text.isascii() and text.isdecimal() and len(text) < 19:
             return Moment(int(text))
+
         now = _EPOCH + time_ns() // 10**6 * _MILLISECOND
         text = "0s ago" if text.lower() == "now" else text
         with suppress(OverflowError):
@@ -91,6 +93,7 @@ def moment(given: At) -> Moment:
                 return _of_time(datetime_of(text, is_here_and_now=True))
             if (ago_ms := int(inputs.duration(text[:-3].strip(), None) * 1000)) >= 0:
                 return _of_time((now - ago_ms * _MILLISECOND).astimezone())
+
     raise ValueError(f"{_EXPECTED}, observed {given!r:.80}")
 
 
@@ -98,10 +101,13 @@ def date_of(text: str) -> date:
     """Parse a date with its year; raise ValueError if the text is no date, or is ambiguous."""
     if re.fullmatch(_ISO_DATE, text):  # `fromisoformat` alone would ignore two more digits
         return date.fromisoformat(text)
-    words, readings = re.sub(r"[-/., ]+", " ", text.strip()), set()
+
+    words = re.sub(r"[-/., ]+", " ", text.strip())
+    readings = set()
     for form in _DATE_FORMATS:
         with suppress(ValueError):
             readings.add(datetime.strptime(words, form).date())
+
     if len(readings) > 1:
         raise inputs.AmbiguousError(f"{text!r} may mean {min(readings)} or {max(readings)}")
     if not readings:
@@ -125,26 +131,33 @@ def datetime_of(given: str, *, is_here_and_now: bool = False) -> datetime:
 
     Only with `is_here_and_now` may the result depend on this computer, as `yesterday` does.
     """
-    text, zone = " ".join(given.split()) if len(given) < 100 else "", None
+    text = " ".join(given.split()) if len(given) < 100 else ""
+    zone = None
     if named := _ZONE.fullmatch(text):
-        text, name = named[1], named[2]
+        text = named[1]
+        name = named[2]
         try:
             zone = UTC if name.upper() in ("UTC", "GMT") else ZoneInfo(name)
         except (LookupError, ValueError, OSError):
             raise ValueError(f"expected a zone such as Europe/Berlin, observed {name!r}") from None
+
     if not (parts := _DATETIME.fullmatch(text.upper())):
         raise ValueError(f"{_EXPECTED}, observed {given!r:.80}")
+
     clock = time_of(parts["clock"] or "00:00")
     if is_here_and_now and parts["day"] in _DAYS:
         day = datetime.now(clock.tzinfo or zone).date() + timedelta(_DAYS[parts["day"]])
     else:
         day = date_of(parts["day"])
+
     found = datetime.combine(day, clock)
     if found.tzinfo or not (zone or is_here_and_now):
         return found.astimezone(zone) if zone else found
+
     first_ms, second_ms = readings_ms(found, zone)
     if first_ms == second_ms:
         return found.replace(tzinfo=zone)
+
     both = " or ".join(shown(one, zone) for one in sorted((first_ms, second_ms)))
     raise inputs.AmbiguousError(f"{found} occurs twice or never, as clocks change; write {both}")
 

@@ -51,16 +51,19 @@ def options_of(url: str) -> dict[str, Any]:
     options: dict[str, Any] = {}
     if "schema" in pairs:
         options["schema"] = pairs["schema"]
+
     for name in ("pgbouncer", "allow_fsync_off"):
         if name in pairs:
             if pairs[name].lower() not in _BOOLEANS:
                 raise ConfigError(f"the URL's parameter {name} must be true or false")
             options[name] = _BOOLEANS[pairs[name].lower()]
+
     if "timeout_s" in pairs:
         try:
             options["timeout_s"] = float(pairs["timeout_s"])
         except ValueError:
             raise ConfigError("the URL's parameter timeout_s must be a number") from None
+
     address, _, query = url.strip().partition("?")
     rest = "&".join(one for one in query.split("&") if unquote(one.split("=")[0]) not in options)
     return {"dsn": f"{address}?{rest}" if rest else address, **options}
@@ -77,26 +80,31 @@ def servers_of(dsn: str) -> dict[str, dict[str, str]]:
         given, settings = _translated(service | pairs)
         given["service"] = ""
         found = _completed(given)
+
     if found.get("target_session_attrs", "any") not in ("any", "primary", "read-write"):
         raise _refusal("target_session_attrs (or PGTARGETSESSIONATTRS) must allow the primary")
     if _BOOLEANS.get(found.get("replication", "0").lower(), True):
         raise _refusal("replication is not supported; a node needs an ordinary connection")
     if not re.fullmatch(r"\s*[-+]?\d+\s*", found.get("connect_timeout", "0")):
         raise _refusal("connect_timeout is not a whole number of seconds")
+
     # A node has to reach standbys too, to notice their promotion.
     given |= {"target_session_attrs": "any", "client_encoding": "UTF8"}
     given |= {key: found[key] for key in ("connect_timeout", "sslcert", "sslkey") if key in found}
     if settings:
         given |= {"options": found.get("options", ""), SETTINGS: " ".join(settings)}
+
     if found.get("sslrootcert") == "system":  # the OpenSSL in psycopg's wheel has its own paths
         if not (bundle := ssl.get_default_verify_paths().cafile):
             raise _refusal("sslrootcert is system, but this host has no CA bundle; name a file")
         given |= {"sslrootcert": bundle, "sslmode": "verify-full"}
+
     hosts, addresses, ports = (
         found.get(key, "").split(",") for key in ("host", "hostaddr", "port")
     )
     if not all(one.isdecimal() for one in ports if one):
         raise _refusal(f"{_FORM}, with one port or one for each host")
+
     servers = {}
     for number in range(max(len(hosts), len(addresses))):  # libpq has compared their lengths
         host, address, port = (one[number % len(one)] for one in (hosts, addresses, ports))
@@ -105,6 +113,7 @@ def servers_of(dsn: str) -> dict[str, dict[str, str]]:
         shown = f"[{shown}]" if ":" in shown and shown[0] != "/" else shown
         own = {"host": host or address, "hostaddr": address, "port": port}
         servers[f"{shown}:{port or 'default'}"] = given | own
+
     return servers
 
 
@@ -223,7 +232,8 @@ def _translated(pairs: dict[str, str]) -> tuple[dict[str, str], list[str]]:
     if re.search(r"(?i)(^|,)[^,:]*[a-z][^,:]*(,|$)", pairs.get("hostaddr", "")):
         pairs.setdefault("host", pairs.pop("hostaddr"))  # asyncpg also took a name there
     known = {one.keyword.decode() for one in pq.Conninfo.get_defaults()} | {"requiressl"}
-    given, settings = {}, []
+    given = {}
+    settings = []
     for key, value in pairs.items():
         if (not value and key not in _MAY_BE_EMPTY) or (key, value) == ("requiressl", "0"):
             continue
@@ -263,6 +273,7 @@ def _of_service(name: str) -> dict[str, str]:
             text = path.read_text()
         except (OSError, ValueError):
             break
+
         if section := re.search(rf"(?ms)^\s*\[{re.escape(name)}\].*?$(.*?)(^\s*\[|\Z)", text):
             lines = map(str.strip, section[1].splitlines())
             split = [one.partition("=") for one in lines if one and not one.startswith("#")]
@@ -272,18 +283,22 @@ def _of_service(name: str) -> dict[str, str]:
             if "database" in pairs:
                 pairs.setdefault("dbname", pairs.pop("database"))
             return pairs
+
     return {}
 
 
 def _parsed(dsn: str) -> dict[str, str]:
     if not dsn.strip():
         raise ConfigError(f"log.options.dsn is not set: {_FORM}")
+
     try:
         pairs = _of_uri(dsn.strip()) if "://" in dsn.split("=")[0] else _of_pairs(dsn)
     except ValueError:
         raise _refusal(f"{_FORM}; percent-encode a password in a URI") from None
+
     if "database" in pairs:
         pairs.setdefault("dbname", pairs.pop("database"))
+
     for key, value in pairs.items():
         if "\0" in key + value:
             raise _refusal("it contains a NUL character")
@@ -291,6 +306,7 @@ def _parsed(dsn: str) -> dict[str, str]:
         is_name = key in ("host", "user", "dbname")
         if key != "password" and re.search("=" if is_name else "(?i)password *=", f"{key} {value}"):
             raise _refusal(f"{_FORM}, separated by spaces")
+
     return pairs
 
 
@@ -315,6 +331,7 @@ def _of_uri(uri: str) -> dict[str, str]:
         or "@" in database + query.partition("=")[0]
     ):
         raise ValueError
+
     split = [
         one.rpartition(":")[::2] if ":" in one.rpartition("]")[2] else (one, "")
         for one in map(str.strip, servers.split(","))
@@ -330,4 +347,5 @@ def _of_uri(uri: str) -> dict[str, str]:
         not re.fullmatch(r"[\d,]*", ports)
     ):
         raise ValueError
+
     return {key: unquote(value) for key, value in pairs.items() if value} | dict(given)

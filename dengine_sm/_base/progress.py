@@ -15,7 +15,8 @@ class ProgressLog:
     """Logs one message every few seconds and drops the others, so short work stays silent."""
 
     def __init__(self, logger: logging.Logger) -> None:
-        self._logger, self._logged_s = logger, time.monotonic()
+        self._logger = logger
+        self._logged_s = time.monotonic()
 
     def info(self, message: str, *args: object) -> None:
         """Log a message if one is due."""
@@ -28,8 +29,10 @@ class WaitLog:
     """Warns of a wait for other nodes after ten seconds, and then once a minute."""
 
     def __init__(self, logger: logging.Logger, purpose: str) -> None:
-        self._logger, self._purpose = logger, purpose
-        self._began_s, self._due_s = time.monotonic(), _LONG_WAIT_S
+        self._logger = logger
+        self._purpose = purpose
+        self._began_s = time.monotonic()
+        self._due_s = _LONG_WAIT_S
 
     def waits_for(self, nodes: Iterable[str]) -> None:
         """Log a warning that names the awaited nodes, if such a warning is due."""

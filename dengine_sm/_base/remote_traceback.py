@@ -27,6 +27,7 @@ def rebuilt(text: str, error: str, file: str, line: int) -> TracebackType | None
     end = text.rfind(message)
     if end < 0:  # the text was shortened
         end = text.find(message[:200])
+
     stacks = _STACK.findall(text[:end] + "\n")[-1:] if end >= 0 else _STACK.findall(text)[:1]
     found = None
     for path, number, name in reversed(_FRAME.findall("".join(stacks)) or [(file, line, "?")]):
@@ -35,6 +36,7 @@ def rebuilt(text: str, error: str, file: str, line: int) -> TracebackType | None
         )
         # A generator has a frame before it starts, so nothing runs.
         found = TracebackType(found, FunctionType(code, {})().gi_frame, -1, int(number))
+
     return found
 
 

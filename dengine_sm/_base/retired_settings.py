@@ -80,11 +80,14 @@ def translate(
             converted = setting.convert(value)
         except ValueError as exc:
             raise ValueError(f"{name}: {str(exc).removeprefix(f'{name}: ')}") from exc
+
         fields = () if converted is None else _fields_of(setting)
         for field in fields:
             if current.setdefault(field, converted) != converted:
                 raise ValueError(f"{name} is deprecated and contradicts {field}; remove {name}")
+
         warn(_message(name, fields, setting.why))
+
     return current, old
 
 

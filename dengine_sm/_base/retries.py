@@ -26,7 +26,8 @@ class Backoff:
         timeout_s: float = math.inf,
         jitter: bool = False,
     ) -> None:
-        self._first_s, self._jitter = first_s, jitter
+        self._first_s = first_s
+        self._jitter = jitter
         self._longest_s = first_s if longest_s is None else longest_s
         self.deadline_s = asyncio.get_running_loop().time() + timeout_s
         self.failures = 0

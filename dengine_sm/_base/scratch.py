@@ -50,6 +50,7 @@ def scratch_directory(prefix: str = "dengine-sm-", fallback: Path | None = None)
                 refusals.append(exc)
         else:
             path = _NOWHERE
+
         try:
             yield path
         except StorageError as exc:

@@ -33,7 +33,9 @@ def new_selector(*, skips_polls: bool) -> selectors.BaseSelector:
 
     # The class is defined here, because gevent may replace its base after this module is imported.
     class Selector(selectors.DefaultSelector):
-        _turns_left, _polled_s, _cpu_s = 0, 0.0, 0.0
+        _turns_left = 0
+        _polled_s = 0.0
+        _cpu_s = 0.0
 
         def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
             since_s = time.monotonic() - self._polled_s
@@ -46,6 +48,7 @@ def new_selector(*, skips_polls: bool) -> selectors.BaseSelector:
                 events = super().select(timeout)
                 self._turns_left = _UNPOLLED_TURNS if skips_polls else 0
                 self._polled_s = time.monotonic()
+
             stay_in(pid)
             return events
 

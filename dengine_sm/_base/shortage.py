@@ -118,7 +118,8 @@ def raise_if_shortage(error: BaseException, place: Path | str) -> None:
     Call this before an error of an engine or a machine is taken for damage. Some libraries hide the
     cause, as SQLite does, so this also looks at how many descriptors the process has left.
     """
-    path, cause = place if isinstance(place, Path) else None, error
+    path = place if isinstance(place, Path) else None
+    cause = error
     if (shortage := _reported(error)) is None:
         if has_free_descriptors(_SPARE_DESCRIPTORS):
             return
@@ -126,9 +127,11 @@ def raise_if_shortage(error: BaseException, place: Path | str) -> None:
         cause.__cause__ = error
     elif type(error) is StorageError:
         raise error
+
     text = str(shortage) or "out of memory"
     if shortage is not error:
         text = str(error) if text in str(error) else f"{text}, which may have caused: {error}"
+
     raise StorageError(text if str(place) in text else f"{place}: {text}", path=path) from cause
 
 

@@ -90,6 +90,7 @@ def mismatches(expected: Method, method: Any) -> list[str]:
     name = expected.__name__
     if not callable(method):
         return [f"{name}: {'missing' if method is None else 'not a method'}"]
+
     findings = []
     wants_async = inspect.iscoroutinefunction(expected)
     takes_both = expected.__annotations__.get("return") == "_SyncOrAsync"
@@ -97,6 +98,7 @@ def mismatches(expected: Method, method: Any) -> list[str]:
         takes_both or (wants_async and _may_return_awaitable(method))
     ):
         findings.append(f"{name}: expected {'async def' if wants_async else 'def'}")
+
     parameters = [*inspect.signature(expected).parameters.values()][1:]
     positional = [one.name for one in parameters if one.kind is not one.KEYWORD_ONLY]
     keywords = {one.name: None for one in parameters if one.kind is one.KEYWORD_ONLY}
@@ -107,6 +109,7 @@ def mismatches(expected: Method, method: Any) -> list[str]:
     except (TypeError, ValueError):
         shown = ", ".join([*positional, *(["*", *keywords] if keywords else [])])
         findings.append(f"{name}: expected ({shown}), observed {signature}")
+
     return findings
 
 

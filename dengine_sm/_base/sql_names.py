@@ -19,6 +19,7 @@ def distinct(names: Sequence[str], reserved: str = "\0") -> list[str]:
             name = next(one for one in numbered if folded(one) not in wanted)
             wanted.add(folded(name))
         found[folded(name)] = name
+
     return [*found.values()]
 
 

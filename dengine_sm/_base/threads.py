@@ -22,10 +22,13 @@ from dengine_sm._base.shortage import free_reserve
 
 T = TypeVar("T")
 
-_USUAL_THREADS, _MOST_THREADS = 4, 256
-_WAIT_S, _QUICK_S = 0.05, 0.005
+_USUAL_THREADS = 4
+_MOST_THREADS = 256
+_WAIT_S = 0.05
+_QUICK_S = 0.005
 _QUERY = "dengine-sm-query"
-_IDLE_SHARE, _SAMPLE_S = 0.1, 0.25
+_IDLE_SHARE = 0.1
+_SAMPLE_S = 0.25
 _BUSY_SHARE, _STUCK_S = 0.25, 1.0
 """In an overload, the pool grows only if the process uses less than this part of a core, or if no
 query has ended for this time.
@@ -97,7 +100,8 @@ class Worker:
     """
 
     def __init__(self, name: str, most_threads: int = 1) -> None:
-        self._name, self._most_threads = name, most_threads
+        self._name = name
+        self._most_threads = most_threads
         # `SimpleQueue` is looked up only now, because gevent may have replaced it since the import.
         self._calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._threads: list[threading.Thread] = []
@@ -222,7 +226,8 @@ class QueryThreads:
         self._few = Worker(_QUERY, _USUAL_THREADS)
         self._usage = -math.inf, 0.0, True
         """When the process's CPU time was last read, that time, and whether it had grown fast."""
-        self._lock, self._is_closed = threading.Lock(), False
+        self._lock = threading.Lock()
+        self._is_closed = False
         self._mean_s = self._finished_s = 0.0
         """The mean duration of recent queries, and when the last query ended. Both are estimates,
         so they need no lock.
@@ -266,6 +271,7 @@ class QueryThreads:
         worker = self._few if limit and limit.is_overloaded else self._worker
         with self._lock:
             result = in_daemon(timed, _QUERY) if self._is_closed else worker.run(timed)
+
         timer = loop.call_later(_WAIT_S, unblock)
         try:
             return await result
@@ -277,7 +283,8 @@ class QueryThreads:
 
     def _is_computing(self) -> bool:
         """Tell whether the process has lately been busy, and queries still end."""
-        now_s, (since_s, cpu_s, is_busy) = time.monotonic(), self._usage
+        now_s = time.monotonic()
+        (since_s, cpu_s, is_busy) = self._usage
         if (took_s := now_s - since_s) > _STUCK_S / 2:
             # A sample from an earlier overload says nothing, and a thread cannot be taken back.
             is_old = took_s > 2 * _STUCK_S

@@ -124,7 +124,8 @@ class _WatchedCoroutine(_StandIn, Coroutine[Any, Any, Any]):
     """
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any], calls: TaskCalls, call: Call) -> None:
-        self.__wrapped__, self._calls = coroutine, calls
+        self.__wrapped__ = coroutine
+        self._calls = calls
         calls.waiting[id(self)] = call
 
     def _taken(self) -> Any:

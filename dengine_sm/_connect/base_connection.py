@@ -37,7 +37,8 @@ class BaseConnection:
     """The part of a connection that is the same for blocking and awaited calls."""
 
     def __init__(self, opener: Opener, timeout_s: float, probe_s: float) -> None:
-        self._opener, self._timeout_s = opener, timeout_s
+        self._opener = opener
+        self._timeout_s = timeout_s
         self._probe_s = min(probe_s, timeout_s)
         self._watched = warn_when_dropped(opener)
 
@@ -54,7 +55,8 @@ class BaseConnection:
     def _scrape(self) -> str:
         self._require_node("metrics")
         dispatcher = self._dispatcher()
-        router, limit_s = dispatcher.router, self._probe_s
+        router = dispatcher.router
+        limit_s = self._probe_s
         try:
             return dispatcher.run(router.probe(router.scrape, limit_s), limit_s)
         except Exception as exc:  # also the reason why this process cannot start the node
@@ -64,7 +66,8 @@ class BaseConnection:
     def _status(self) -> dict[str, Any]:
         self._require_node("status")
         dispatcher = self._dispatcher()
-        router, limit_s = dispatcher.router, self._probe_s
+        router = dispatcher.router
+        limit_s = self._probe_s
         return dispatcher.run(router.probe(router.status, limit_s), limit_s)
 
     def _dispatcher(self) -> Dispatcher:

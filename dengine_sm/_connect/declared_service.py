@@ -20,7 +20,9 @@ class Serving(Generic[C]):
     """One call of `serve()` on a blocking connection; its block yields the connection."""
 
     def __init__(self, connection: C, opener: Opener) -> None:
-        self._connection, self._opener, self._call = connection, opener, object()
+        self._connection = connection
+        self._opener = opener
+        self._call = object()
         opener.begin_serving(self._call)()
 
     def __enter__(self) -> C:
@@ -35,7 +37,9 @@ class AsyncServing(Coroutine[Any, Any, None], Generic[C]):
     """One call of `serve()` on an async connection. Awaiting it waits for the deploy."""
 
     def __init__(self, connection: C, opener: Opener, *, share_loop: bool = False) -> None:
-        self._connection, self._opener, self._call = connection, opener, object()
+        self._connection = connection
+        self._opener = opener
+        self._call = object()
         self._start: asyncio.Future[None] | None = None
         if (loop := running_loop()) is None and share_loop:
             raise ConfigError("serve: share_loop=True needs a running event loop: await this call")

@@ -52,7 +52,8 @@ def warn_when_dropped(opener: Opener) -> object:
     The warning names the program's line that made the connection, and is logged once for each line.
     A program may drop a connection that serves, so those are reported only when they pile up.
     """
-    token, line = _Token(), _callers_line()
+    token = _Token()
+    line = _callers_line()
     if _count_left_behind(opener, line) >= _PILE:
         warn_once("dengine_sm.connect", _TEXT, line)
     _ORIGINS[opener] = _Origin(line, weakref.ref(token))
@@ -99,6 +100,7 @@ def _note_drop(opener: Opener, line: str) -> None:
 
     if opener.stays_open() and not opener.is_serving:
         timer = threading.Timer(_GRACE_S, warn)
-        timer.name, timer.daemon = "dengine_sm dropped", True
+        timer.name = "dengine_sm dropped"
+        timer.daemon = True
         with suppress(RuntimeError):  # the interpreter is exiting
             timer.start()

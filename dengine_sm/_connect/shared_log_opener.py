@@ -35,7 +35,8 @@ class SharedLogOpener(Opener):
     def __init__(
         self, machine: Connectable, settings: Settings, directory: Directory, task: ContextVar[Any]
     ) -> None:
-        self._given, self._task = directory, task
+        self._given = directory
+        self._task = task
         of_clients = directory if directory.is_temporary else directory.with_host(False)
         self._services = _SERVICES.setdefault(of_clients.path, set())
         self._to_service: Opener | None = None
@@ -65,7 +66,8 @@ class SharedLogOpener(Opener):
             # Other callers keep the temporary node, so that their calls outlast the service.
             return self._task.get(None) is not None
         # Beside a fix, no caller has the deployed code, so the threads of a task count too.
-        own, other = self._code, service._code
+        own = self._code
+        other = service._code
         assert own is not None and other is not None
         is_same_data = own.version == other.version and not own.has_other_schema(other)
         return is_same_data and issubclass(service.cls, self.cls)

@@ -55,7 +55,8 @@ class _Backup:
         self.is_etcd = head[bolt.MAGIC_AT :] == bolt.MAGIC
 
     def read(self, size: int) -> bytes:
-        head, self._head = self._head[:size], self._head[size:]
+        head = self._head[:size]
+        self._head = self._head[size:]
         return head + self._stream.read(size - len(head))
 
 
@@ -89,19 +90,24 @@ def unpack_backup(stream: ByteStream, directory: Path) -> PublishedSnapshot:
 
     A warning is logged for each part of an etcd snapshot that could not be imported.
     """
-    backup, store = _Backup(stream), SnapshotStore(directory)
+    backup = _Backup(stream)
+    store = SnapshotStore(directory)
     store.open()
     if backup.is_dsnap:
         return adapter(EarlierBackup).convert_backup(backup, store, time.time_ns() // 10**6)
+
     written = store.new_directory("restored")
     if backup.is_etcd:
         metadata, losses = _convert_etcd(backup, written)
     else:
         receive_files(backup, written)
-        metadata, losses = describe(written).metadata, []
+        metadata = describe(written).metadata
+        losses = []
         check_known(metadata.format)
+
     for loss in losses:
         logger.warning("%s", loss)
+
     return store.publish(written, metadata)
 
 

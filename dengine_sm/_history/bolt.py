@@ -24,7 +24,9 @@ MAGIC_AT = 16
 _PAGE_BYTES = 4096
 _PAGE = Struct("<QHHI")
 """A page's header: its number, its kind, its number of elements, and its overflow pages."""
-_BRANCH, _LEAF, _META = 1, 2, 4
+_BRANCH = 1
+_LEAF = 2
+_META = 4
 _LEAF_ELEMENT = Struct("<IIII")
 """An element of a leaf page: whether it is a bucket, the key's offset, and key and value sizes."""
 _BRANCH_ELEMENT = Struct("<IIQ")
@@ -58,10 +60,12 @@ class Database:
                     "it does not end with its checksum, so it is damaged, incomplete, or a "
                     "member's own file; expected a file of 'etcdctl snapshot save'"
                 )
+
         self._data = data
         _, version, self._page_bytes, *_ = _ROOT.unpack_from(data, _PAGE.size)
         if version != _VERSION:
             raise ValueError(f"it has version {version} of bbolt's format, expected {_VERSION}")
+
         metas = [_ROOT.unpack_from(data, at + _PAGE.size) for at in (0, self._page_bytes)]
         root = max(metas, key=lambda meta: meta[-1])[4]
         self._buckets = dict(self._walk(data, root * self._page_bytes))
@@ -83,6 +87,7 @@ class Database:
         _, kind, count, _ = _PAGE.unpack_from(data, start)
         if kind not in (_BRANCH, _LEAF):
             raise ValueError(f"the page at offset {start} is no part of a tree")
+
         for number in range(count):
             at = start + _PAGE.size + number * _LEAF_ELEMENT.size
             if kind == _BRANCH:
@@ -129,6 +134,7 @@ def database(buckets: Mapping[bytes, Iterable[Pair]]) -> bytes:
     roots = []
     for name, pairs in buckets.items():
         roots.append((name, _BUCKET.pack(_add_tree(pages, pairs, is_bucket=False), 0)))
+
     root = _add_tree(pages, roots, is_bucket=True)
     for number in (0, 1):  # bbolt uses the meta page with the higher transaction id
         body = _ROOT.pack(
@@ -136,6 +142,7 @@ def database(buckets: Mapping[bytes, Iterable[Pair]]) -> bytes:
         )
         checksum = _fnv1a(body).to_bytes(8, "little")
         pages[number] = _page(number, _META, 0, body + checksum)
+
     return b"".join(pages)
 
 
@@ -146,6 +153,7 @@ def _add_tree(pages: list[bytes], pairs: Iterable[Pair], *, is_bucket: bool) -> 
         elements = [(is_bucket, len(key), len(value)) for key, value in group]
         body = _body(_LEAF_ELEMENT, elements, [key + value for key, value in group])
         level.append((group[0][0] if group else b"", _add(pages, _LEAF, len(group), body)))
+
     while len(level) > 1:
         numbers = dict(level)
         above = []
@@ -154,6 +162,7 @@ def _add_tree(pages: list[bytes], pairs: Iterable[Pair], *, is_bucket: bool) -> 
             body = _body(_BRANCH_ELEMENT, [(len(key), numbers[key]) for key in keys], keys)
             above.append((keys[0], _add(pages, _BRANCH, len(keys), body)))
         level = above
+
     return level[0][1]
 
 
@@ -168,7 +177,8 @@ def _groups(pairs: Iterable[Pair], element_bytes: int) -> Iterator[list[Pair]]:
         more = element_bytes + len(key) + len(value)
         if len(group) > 1 and size + more > _PAGE_BYTES:
             yield group
-            group, size = [], _PAGE.size
+            group = []
+            size = _PAGE.size
         group.append((key, value))
         size += more
     yield group

@@ -51,7 +51,9 @@ def _write(directory: Path, state: State, rows: Iterable[tuple[bytes, bytes]]) -
 
 
 def _history(records: Iterable[Record]) -> Iterator[tuple[bytes, bytes]]:
-    history, latest, number = HistoryRow(), 0, 0
+    history = HistoryRow()
+    latest = 0
+    number = 0
     for revision, stored, before in records:
         number = number + 1 if revision == latest else 0
         latest = revision
@@ -88,10 +90,12 @@ def bump(
     state.revision += amount
     if not 0 < amount < state.revision <= _MAX_REVISION:
         raise ConfigError(f"cannot bump the revision by {amount}: expected 1 to about 2**62")
+
     state.compacted = state.middle = state.revision
     state.recent_bytes = 0
     if is_entry:
         state.index += 1
+
     kept = (row for row in rows() if row[0] != STATE and not row[0].startswith(HISTORY))
     return _write(target, state, heapq.merge(_history(_empty_history(state.revision)), kept))
 
@@ -116,6 +120,7 @@ def from_etcd(file: Path, target: Path) -> tuple[SnapshotMetadata, list[str]]:
 def _read(database: Database) -> tuple[State, dict[bytes, bytes], list[str]]:
     if not database.has(b"key") or not database.has(b"meta"):
         raise ValueError("it lacks the buckets 'key' and 'meta'")
+
     meta = {name: int.from_bytes(value[:8], "big") for name, value in database.bucket(b"meta")}
     state = State(term=meta.get(b"term") or 1, index=meta.get(b"consistent_index") or 1)
     compacted = max(meta.get(b"finishedCompactRev", 0), meta.get(b"scheduledCompactRev", 0))
@@ -127,12 +132,14 @@ def _read(database: Database) -> tuple[State, dict[bytes, bytes], list[str]]:
     users, passwords = _read_users(database)
     if users != Users():
         rows[USERS] = users.to_command()
+
     if passwords:
         losses.append(
             f"etcd's password hashes cannot be used, so {', '.join(map(repr, passwords))} cannot "
             "log in yet; start the node with a [server] root_token, and set their passwords with "
             "'dengine-sm user add NAME --password'"
         )
+
     return state, rows, losses
 
 
@@ -144,19 +151,22 @@ def _read_keys(database: Database, state: State) -> tuple[dict[bytes, bytes], li
     rows: dict[bytes, bytes] = {}
     records = _empty_history(state.compacted)
     for place, value in database.bucket(b"key"):
-        revision, entry = int.from_bytes(place[:8], "big"), Message(value)
+        revision = int.from_bytes(place[:8], "big")
+        entry = Message(value)
         # `etcdutl snapshot restore --bump-revision` writes a row that has only a revision.
         stored = stored_key(key) if (key := entry.data(1)) else _NO_KEY
         if revision > state.revision + 1:  # a history with a gap cannot be replayed
             state.compacted, records = revision, []
         if revision >= max(state.compacted, 2):
             records.append((revision, stored, rows.get(stored)))
+
         state.revision = max(state.revision, revision)
         if stored == _NO_KEY or place[17:] == b"t":  # 't' marks a tombstone
             rows.pop(stored, None)
         else:
             header = revision, revision - entry.number(2), entry.number(4), entry.number(6)
             rows[stored] = HEADER.pack(*header) + entry.data(5)
+
     return rows, records
 
 
@@ -177,6 +187,7 @@ def _add_leases(database: Database, state: State, rows: dict[bytes, bytes]) -> l
         rows[LEASE + lease_bytes(number)] = encode([ttl_ms, deadline_ms])
         rows[DEADLINES.key(deadline_ms, lease_bytes(number))] = b""
         state.leases += 1
+
     detached = 0
     for key, lease in leased:
         if LEASE + lease_bytes(lease) in rows:
@@ -186,6 +197,7 @@ def _add_leases(database: Database, state: State, rows: dict[bytes, bytes]) -> l
                 HEADER.pack(*HEADER.unpack_from(rows[key])[:3], 0) + rows[key][HEADER.size :]
             )
             detached += 1
+
     return [f"{detached} keys name a missing lease, and will not expire"] if detached else []
 
 
@@ -197,6 +209,7 @@ def _read_users(database: Database) -> tuple[Users, list[str]]:
         held = map(Message, Message(value).repeated(2))
         permissions = [Permission(one.number(1), one.data(2), one.data(3)) for one in held]
         users = users.with_role(name.decode(), permissions)
+
     for name, value in database.bucket(b"authUsers"):
         message = Message(value)
         roles = sorted(role.decode() for role in message.repeated(3))
@@ -205,4 +218,5 @@ def _read_users(database: Database) -> tuple[Users, list[str]]:
         users = users.with_user(User(name.decode(), tuple(roles), password))
         if password:
             passwords.append(name.decode())
+
     return users, passwords

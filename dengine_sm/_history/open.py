@@ -37,6 +37,7 @@ def open_source(
                 yield on_log
             return
         where = parse(where.node.data_dir)
+
     where.require_data()
     if where.kind is Kind.BACKUP:
         with in_target(where.text, scratch, branch) as backup:

@@ -95,12 +95,16 @@ def _store_of(
     shared = LogAbilities(unopened_log(config, directory / "log")[0]).cluster
     if shared is None:
         raise NoHistoryError(f"the log {config.log.engine!r} is no SharedLog, so it has no history")
-    identity, format = "", ""
+
+    identity = ""
+    format = ""
     if not is_cache(config):  # a cache directory may belong to an earlier log at the same URL
         identity = LocalMetadata(directory / "log").identity
         format = stored_formats(directory).get(directory / "STATE", "")
+
     if not (identity or config.log.url):
         raise ConfigError(f"{directory}: expected the data directory of a node of the cluster")
+
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         loop = runner.get_loop()
         try:
@@ -127,11 +131,15 @@ class OnServers:
     ) -> None:
         peeking = offered(store, SupportsPeek) if only_reads else None
         self._find_end = peeking.peek_tail if peeking is not None else partial(store.tail, Place())
-        self._store, self._run, self._format = store, loop.run_until_complete, format
+        self._store = store
+        self._run = loop.run_until_complete
+        self._format = format
         self._retry = RetryPolicy(_TIMEOUT_S)
-        self._manifest, self._fetched = SnapshotManifest(store, self._retry), scratch / "fetched"
+        self._manifest = SnapshotManifest(store, self._retry)
+        self._fetched = scratch / "fetched"
         self.identity, self.term = self._run(store.open(identity))
-        self.name, self._may_be_filling = store.name, may_be_filling
+        self.name = store.name
+        self._may_be_filling = may_be_filling
         self.is_sealed = False
         """Whether a read has met the record that ends the log for good; False until one gets there.
         """
@@ -162,8 +170,10 @@ class OnServers:
         self._positions = {LogId.ZERO: Position()}
         for start, one in sorted(self._published.items()):
             self._positions[start] = one.position
+
         if any(one.origin.term != self.term or not one.position.sequence for one in published):
             self._positions = {k: v for k, v in self._positions.items() if k in self._published}
+
         self._tail: int = self._call("find the end of the log", self._find_end)
 
     def _call(self, what: str, method: Callable[..., Any], *arguments: object) -> Any:
@@ -275,7 +285,8 @@ class OnServers:
         Each None follows all entries that the log had when the caller went on after the last None.
         """
         decoder = self._decoder(start)
-        place, waits = Place(decoder.position.sequence), False
+        place = Place(decoder.position.sequence)
+        waits = False
         while True:
             end = self._call("find the end of the log", self._find_end)
             while waits or place.position < end:
@@ -285,6 +296,7 @@ class OnServers:
                         raise ConfigError(f"{self.name}: 'dengine-sm move' has moved its data")
                     place, items = Place(*records[-1][:2]), decoder.read(records)
                     yield from (one.entries for one in items if type(one) is Committed)
+
             yield None
             waits = True  # A read at the end waits for the next record, so no poll is needed.
 
@@ -301,7 +313,8 @@ class OnServers:
             yield from (one.entries for one in decoder.read(records) if type(one) is Committed)
 
     def _decoder(self, start: LogId) -> RecordDecoder:
-        position, clock = self._positions[start], LogClock(SystemClock())
+        position = self._positions[start]
+        clock = LogClock(SystemClock())
         return RecordDecoder(position, position.index + 1, self.term, "", clock, {})
 
     def _records(self, after: int) -> Iterator[Sequence[Record]]:

@@ -152,6 +152,7 @@ def range_of(source: Source, since: Moment | None, until: Moment | None) -> LogR
             raise StorageError(NO_START)
         if since == OLDEST and (pieces := offered(source, SupportsHoles)):
             starts = pieces.unbroken(starts, (_position(source, starts, until) or starts[0]).index)
+
         oldest = LogPosition(starts[0].index, source.time_at(starts[0]))
         last = _position(source, starts, until)
         if last is None or (until and _is_after(until, last)):
@@ -161,6 +162,7 @@ def range_of(source: Source, since: Moment | None, until: Moment | None) -> LogR
                 f"{until} is outside the retained history, which reaches from "
                 f"{oldest.shown(until.zone)} to {newest.shown(until.zone)}"
             )
+
         first = last if since is None else _position(source, starts, since) or oldest
         first = min(first, last, key=lambda point: point.index)
         start, snapshot = sound_start(source, [one for one in starts if one.index <= first.index])
@@ -206,7 +208,10 @@ def _misdated(source: Source, starts: list[LogId], last: LogPosition) -> int:
     if a later entry is dated 15:00 and an hour has elapsed in between, the first entry cannot be
     from after 14:00. The present time is a limit in the same way, and 0.1% is allowed for drift.
     """
-    first, count, ahead_ms, now_ms = None, 0, 0, time.time_ns() // 10**6
+    first = None
+    count = 0
+    ahead_ms = 0
+    now_ms = time.time_ns() // 10**6
     with _despite_damage():
         for block in source.blocks(max(one for one in starts if one.index <= last.index)):
             if times := block.times[max(0, last.index + 1 - block.first_index) :]:
@@ -247,6 +252,7 @@ def _position(source: Source, starts: list[LogId], moment: Moment | None) -> Log
         is_undated = moment and moment.time_ms is not None and start.index and not found[1]
         if is_undated or has_passed(*found):
             continue
+
         # Nothing after a position is read, because that may be damaged.
         for block in () if moment and moment.index == start.index else source.blocks(start):
             if not has_passed(block.last_id.index, block.times[-1][0]):
@@ -258,7 +264,9 @@ def _position(source: Source, starts: list[LogId], moment: Moment | None) -> Log
                 if has_passed(index, time_ms):
                     return LogPosition(*found)
                 found = index, time_ms
+
         return LogPosition(*found)
+
     return None
 
 
@@ -295,7 +303,8 @@ class InDirectory:
     """
 
     def __init__(self, path: Path, *, is_copied: bool = False) -> None:
-        self._log, self._is_copied = path / "log", is_copied
+        self._log = path / "log"
+        self._is_copied = is_copied
         if not segment_paths(self._log):
             raise NoHistoryError(
                 f"{path}: expected a backup, or a data directory with the log 'embedded'; for a "
@@ -327,7 +336,8 @@ class InDirectory:
 
     def follow(self, start: LogId) -> Iterator[EntryBlock | None]:
         """Yield the entries after the log id `start` for ever, and None at each end of the log."""
-        tail, directory = tail_of(self._log.parent, start), DataDirectory(self._log.parent)
+        tail = tail_of(self._log.parent, start)
+        directory = DataDirectory(self._log.parent)
         while True:
             directory.refuse_moved()
             if tail.has_news():

@@ -48,7 +48,8 @@ def _fields_of(block: EntryBlock) -> list[Any]:
 
 def range_in(file: BinaryIO, scratch: Path) -> LogRange:
     """Return the log range in a file, which must stay open; the snapshot goes into `scratch`."""
-    items, snapshot = _items(file), None
+    items = _items(file)
+    snapshot = None
     format, *positions = next(items)
     with TemporaryFile(dir=scratch) as archive:
         blocks_at = file.tell()

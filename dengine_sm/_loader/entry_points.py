@@ -94,6 +94,7 @@ def list_plugs(
             found += [item(plug.name, plug=plug) for plug in load_plugs(point, kind, reserved)]
         except PluginError as exc:
             found.append(item(point.name, error=exc))
+
     return found
 
 

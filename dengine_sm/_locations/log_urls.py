@@ -65,19 +65,24 @@ def with_url(config: NodeConfig, url: str = "") -> NodeConfig:
         ConfigError: the URL is malformed, or contradicts `[log]`.
         PluginError: no installed log has its scheme.
     """
-    log, node = config.log, config.node
+    log = config.log
+    node = config.node
     if not (url := inputs.unquote(url or log.url)):
         return config
+
     with _of_setting("log.url"):
         url = location_text.expanded(url)
+
     if not location_text.is_url(url):
         raise ConfigError("log.url: expected a URL such as postgresql://HOST/DATABASE")
+
     backend = find_by_scheme(LogBackend, inputs.scheme(url).partition("+")[0])
     options = _options_of(backend, url)
     if log.engine.lower() not in (LogSection().engine, backend.name.lower()):
         raise ConfigError(f"log.engine is {log.engine!r}, but the URL is for {backend.name!r}")
     if both := [name for name, value in options.items() if log.options.get(name, value) != value]:
         raise ConfigError(f"log.options: the URL has another value for {', '.join(both)}")
+
     log = attrs.evolve(log, url=url, engine=backend.name, options={**log.options, **options})
     if not is_given(node.data_dir) or _is_earlier_directory(node.data_dir):
         node = attrs.evolve(node, data_dir=_cache_of(log))
@@ -128,6 +133,7 @@ def _cache_of(log: LogSection) -> Path:
             return root / f"cache-{digest.hex()[:20]}"
         except OSError as exc:
             failures.append(f"{root}: {exc.strerror or exc}")
+
     raise ConfigError(
         f"there is no place for the cache of a log ({'; '.join(failures)}); set "
         "DENGINE_SM_CACHE_DIR to a directory that only this user can write to"

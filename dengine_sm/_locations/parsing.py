@@ -74,12 +74,14 @@ class Location:
             path = self.text
         else:
             return
+
         if not os.path.exists(path):
             advice = "; a server is HOST:PORT" * path.isalnum()
             raise ConfigError(
                 f"{shown(path)}: does not exist, and so holds no data. Check the path, and that "
                 f"its disk is mounted{advice}"
             )
+
         if self.kind is Kind.DIRECTORY and not is_of_a_node(self.path):
             with storage_errors(self.path, "open"):
                 names = [name for name in os.listdir(self.text) if not is_clutter(name)]

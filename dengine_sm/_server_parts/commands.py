@@ -39,7 +39,8 @@ class Commands:
     """Proposes encoded commands for all services of a server."""
 
     def __init__(self, node: Node) -> None:
-        self._node, self._source = node, core_of(node).source
+        self._node = node
+        self._source = core_of(node).source
         if (sample := machine_of(node)) is None:
             sample = self._source.sample()
         self._has_users = offered(sample, SupportsUsers) is not None
@@ -81,16 +82,19 @@ class Commands:
         needs = [] if self._is_trusted else [*map(self._need, commands)]
         if any(needs) and self._refuses_keys:
             raise self._refusal(max(needs))
+
         if any(needs):
             trial = self._trial = self._trial or asyncio.ensure_future(in_thread(self._is_safe))
             if not await asyncio.shield(trial):
                 raise self._refusal(max(needs))
+
         results = await self._node.propose_many(commands)
         if any(result.succeeded for result in results):
             self._has_keys |= {*needs} == {_KEYS}
         elif commands and all(map(self._need, commands)) and not await self._is_mismatch(commands):
             reason = results[0].value and f" (it has rejected one with {results[0].value!r:.200})"
             raise self._refusal(self._need(commands[0]) + (reason or ""))
+
         return results
 
     async def _is_mismatch(self, commands: Sequence[bytes]) -> bool:
@@ -116,15 +120,18 @@ class Commands:
         """
         if command == NO_USERS:  # `change_users` sends this command first
             return "" if self._has_users else "users: log in with the root_token"
+
         # an array of five or six items
         if not self._evaluates and command.startswith((b"\x85", b"\x86")):
             with suppress(ValueError):
                 if names_machine(item := decode_any(command)) and item[3]:
                     return "commands of a Machine"
+
         if not self._has_keys and _CHANGE.match(command):
             with suppress(ValueError):
                 decode_command(command)
                 return _KEYS
+
         return ""
 
     def _is_safe(self) -> bool:

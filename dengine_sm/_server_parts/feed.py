@@ -328,6 +328,7 @@ class Feed:
                             else:
                                 self.revision = page.revision
                                 self._hand_out(page.events)
+
                 await self._skip()
         except Exception as exc:
             self._stop(exc)
@@ -342,11 +343,13 @@ class Feed:
         keys, order = await asyncio.to_thread(_sorted_by_key, events)
         watchers = [*self._of_ranges, *chain(*self._of_keys.values())]
         encoded: defaultdict[int, dict[object, bytes]] = defaultdict(dict)
-        first, self.revision = self.revision + 1, revision
+        first = self.revision + 1
+        self.revision = revision
         for watcher in watchers:
             start, stop = _span_of(watcher, keys)
             if watcher.is_behind or watcher.revision > revision or stop <= start:
                 continue
+
             if stop - start > _MANY_EVENTS:
                 watcher.is_behind, watcher.revision = True, max(watcher.revision, first)
             elif _is_late(watcher, page, order[start:stop]):
@@ -357,6 +360,7 @@ class Feed:
                     watcher.receive(events[at], encoded[at])
                 if abridged is not None and watcher in abridged.holders and not watcher.is_behind:
                     watcher.hold(abridged.copy)
+
             watcher.wake()
 
     def _hand_out(self, events: Sequence[Event]) -> None:
@@ -370,9 +374,11 @@ class Feed:
                 watchers = watchers + [
                     one for one in self._of_ranges if is_in_range(key, one.key, one.end)
                 ]
+
             for watcher in watchers:
                 if watcher.receive(event, encoded):
                     with_news[watcher] = None
+
         for watcher in with_news:
             watcher.wake()
 
@@ -411,6 +417,7 @@ class Feed:
         if watcher.incomplete:
             await self._complete_part(watcher)
             return
+
         if watcher.postponed:
             watcher.queue_postponed()
             return
@@ -460,12 +467,14 @@ class Feed:
         if revision in watcher.copies:
             with suppress(OSError):  # there was no room for the copy, or a purge has closed it
                 changes = await asyncio.to_thread(read_copy, watcher.copies[revision])
+
         if changes is None:
             changes = await core_of(self._node).reads.run(ReadConsistency.EVENTUAL, read_history)
 
         watcher.keep(changes)
         for _ in changes:
             watcher.incomplete.popleft()
+
         if not watcher.incomplete and revision in watcher.copies:
             watcher.copies.pop(revision).release()
 

@@ -89,10 +89,13 @@ class Space:
         """
         if any(kind == NOSPACE for _, kind in self._raised):
             raise RpcError(Status.RESOURCE_EXHAUSTED, NO_SPACE_TEXT)
+
         self._room_bytes -= size_bytes
         if self._room_bytes >= 0 and time.monotonic() < self._measured_s + _MEASURE_S:
             return
-        used, self._measured_s = self._node.state_bytes(), time.monotonic()
+
+        used = self._node.state_bytes()
+        self._measured_s = time.monotonic()
         room = self.quota_bytes - used - size_bytes
         self._room_bytes = room // 8  # the state grows by more than the size of a request
         if self.quota_bytes and room < 0:

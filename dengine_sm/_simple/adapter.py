@@ -41,7 +41,8 @@ class Adapter(BaseStateMachine):
     has_key_value_commands: bool | None = False
 
     def __init__(self, runner: Runner) -> None:
-        self.runner, self.directory = runner, runner.directory
+        self.runner = runner
+        self.directory = runner.directory
         self.__adapted_class__ = runner.cls
 
     @property
@@ -57,8 +58,10 @@ class Adapter(BaseStateMachine):
         runner = self.runner
         if runner.thread.failure is not None:
             self.stop()
+
         if not runner.thread.is_started:
-            runner.last, runner.newest_snapshot = LogId.ZERO, None
+            runner.last = LogId.ZERO
+            runner.newest_snapshot = None
             runner.thread.start()
             try:
                 runner.thread.call(runner.create_state)
@@ -87,7 +90,8 @@ class Adapter(BaseStateMachine):
 
     async def apply_chunk(self, chunk: Sequence[Entry]) -> list[ApplyResult]:
         """Call `apply` for each entry that has a command."""
-        runner, began_s = self.runner, self.runner.clock()
+        runner = self.runner
+        began_s = self.runner.clock()
         results = await runner.thread.run(partial(runner.apply_all, chunk))
         runner.waited_s += runner.clock() - began_s - runner.apply_s
         return results
@@ -126,7 +130,8 @@ async def apply_timed(
     For an `Adapter`, the time that the chunk has waited for the machine's thread does not count.
     """
     if runner := machine.runner if isinstance(machine, Adapter) else None:
-        runner.clock, runner.waited_s = time.perf_counter, 0.0
+        runner.clock = time.perf_counter
+        runner.waited_s = 0.0
     began_s = time.perf_counter()
     results = await machine.apply_chunk(chunk)
     return results, max(0.0, time.perf_counter() - began_s - (runner.waited_s if runner else 0))

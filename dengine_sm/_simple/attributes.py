@@ -82,9 +82,12 @@ def differences(saved: Outline, machine: object) -> dict[str, str]:
             is_nan = expected != expected and observed != observed
             is_kept = observed is _OTHER or expected is _OTHER or observed == expected or is_nan
         except Exception:
-            is_kept, change = False, ""
+            is_kept = False
+            change = ""
+
         if change or not is_kept:
             found[name] = change
+
     return found
 
 
@@ -113,8 +116,10 @@ def _first_items(value: Any) -> list[tuple[Any, object]]:
         items = enumerate(value)
     else:
         items = ((name, getattr(value, name)) for name in value.__match_args__ if name[0] != "_")
+
     with suppress(Exception):  # a sample must not fail the snapshot
         return [*islice(items, _MOST_ITEMS)]
+
     return []
 
 
@@ -146,6 +151,7 @@ def _change_of_kind(saved: _Shape | None, value: Any) -> str:
         return ""
     if saved.kind != _kind(value):
         return f"the type {saved.kind} has become {_kind(value) or type(value).__name__}"
+
     items = dict(_first_items(value)) if saved.items else {}
     for key, shape in saved.items:
         # `load` may change the order, so keys are looked up.
@@ -156,6 +162,7 @@ def _change_of_kind(saved: _Shape | None, value: Any) -> str:
         item = dict.get(value if isinstance(value, dict) else items, key, _OTHER)
         if change := _change_of_kind(shape, item):
             return change
+
     return ""
 
 

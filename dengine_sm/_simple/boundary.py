@@ -28,9 +28,11 @@ def construct(factory: Any, directory: Path, *options: object) -> StateMachine:
     """
     if cls := plain_class_of(factory):
         return PlainAdapter(cls, directory, with_keywords(cls, factory, *options))
+
     made = factory(directory, *options)
     if not is_plain_object(made):
         return cast("StateMachine", made)
+
     sqlite.close_all(made)  # this object was made only to learn its class
 
     def create(files: Path) -> object:

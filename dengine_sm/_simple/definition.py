@@ -23,7 +23,8 @@ def method_findings(cls: type, stubs: type) -> list[str]:
     """
     findings = []
     for name, argument in METHODS.items():
-        method, expected = getattr(cls, name, None), f"expected def {name}(self, {argument})"
+        method = getattr(cls, name, None)
+        expected = f"expected def {name}(self, {argument})"
         if method is getattr(stubs, name) or not callable(method):
             findings.append(f"{name}: missing, {expected}")
         elif inspect.iscoroutinefunction(method):
@@ -33,6 +34,7 @@ def method_findings(cls: type, stubs: type) -> list[str]:
                 signature_of(method).bind(cls, argument)
             except TypeError:
                 findings.append(f"{name}: takes {signature_of(method)}, {expected}")
+
     return findings
 
 

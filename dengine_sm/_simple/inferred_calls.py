@@ -31,6 +31,7 @@ def calls_inherited(method: object, others: Iterable[type], name: str) -> bool:
                 continue
             if is_super or step.opname == "LOAD_SUPER_ATTR" or before.argval in bases:
                 return True
+
     return False
 
 

@@ -45,6 +45,7 @@ class LocalQueries:
         known = _connections_among(before) if "sqlite3" in sys.modules else {}
         if known and (names := _bound_among(known)):
             raise _refusal(runner, names[0])
+
         try:
             return runner.answer(query)
         except QueryError as exc:
@@ -75,6 +76,7 @@ def _undo_bound(runner: Runner, connections: dict[str, Any], before: dict[str, A
             setattr(runner.machine(), name, before[name])
         else:
             delattr(runner.machine(), name)
+
     if names:
         raise _refusal(runner, names[0])
 

@@ -28,6 +28,7 @@ def warn_of_lost_class(machine: type, method: str, error: Rejected) -> None:
     if cls.__module__.partition(".")[0] == "dengine_sm" or cls in _WARNED:
         return
     _WARNED.add(cls)
-    name, arrives_as = cls.__name__, _ARRIVES_AS[method]
+    name = cls.__name__
+    arrives_as = _ARRIVES_AS[method]
     place = raised_at(error)
     logger.warning(_TEXT, machine.__name__, method, name, place, arrives_as, name, arrives_as)

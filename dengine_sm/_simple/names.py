@@ -99,7 +99,9 @@ class _SharedName:
     """
 
     def __init__(self, cls: type, name: str, for_node: type | None) -> None:
-        self._cls, self._name, self._for_node = cls, name, for_node
+        self._cls = cls
+        self._name = name
+        self._for_node = for_node
         self.own = vars(cls).get(name, _MISSING)
         first = next(filter(_is_defined, (_defined_in(one, name) for one in cls.__mro__)), None)
         self._storage: Any = first if inspect.isdatadescriptor(first) else None
@@ -113,7 +115,8 @@ class _SharedName:
         )
 
     def __get__(self, machine: Any, owner: type | None = None) -> Any:
-        runner, name = RUNNERS.get(id(machine)), self._name
+        runner = RUNNERS.get(id(machine))
+        name = self._name
         if machine is None or (runner and type(machine) is not self._cls):  # as through `super()`
             return self._of_class(machine, owner)
         if runner and not runner.thread.is_current:
@@ -129,14 +132,17 @@ class _SharedName:
                 return self._storage.__get__(machine, owner)
         elif name in vars(machine):
             return vars(machine)[name]
+
         if runner and name in runner.patches:
             return runner.patches[name]
+
         if name in VALUES:
             given = None if runner else supplied_to(machine).get(name)
             if value := given or getattr(runner_of(machine), name, None):
                 return value
             if not hasattr(self._cls, name):
                 raise _NoDirectoryError(type(machine).__name__)
+
         return self._of_class(machine, owner)
 
     def _of_class(self, machine: Any, owner: Any) -> Any:
@@ -159,6 +165,7 @@ class _SharedName:
             return getattr(Adapter, name).__get__(adapter)
         if cls is None:
             raise AttributeError(f"{self._cls.__name__}.{name} exists only for the machine's code")
+
         found = _bound(_defined_in(cls, name), machine, self._cls)
         if self._may_be_own:
             return lambda: _answer_if_fitting(runner, name, found)
@@ -263,7 +270,8 @@ def _is_for_node(machine: object, owner: type, name: str) -> bool:
     The `StateMachine` contract has that name, but the author may have used it for something else.
     If the intent is not clear, a warning is logged.
     """
-    cls, method = type(machine), _defined_in(owner, name)
+    cls = type(machine)
+    method = _defined_in(owner, name)
     if not (callable(method) or isinstance(method, classmethod | functools.partialmethod)):
         return False
     if attribute(method, "__override__") or calls_inherited(method, {*cls.__mro__} - {owner}, name):
@@ -276,6 +284,7 @@ def _is_for_node(machine: object, owner: type, name: str) -> bool:
         return name in _READS - _REQUIRED.keys()
     if name in _READS | _UNMISTAKABLE:
         return True
+
     used = _names_used(cls, name)
     # Released programs rely on the node calling an unmarked optional method. So the method counts
     # as an override, unless the machine's own code may call it.
@@ -283,6 +292,7 @@ def _is_for_node(machine: object, owner: type, name: str) -> bool:
         _knows_contract(cls, owner, used) or not used & {name, "getattr"}
     ):
         return True
+
     if name not in used:
         logger.warning(_WARNING, owner.__name__, name)
     return False
@@ -334,6 +344,7 @@ def _answer_if_fitting(runner: Runner, name: str, method: Callable[[], Any]) -> 
             case "times", [int(), int()]:
                 return tuple(answer)
         problem = f"has returned {type(answer).__name__}"
+
     warn_once(logger.name, _MISTAKEN, runner.cls.__name__, name, problem)
     return _NO_ANSWER[name]
 

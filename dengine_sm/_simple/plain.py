@@ -60,6 +60,7 @@ def with_keywords(cls: type, factory: Any, *options: object) -> Callable[[Path],
         signature = signature_of(factory)
     except ValueError:  # it has the constructor of a built-in type
         signature = Signature()
+
     asked = signature.parameters.get("directory")
     wanted = ["directory"] if asked and asked.default is asked.empty else []
     try:
@@ -70,6 +71,7 @@ def with_keywords(cls: type, factory: Any, *options: object) -> Callable[[Path],
             "any, options, so every other parameter needs a default"
         )
         raise violation(cls, *_findings(cls), finding) from None
+
     given = factory if isinstance(factory, partial) else partial(cls)
     keywords = given.keywords | keywords
     return lambda path: _instantiate(cls, given.args, keywords | dict.fromkeys(wanted, path))
@@ -83,6 +85,7 @@ def _instantiate(cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> obj
     containers = _containers_of(cls)
     if not containers or type(cls).__call__ is not type.__call__:
         return cls(*args, **kwargs)
+
     machine = cls.__new__(cls, *args, **kwargs)
     # A container may refer to another one, or to a sentinel, whose identity matters.
     members = [one for base in cls.__mro__ for one in vars(base).values()]
@@ -90,6 +93,7 @@ def _instantiate(cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> obj
     with suppress(TypeError):  # the runner refuses what is still shared
         for name, value in containers.items():
             vars(machine)[name] = deepcopy(value, memo)
+
     machine.__init__(*args, **kwargs)
     return machine
 
@@ -140,7 +144,8 @@ class _PlainRunner(Runner):
     def _initialize(self) -> None:
         machine = self._create(self.directory)
         self.machine = lambda: machine
-        own, declared = getattr(machine, "__dict__", None), _declared_by(self.cls)
+        own = getattr(machine, "__dict__", None)
+        declared = _declared_by(self.cls)
         findings = [
             f"{name}: expected a class attribute"  # the node reads it before the object exists
             for name in _DECLARATIONS
@@ -172,16 +177,19 @@ def _declared_by(cls: type) -> dict[str, Any]:
 
 
 def _findings(cls: type) -> list[str]:
-    findings, declared = method_findings(cls, PlainStateMachine), _declared_by(cls)
+    findings = method_findings(cls, PlainStateMachine)
+    declared = _declared_by(cls)
     example = f'"{cls.__name__}/1"'
     wrong = {}
     if not (isinstance(format := declared.get("snapshot_format"), str) and format):
         wrong["snapshot_format"] = example
+
     for name, value in declared.items():
         if name in _FORMAT_LISTS and not isinstance(value, tuple | list | set | frozenset):
             wrong[name] = f"({example},)"
         elif name in _FLAGS and not isinstance(value, bool):
             wrong[name] = "True"
+
     findings += [
         f"{name}: expected a class attribute such as {value}; annotate it as ClassVar or not at all"
         for name, value in wrong.items()

@@ -54,13 +54,15 @@ class Runner(ABC):
     """
 
     def __init__(self, cls: type, directory: Path) -> None:
-        self.cls, self.thread = cls, MachineThread(cls.__name__)
+        self.cls = cls
+        self.thread = MachineThread(cls.__name__)
         self.machine: Callable[[], Any] = lambda: None
         """A function that returns the author's object, or None while there is none."""
         # Only this folder is ever deleted, whatever else the caller's directory holds.
         self._root = directory / "working-state"
         self.directory = self._root / "files"
-        self.last, self.elapsed_ms = LogId.ZERO, 0
+        self.last = LogId.ZERO
+        self.elapsed_ms = 0
         self.clock: Callable[[], float] = lambda: 0.0
         """The clock that times `apply`. It returns 0 unless a node has set a real clock.
 
@@ -160,7 +162,9 @@ class Runner(ABC):
 
     def apply_all(self, chunk: Sequence[Entry]) -> list[ApplyResult]:
         """Call `apply` for each entry that has a command."""
-        results, machine, began_s = [], self.machine(), self.clock()
+        results = []
+        machine = self.machine()
+        began_s = self.clock()
         for entry in chunk:
             self.entry, self.entry_began_s = entry, self.clock()
             try:
@@ -176,6 +180,7 @@ class Runner(ABC):
                 raise
             finally:
                 self.entry = None
+
         self.last = chunk.last_id if type(chunk) is EntryBlock else entry.log_id
         self.elapsed_ms = entry.elapsed_ms
         self.apply_s = self.clock() - began_s
@@ -189,12 +194,15 @@ class Runner(ABC):
             warn_of_lost_class(self.cls, "apply", exc)
             reason = str(exc).encode(errors="backslashreplace")
             return ApplyResult(entry.index, Outcome.REJECTED, reason)
+
         self._end_transactions("commit")
         if answer is None:
             return ApplyResult(entry.index, _APPLIED)
+
         if not isinstance(answer, _BYTES):
             observed = type(answer).__name__
             raise violation(self.cls, f"apply: returned {observed}, expected bytes or None")
+
         return ApplyResult(entry.index, _APPLIED, bytes(answer))
 
     def answer(self, query: bytes) -> bytes:
@@ -210,6 +218,7 @@ class Runner(ABC):
             raise QueryError(f"{type(exc).__name__}: {exc}") from exc
         finally:
             self._end_transactions("rollback")
+
         if not isinstance(answer, _BYTES):
             raise violation(self.cls, f"query: returned {type(answer).__name__}, expected bytes")
         return bytes(answer)
@@ -224,10 +233,12 @@ class Runner(ABC):
             raise
         except Exception as exc:
             raise self._snapshot_error("save", path, exc) from exc
+
         written = sorted(one.name + "/" * one.is_dir() for one in path.parent.iterdir())
         if written != [path.name]:
             text = f"{self.cls.__name__}.save: wrote {written or 'nothing'}"
             raise SnapshotError(f"{text}, expected one closed file at its path", path=path)
+
         self.saved = self.last, outline_of(self.machine(), self._root)
 
     def differences_from(self, original: Runner) -> dict[str, str]:
@@ -252,9 +263,11 @@ class Runner(ABC):
     def load(self, metadata: SnapshotMetadata, snapshot: Path) -> None:
         """Call `load`; if that fails, the state is empty again."""
         # With a copy, `sqlite3.connect(path)` cannot change the snapshot or come to depend on it.
-        machine, copy = self.machine(), self._root / "loaded"
+        machine = self.machine()
+        copy = self._root / "loaded"
         with storage_errors(snapshot, "copy"):
             _copy_saved_file(snapshot, metadata.checksum, copy)
+
         self.loaded_format = metadata.format or machine.snapshot_format
         try:
             if (result := machine.load(copy)) is not None:
@@ -269,6 +282,7 @@ class Runner(ABC):
                 raise StorageError(f"{snapshot}: cannot load: {exc}", path=copy) from exc
             raise_if_shortage(exc, snapshot)
             raise self._snapshot_error("load", snapshot, exc) from exc
+
         self.last = metadata.last_included
 
     def _snapshot_error(self, method: str, path: Path, cause: Exception) -> SnapshotError:
@@ -296,5 +310,6 @@ def _copy_saved_file(snapshot: Path, checksum: bytes, copy: Path) -> None:
                 return
     finally:
         unverified.unlink(missing_ok=True)
+
     text = f"{snapshot}: expected a snapshot of one file that matches its checksum"
     raise SnapshotCorruptionError(text, path=snapshot)

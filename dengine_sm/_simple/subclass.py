@@ -40,7 +40,8 @@ class SubclassRunner(Runner):
 
     def __init__(self, machine: Any, directory: Path, init: Callable[[Any], object]) -> None:
         super().__init__(type(machine), directory)
-        self.machine, self._init = weakref.ref(machine), init
+        self.machine = weakref.ref(machine)
+        self._init = init
         self.patches: dict[str, Any] = {}
         """The functions that were assigned to the machine from outside its thread, by name.
 
@@ -100,12 +101,14 @@ def copy_of(machine: T, inherited: Callable[[], T] | None) -> T:
         if isinstance(parts, str):  # the name of a global
             return machine
         duplicate = vars(copy)["_reconstruct"](machine, None, *parts)  # it has no public form
+
     supplied = supplied_to(duplicate)
     supplied.update(supplied_to(machine))
     if runner := runner_of(machine):
         supplied.update(
             entry=runner.entry, directory=runner.directory, loaded_format=runner.loaded_format
         )
+
     return duplicate
 
 

@@ -71,7 +71,8 @@ class MachineThread:
     """
 
     def __init__(self, name: str) -> None:
-        self._name, self._lock = name, threading.RLock()
+        self._name = name
+        self._lock = threading.RLock()
         self._turn, self._next = threading.RLock(), threading.RLock()
         """The thread or a guest holds `_turn` during a call, and `_next` while it waits for that.
 
@@ -163,7 +164,8 @@ class MachineThread:
         # Ctrl-C may come just after `acquire` has returned, or on entering any Python function,
         # such as `suppress`. So both locks are always released, which fails if they are not held.
         try:
-            current.owner, current.guest_of = self._owner, self
+            current.owner = self._owner
+            current.guest_of = self
             try:
                 is_next = self._next.acquire(True, end_s and _left_s(end_s))
                 has_turn = is_next and self._turn.acquire(True, end_s and _left_s(end_s))
@@ -172,8 +174,10 @@ class MachineThread:
                     self._next.release()
                 except RuntimeError:
                     pass
+
             if not has_turn:
                 return None
+
             self.require_running()
             return self._context.run(answer, query)
         finally:
@@ -201,18 +205,22 @@ class MachineThread:
         return handoff.result()
 
     def _serve(self, calls: queue.SimpleQueue[tuple[Callable[[], object], Reply] | None]) -> None:
-        pid, current.owner = os.getpid(), self._owner
+        pid = os.getpid()
+        current.owner = self._owner
         while call := calls.get():
             with self._next:
                 self._turn.acquire()
+
             # The pid is read only under gevent, where a forked child has a copy of this thread.
             # Otherwise the kit would blame `apply` for reading the pid (DET-2).
             if is_patched():
                 stay_in(pid)
+
             try:
                 outcome = call[0]()
             except BaseException as exc:
                 outcome = exc
+
             self._context = copy_context()  # a guest has to round decimals as this thread does
             self._turn.release()
             call[1](outcome)

@@ -43,7 +43,8 @@ def parse_arguments(call: Operation[Any, Any, Any], words: Sequence[str]) -> lis
     Raises:
         TypeError: one is missing, too many, misspelt, or of the wrong type.
     """
-    positional, named = [], {}
+    positional = []
+    named = {}
     for word in words:
         name, equals, text = word.partition("=")
         if equals and name in call.arguments:
@@ -52,8 +53,10 @@ def parse_arguments(call: Operation[Any, Any, Any], words: Sequence[str]) -> lis
             named[name] = text
         else:
             positional.append(word)
+
     for word, parameter in zip(positional, call.signature.parameters.values(), strict=False):
         _refuse_unknown_name(word, parameter, call.arguments)
+
     bound = call.signature.bind(*positional, **named)
     return read_arguments(call, bound.arguments, from_text)
 
@@ -65,7 +68,8 @@ def read_arguments(
 
     Raise TypeError if an argument is wrong, or is missing and has no default.
     """
-    given, outer = {}, CALLED.set(call)
+    given = {}
+    outer = CALLED.set(call)
     try:
         for name, type_ in zip(call.arguments, call.types, strict=True):
             if name in sent:
@@ -100,9 +104,11 @@ def _readable(value: Any) -> Any:
         return value
     if is_pydantic(type(value)) or (isinstance(value, tuple) and hasattr(value, "_fields")):
         return json_of(value)
+
     if isinstance(value, dict):
         found = {_key_text(_readable(key)): _readable(item) for key, item in value.items()}
         return found if len(found) == len(value) else json_of(value)
+
     if isinstance(value, list | tuple | set | frozenset):
         return [_readable(item) for item in value]
     if isinstance(value, bytes):

@@ -55,10 +55,12 @@ class CommandGroup(click.Group):
         """Run the command; print an error as one message."""
         if isinstance(getattr(sys.stdout, "buffer", None), io.RawIOBase):
             # PYTHONUNBUFFERED is set: a write to a pipe may be partial, which click ignores.
-            encoding, errors = sys.stdout.encoding, sys.stdout.errors
+            encoding = sys.stdout.encoding
+            errors = sys.stdout.errors
             sys.stdout = open(  # noqa: SIM115 - for as long as the process runs
                 1, "w", encoding=encoding, errors=errors, closefd=False
             )
+
         try:
             with _errors_of_the_host():
                 return super().invoke(ctx)

@@ -193,26 +193,34 @@ def verify(
     if replay:
         _verify_replay(target, branch, machine, since, as_json)
         return
+
     if since is not None:
         raise click.UsageError("--since: expected --replay as well")
+
     data = target.data() if target.kind is Kind.CONFIG else target.location
     if data.kind is Kind.LOG and target.kind is Kind.CONFIG and not target.config().log.url:
         data = parse(target.config().node.data_dir)  # a node of a cluster has snapshots
+
     if data.kind in (Kind.LOG, Kind.SERVERS):
         advice = "verify a backup of it: dengine-sm backup FILE --target {0}"
         target.require(advice={data.kind: advice})
+
     try:
         data.require_data()
     except ConfigError as exc:
         if as_json:
             print_json({"path": str(data), "last_applied": None, "problem": str(exc)})
         raise
-    installer, path = _installer(target, machine), data.path
+
+    installer = _installer(target, machine)
+    path = data.path
     if data.kind is Kind.BACKUP:
         _verify_continuous(data.text, branch, as_json, installer)
         return
+
     if branch:
         raise ConfigError("--branch: expected a continuous backup")
+
     findings: Iterable[Finding]
     if data.kind is Kind.DIRECTORY:
         findings = verify_directory(path, installer)
@@ -221,19 +229,24 @@ def verify(
             findings = [Finding(path, verify_backup(path, installer).last_included)]
         except (SnapshotError, StorageError) as exc:
             findings = [Finding(path, None, str(exc))]
+
     problems = 0
     for found in findings:
         problems += found.problem is not None
-        name, problem = as_typed(found.path), found.problem and as_typed(found.problem)
+        name = as_typed(found.path)
+        problem = found.problem and as_typed(found.problem)
         last = found.last and found.last.index
         text = f"{name}: sound, ends with entry {last}" if found.last else problem or ""
         facts = {"path": name, "last_applied": last, "problem": problem}
         if not problem:
             is_snapshot = found.path != path / "log"
             facts["installed"] = bool(is_snapshot and installer and last in installer.installed)
+
         print_result(as_json, facts, text)
+
     if problems:
         raise click.exceptions.Exit(_exit_codes.STORAGE)
+
     _print_extent(installer, as_json)
 
 
@@ -281,9 +294,12 @@ def _verify_continuous(
 ) -> None:
     with progress_bar("verifying") as advance:
         found = verify_continuous(where, branch, advance, installer)
+
     for note in found.notes:
         click.echo(f"note: {note}", err=True)
-    last, problem = found.last, "\n".join(found.problems)
+
+    last = found.last
+    problem = "\n".join(found.problems)
     facts = {
         "path": found.name,
         "last_applied": last and last.index,
@@ -297,6 +313,7 @@ def _verify_continuous(
         print_result(as_json, facts, f"{found.name}: sound, can be restored {reach}")
         _print_extent(installer, as_json)
         return
+
     print_result(as_json, facts, problem)
     raise click.exceptions.Exit(_exit_codes.STORAGE)
 
@@ -408,7 +425,8 @@ def restore(
         with open_backup(source.location.path, open_with_progress) as stream:
             metadata = restore_from(stream, data_dir, bump_revision=bump_revision or 0)
         facts = {"data_dir": str(data_dir), "last_applied": metadata.last_included.index}
-        lines, format = [], metadata.format
+        lines = []
+        format = metadata.format
     if bump_revision is None:
         _warn_of_old_revisions(format, "restore into an empty directory")
     if source.kind is Kind.LOG:
@@ -428,6 +446,7 @@ def _destination(source: Target, target: Target, bump_revision: int | None) -> P
     command = shlex.join([*seed, "--target", as_typed(target.config_file or "URL")])
     if target.config_file is None:
         target = Target(target.location)  # ignore the settings in environment variables
+
     new = "it makes a new directory: dengine-sm restore SOURCE --target DIRECTORY"
     advice = dict.fromkeys(Kind, new)
     advice[Kind.LOG] = (
@@ -443,6 +462,7 @@ def _destination(source: Target, target: Target, bump_revision: int | None) -> P
             f"{engine!r}; to restore a cluster, run: {command}",
             err=True,
         )
+
     return target.data().path
 
 

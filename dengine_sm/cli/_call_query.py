@@ -58,15 +58,18 @@ def call(name: str, arguments: tuple[str, ...], ask: Ask) -> None:
         except ClientError as exc:
             if exc.code not in ("NOT_FOUND", "PERMISSION_DENIED") or not await _is_custom(client):
                 raise
+
         if arguments or not name:
             raise UnsupportedError(
                 "a custom machine takes its command as one word, in quotes, or as - from stdin"
             )
+
         (result,) = await client.apply([sys.stdin.buffer.read() if name == "-" else name.encode()])
         if not result.succeeded:
             reason = (result.value or b"").decode(errors="backslashreplace")
             text = f"the command was rejected: {reason}".removesuffix(": ")
             raise ClientError(text, code="INVALID_ARGUMENT")
+
         return result.value or b""
 
     _print(ask(run))
@@ -130,8 +133,10 @@ def query(name: str, arguments: tuple[str, ...], eventual: bool, ask: Ask, as_js
                 if arguments and exc.code == "NOT_FOUND":
                     raise UnsupportedError(f"{exc}; a custom query is one word, in quotes") from exc
                 refusal = exc if exc.code == "PERMISSION_DENIED" else None
+
         if arguments:
             raise refusal or click.UsageError("expected a custom query as one word, in quotes")
+
         try:
             return await client.query_bytes(data, consistency=consistency)
         except ClientError as exc:

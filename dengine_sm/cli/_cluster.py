@@ -122,7 +122,8 @@ def up(
             "or once for each"
         )
     directory = directory.resolve()
-    local, show = LocalCluster(directory, port, log), print_json if as_json else _print_event
+    local = LocalCluster(directory, port, log)
+    show = print_json if as_json else _print_event
     with storage_errors(directory, "create"):
         directory.parent.mkdir(parents=True, exist_ok=True)  # servers may run as another user
         make_directory(directory)
@@ -294,22 +295,29 @@ def _of_directory(
     newest = next(iter(SnapshotStore(source / "snapshots").list()), None)
     if newest is None and (archives := sorted(source.glob("snapshots/*.dsnap"))):
         return unpack_backup(archives[-1], work)
+
     first = newest.metadata.last_included.index + 1 if newest else 1
-    last, advice = reached_in(source).index, "to keep them, seed a new log with a backup"
+    last = reached_in(source).index
+    advice = "to keep them, seed a new log with a backup"
     is_single = segment_paths(source / "log") and not (source / "log/NODE").exists()
     if is_single and not is_first_release(source):
-        last, advice = check_log(source / "log")[0][-1].last_id.index, "add --machine MODULE:CLASS"
+        last = check_log(source / "log")[0][-1].last_id.index
+        advice = "add --machine MODULE:CLASS"
         node = attrs.evolve(config.node, data_dir=source)
         stopped = attrs.evolve(config, node=node, log=LogSection())
         stopped, ran = machine_of_stopped(stopped, machine)
         if last >= first and (machine or _has_written(stopped, ran)):
             run_async(_write_stopped(stopped, ran, work / "backup"))
             return unpack_backup(work / "backup", work)
+
         if newest is None and last:
             raise SnapshotError(f"{source}: has no snapshot; to replay its log, {advice}")
+
         advice = f"to keep them, seed a new log and {advice}"
+
     if newest is None:
         raise SnapshotError(f"{source}: has no snapshot; 'dengine-sm snapshot' takes one")
+
     newest.verify()
     if last >= first:
         click.echo(
@@ -317,4 +325,5 @@ def _of_directory(
             f"snapshot, and are left out; {advice}",
             err=True,
         )
+
     return newest

@@ -43,13 +43,16 @@ def config_check(file: Path | None, as_json: bool) -> None:
             _check(file, part)
         except (ConfigError, PluginError) as exc:
             problems |= dict.fromkeys(getattr(exc, "problems", [str(exc)]))
+
     if not problems:
         problems = dict.fromkeys(_problems_of_start(file))
     if as_json:
         print_json({"problems": [*map(as_typed, problems)]})
+
     if problems:
         heading = f"the configuration ({file or 'defaults'} and environment) is wrong:"
         raise ConfigError("\n  - ".join([heading, *problems]), problems=[*problems])
+
     if not as_json:
         click.echo(f"{as_typed(file or 'defaults and environment')}: no problems found")
 
@@ -121,7 +124,8 @@ def _without_secrets(document: dict[str, Any]) -> dict[str, Any]:
     from dengine_sm.plugins import Backend, LogBackend
 
     shown: dict[str, Any] = masked(document, NodeConfig)
-    log, machine = shown["log"], shown["state_machine"]
+    log = shown["log"]
+    machine = shown["state_machine"]
     for section, key in (("log", "url"), ("backup", "target")):
         if shown_location(place := document[section][key]) == place == masked(place):
             shown[section][key] = place

@@ -102,6 +102,7 @@ class Output:
         # The summary has one line for all checks that are skipped because of a failure.
         if (report.passed and report.when != "call") or IS_BROKEN + TO_TEST in reason:
             return
+
         clause, text = self._title(report.nodeid, report.user_properties)
         outcome = OUTCOMES.get("not bound" if NOT_BOUND in reason else report.outcome, "")
         broken = str(dict(report.user_properties).get("broken"))
@@ -110,6 +111,7 @@ class Output:
             outcome = f"found that {broken} is broken"
         if self._verbosity <= 0:  # pytest takes the heading of a failure from here
             report.location = (*report.location[:2], broken or text)
+
         self._begin(clause, text, "found a mistake" if report.failed else "done")
         self._end(outcome)
 
@@ -135,7 +137,8 @@ class Output:
             self._terminal.write_line(self._verdict())
 
     def _verdict(self) -> str:
-        result, count = self._reporter.result(), len(self._reporter.promises)
+        result = self._reporter.result()
+        count = len(self._reporter.promises)
         outcomes = {one["clause"]: one["outcome"] for one in result["clauses"]}
         if result["verdict"] == "passed":
             return "verdict: passed"

@@ -81,6 +81,7 @@ def dashboard(target: Target, listen: str, machine: str | None, as_json: bool) -
             f"--listen: expected a loopback address such as 127.0.0.1:8000, observed {listen!r}; "
             "to see the page on another computer, forward the port with `ssh -L`"
         )
+
     own_page = "a server shows the page at its own address"
     data = target.require(Kind.DIRECTORY, Kind.LOG, advice={Kind.SERVERS: own_page}).data()
     if data.kind is Kind.LOG:
@@ -93,8 +94,10 @@ def dashboard(target: Target, listen: str, machine: str | None, as_json: bool) -
         if not data.path.is_dir():  # an empty directory may get its data later
             data.require_data()
         pages = _Pages(os.path.abspath(data.path), socket_of(data.path))
+
     if (address := running_node(target)) and not address.startswith("unix:"):
         raise ConfigError(f"{target.location}: a server runs there; open its page at {address}")
+
     run_async(_serve(pages, listen, target if data.kind is Kind.LOG else None, machine, as_json))
 
 
@@ -107,7 +110,8 @@ class _Pages:
     """
 
     def __init__(self, target: str, socket: Path | None) -> None:
-        self.socket, self.obstacle = socket, ""
+        self.socket = socket
+        self.obstacle = ""
         self.about = {"target": shlex.quote(target), "is_directory": bool(socket), "visitor": False}
         """Facts about this dashboard, which the page receives in the status's field `dashboard`."""
         # The token is in the path, because browsers send a cookie to every port of a computer.
@@ -148,6 +152,7 @@ class _Pages:
         """
         if (socket := self.socket) is None:
             return 503, {"lost": "log", "message": self.obstacle}
+
         try:
             with closing(http.client.HTTPConnection("localhost")) as connection:
                 connection.sock = _unix.connect(str(socket))
@@ -175,7 +180,8 @@ class _Pages:
                     if not attempt:
                         announce()
                     await self._until_node_is_missed()
-                    self.socket, self.obstacle = None, "the dashboard is connecting again"
+                    self.socket = None
+                    self.obstacle = "the dashboard is connecting again"
             except DEngineError as exc:
                 if self.socket is None and not attempt:
                     raise
@@ -201,6 +207,7 @@ async def _serve(
         await server.start()
     except (OSError, ValueError, OverflowError) as exc:
         raise ServerError(f"cannot listen on {listen!r}: {exc}", address=listen) from exc
+
     # A temporary node must get to delete its copy of the data, also when the terminal closes.
     work = asyncio.create_task(
         pages.follow(log, machine, announce) if log else asyncio.Event().wait()
@@ -208,8 +215,10 @@ async def _serve(
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         if signal.getsignal(number) != signal.SIG_IGN:  # `nohup` has set it to be ignored
             asyncio.get_running_loop().add_signal_handler(number, work.cancel)
+
     if log is None:
         announce()
+
     with suppress(asyncio.CancelledError):
         try:
             await work

@@ -24,7 +24,8 @@ def print_lines(lines: Iterator[bytes]) -> bool:
 
     The first line has the number of lines of each field, which the progress bar uses.
     """
-    out, head = sys.stdout.buffer, next(lines)
+    out = sys.stdout.buffer
+    head = next(lines)
     out.write(head)
     total = sum((fields := json.loads(head)["fields"]).values())
     with progress_bar("dumping", total, counts_bytes=False) as advance:
@@ -39,7 +40,8 @@ def print_lines(lines: Iterator[bytes]) -> bool:
 def lines_of_node(client: Client, prefix: str) -> Iterator[bytes]:
     """Yield a dump from the node that answered the client last."""
     servers = client.servers
-    target, context = servers.targets[servers.current], servers.ssl_context
+    target = servers.targets[servers.current]
+    context = servers.ssl_context
     connection = (
         http.client.HTTPSConnection(target, timeout=servers.timeout_s, context=context)
         if context

@@ -60,7 +60,9 @@ def export(file: Path, at: Moment | None, reveal_secrets: bool, ask: Ask, as_jso
         _check_replaceable(file)
     for note in written.notes:
         click.echo(f"note: {inputs.printable(note)}", err=True)
-    name, index, tables = as_typed(file), log_range.last.index, written.tables
+    name = as_typed(file)
+    index = log_range.last.index
+    tables = written.tables
     print_result(
         as_json,
         {"file": name, "last_applied": index, "tables": tables},

@@ -118,7 +118,8 @@ def history(
     as `sig=`. In a custom machine's command, it masks a JSON string whose name ends in such a word,
     and everything after any other such word.
     """
-    filters, zone = _Filters(**chosen), (since or until or Moment()).zone
+    filters = _Filters(**chosen)
+    zone = (since or until or Moment()).zone
     with read_range(ask, _before(since), until) as (log_range, scratch):
         _explain(log_range, since, until)
         with progress_display() as progress:
@@ -130,8 +131,10 @@ def history(
                 _print(found, zone, as_json)
                 return
             newest = [*deque(found, limit + 1)]
+
         if len(newest) > limit:
             _note(f"these are the newest {limit} commits that match; --limit 0 lists all")
+
         _print(newest[-limit:], zone, as_json)
 
 
@@ -200,7 +203,8 @@ def _of_custom_machine(
         report(sum(map(len, block.payloads)))
         kinds = {at: kind for at, _, _, kind in table.admit(block)[1]}
         for at, entry in enumerate(block):
-            data, facts = entry.data, Json()
+            data = entry.data
+            facts = Json()
             if type(data) is Envelope:
                 session_id, sequence, data = data.unwrap()
                 facts["session"] = {"id": str(session_id), "sequence": sequence, "entry": kinds[at]}
@@ -208,6 +212,7 @@ def _of_custom_machine(
                 if change := change_in(data):
                     facts["version"] = {"old": change.old, "new": change.new}
                 data = unescape(data)
+
             is_shown = data or filters.has_upkeep or "version" in facts
             if entry.index > log_range.first.index and is_shown:
                 facts |= {"bytes": len(data), "calls": [], **_shown_command(data)}
@@ -217,9 +222,11 @@ def _of_custom_machine(
 def _shown_command(data: bytes) -> Json:
     """Return a custom machine's command as text, without what looks like a secret."""
     try:
-        text, encoding = data.decode(), "text"
+        text = data.decode()
+        encoding = "text"
     except UnicodeDecodeError:
-        text, encoding = data.decode("latin-1"), "escaped"
+        text = data.decode("latin-1")
+        encoding = "escaped"
     text = masked_command(text)
     if encoding == "escaped":
         text = text.encode("unicode_escape").decode()
@@ -232,18 +239,22 @@ def _kv_calls(data: bytes, filters: _Filters) -> list[Json] | None:
         command: Any = kv.decode_command(data)
     except ValueError:
         return None if filters.commands or filters.key is not None else []
+
     command = command.command if isinstance(command, kv.InSession) else command
     # An empty `SetUsers` only reads the users.
     is_upkeep = type(command) in _KV_UPKEEP or command == kv.SetUsers()
     if is_upkeep and not filters.has_upkeep:
         return None
+
     parts = [command, *_writes_in(command)]
     if filters.commands and not any(_kv_name(one) in filters.commands for one in parts):
         return None
+
     if filters.key is not None:
         key = filters.key.encode(errors="surrogateescape")
         if not any(_covers(one, key) for one in parts):
             return None
+
     return [_kv_call(command)]
 
 
@@ -274,6 +285,7 @@ def _kv_call(command: Any) -> Json:
         for name, branch in ("then", command.success), ("else", command.failure):
             if writes := [*_writes_in(kv.Transaction(success=branch))]:
                 arguments[name] = [_call(_kv_call(one)).replace('"', "'") for one in writes]
+
     return {"kind": "call", "name": _kv_name(command), "arguments": arguments}
 
 
@@ -281,20 +293,24 @@ def _kv_call(command: Any) -> Json:
 
 
 def _print(found: Iterable[Found], zone: tzinfo | None, as_json: bool) -> None:
-    index, head = None, ""
+    index = None
+    head = ""
     for index, time_ms, facts in found:
         time = shown(time_ms, zone)
         if as_json:
             place = {"position": index, "position_before": index - 1, "time": time}
             print_json(place | facts)
             continue
+
         unit = "rows" if "rows" in facts else "bytes"
         if not head:
             click.echo(head := f"POSITION  {'TIME':29}  {unit.upper():>7}  CALLS")
+
         start = f"{index:>8}  {time:29}  {facts[unit]:>7}"
         for line in [*_lines(facts)] or ["(upkeep)" if unit == "rows" else ""]:
             click.echo(f"{start}  {inputs.printable(line)}".rstrip())
             start = " " * len(start)
+
     if index is None:
         _note("no commit matches")
     elif not as_json:
@@ -304,17 +320,22 @@ def _print(found: Iterable[Found], zone: tzinfo | None, as_json: bool) -> None:
 def _lines(facts: Json) -> Iterator[str]:
     if version := facts.get("version"):
         yield f"(the version changes from {version['old']!r} to {version['new']!r})"
+
     if text := facts.get("command"):
         cut = text[:_SHOWN_CHARACTERS] + "…" * (len(text) > _SHOWN_CHARACTERS)
         yield cut + _NOT_RUN.get(facts.get("session", {}).get("entry"), "")
+
     others = facts.get("other_calls", 0)
     for call in facts["calls"]:
         is_shared = (others or len(facts["calls"]) > 1) and call.get("outcome") == "succeeded"
         yield _call(call) + (f"  [{_count(call['rows'], 'row')}]" if is_shared else "")
+
     if others:
         yield f"({_count(others, 'other call')} in this commit)"
+
     for change in facts.get("changes", ()):
         yield from (f"  {line}" for line in _change(change))
+
     if more := facts.get("other_changes"):
         yield f"  ({_count(more, 'more change')})"
 

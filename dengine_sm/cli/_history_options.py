@@ -75,11 +75,14 @@ def read_range(
                 return _range_in(found, since, until)
 
             log_range = despite_expiry(read)
+
         if until is not None:
             asked = f"{until} is " if until.index is None else "at "
             click.echo(asked + log_range.last.shown(until.zone), err=True)
+
         if log_range.warning:
             click.echo(f"warning: {log_range.warning}", err=True)
+
         yield log_range, scratch
 
 

@@ -68,7 +68,8 @@ def machine_of_stopped(config: NodeConfig, machine: str | None) -> tuple[NodeCon
     configured backend is only the last resort, because a different backend would replace the state.
     """
     config = with_noted_backend(config)
-    section, installed = config.state_machine, installed_entry_points(GROUP).names
+    section = config.state_machine
+    installed = installed_entry_points(GROUP).names
     backend, _, storage = stored_by(config.node.data_dir).partition(ON)
     if storage in installed and storage not in (section.backend, section.storage):
         config = attrs.evolve(config, state_machine=StateMachineSection(storage=storage))

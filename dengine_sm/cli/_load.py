@@ -121,6 +121,7 @@ def load(
         raise click.UsageError("--resume-file: the load of a JSON array resumes without a file")
     if resume_file and ask.target.kind is Kind.LOG:
         raise click.UsageError("--resume-file: on a URL, load resumes without a file")
+
     job = _Load(source, _bookmark_of(source), as_json)
 
     async def send(client: Client) -> None:
@@ -137,6 +138,7 @@ def load(
             text = f"{job.lines} {source.unit}s are done; run the same command again to resume"
             click.echo(text, err=True)
         raise
+
     facts = {"event": "done", "lines": job.lines, "sent": job.sent, "refused": job.refused}
     print_result(as_json, facts, f"{job.lines} {source.unit}s done, {job.refused} of them refused")
     if job.refused:
@@ -193,7 +195,8 @@ class _Load:
             self._tell("resumed", text, lines=self.lines)
 
     async def run(self, client: Client, until_line: int | None, batch_lines: int) -> None:
-        size_bytes, number = 0, self.lines
+        size_bytes = 0
+        number = self.lines
         max_request_bytes = 0.0
 
         for number, text in self.file.read(self.lines, until_line):
@@ -227,14 +230,17 @@ class _Load:
                 raise
             await self._send_less(client, lines, is_end)
             return
+
         for number, result in zip(self._batch, results, strict=False):
             if not result.succeeded:
                 self._refuse(number, "rejected: key or value exceeds the limits of the state")
+
         self.lines = lines
         self.sent += len(self._batch)
         self._batch.clear()
         if self.record:
             self.record.write(lines, self.sent, self.refused, results[-1].index)
+
         self._tell("progress", lines=lines, sent=self.sent, refused=self.refused)
 
     async def _send_less(self, client: Client, lines: int, is_end: bool) -> None:
@@ -294,13 +300,15 @@ def dump(prefix: bytes, at: Moment | None, machine: str | None, ask: Ask) -> Non
     Tasks, timers and idempotency keys are left out, and secrets are masked. Models are printed with
     their excluded fields. To copy an application, use `backup` and `restore`.
     """
-    cls, text = None if machine is None else import_machine(machine), os.fsdecode(prefix)
+    cls = None if machine is None else import_machine(machine)
+    text = os.fsdecode(prefix)
     source = click.get_current_context().get_parameter_source("target")
     is_named = source is ParameterSource.COMMANDLINE or ask.target.spelling == "--from"
     is_location = not is_named and _looks_like_location(text)
     if is_location:
         advice = "the argument is a PREFIX of keys or fields; to name the data, use --target"
         click.echo(f"warning: {advice}", err=True)
+
     if not _print_state(ask, at, cls, prefix) and prefix:
         if is_location:
             raise click.UsageError(
@@ -338,7 +346,8 @@ def _print_state(ask: Ask, at: Moment | None, cls: Any, prefix: bytes) -> bool:
         has_match = False
         for key, value, ttl_ms in keys_of(log_range, scratch):
             if key.startswith(prefix):
-                ttl, has_match = {} if ttl_ms is None else {"ttl_ms": ttl_ms}, True
+                ttl = {} if ttl_ms is None else {"ttl_ms": ttl_ms}
+                has_match = True
                 print_json({"op": "put", **json_fields(key=key, value=value), **ttl})
         return has_match
 

@@ -98,18 +98,22 @@ def examine(path: Path) -> LoadFile:
     # The load itself reports an unreadable file of lines, after the lines before the damage.
     with suppress(StorageError), closing(_texts(path)) as texts:
         head.extend(islice(texts, _HEAD_LINES))
+
     file = LoadFile(path, _array_in(path, head) if head and head[0][0] == "[" else None)
     with suppress(StorageError):
         if any(_is_of_application(text) for _, text in file.read(0, 1)):
             raise click.UsageError(_IS_OF_APPLICATION)
+
         if file.items is None and _INNER_ARRAY.search("\n".join(head)):
             lines = (text for text in _texts(path) if text[0] + text[-1] == "{}")
             if len([*islice(lines, 2)]) < 2:  # otherwise lines of JSON follow the array's last item
                 raise click.UsageError(_HAS_TEXT_AROUND)
+
         may_be_csv = file.items is None and any(re.search("[,;\t|]", text) for text in head)
         if may_be_csv and not any(map(_OBJECT.match, _texts(path))):
             has_array = any(re.match(r"\[\s*{", text) for text in head)
             raise click.UsageError(_HAS_TEXT_AROUND if has_array else _IS_CSV)
+
     return file
 
 
@@ -197,6 +201,7 @@ def _texts(path: Path) -> Generator[str, None, None]:
         if start and piece.endswith(b"\n"):
             yield (start + end).rstrip()
             start = end = ""
+
     if start:
         yield (start + end).rstrip()
 

@@ -47,17 +47,21 @@ def _made_with(directory: Path) -> str | None:
 
 
 def _choose_log(directory: Path, wanted: str | None) -> str:
-    made_with, wanted = _made_with(directory), wanted and installed_spelling(LogBackend, wanted)
+    made_with = _made_with(directory)
+    wanted = wanted and installed_spelling(LogBackend, wanted)
     if made_with and wanted and wanted != made_with:
         raise ConfigError(
             f"{directory}: holds a cluster on the log {made_with!r}, not {wanted!r}; choose "
             "another --dir. 'dengine-sm backup' and 'dengine-sm cluster seed' move the data"
         )
+
     if name := made_with or wanted:
         return name
+
     logs = installed(LogBackend)
     if _FIRST_LOG in [one.name for one in logs]:
         return _FIRST_LOG
+
     match [one.name for one in logs if one.plug and one.plug.local_servers]:
         case [only]:
             return only
@@ -85,7 +89,8 @@ class LocalCluster:
     """
 
     def __init__(self, directory: Path, port: int, log: str | None) -> None:
-        self._directory, self._port = directory, port
+        self._directory = directory
+        self._port = port
         self._log = _choose_log(directory, log)
         create = find(LogBackend, self._log).local_servers
         if create is None:
@@ -93,6 +98,7 @@ class LocalCluster:
                 f"the log {self._log!r} has no servers that 'cluster up' could start; start each "
                 "node with 'dengine-sm run'"
             )
+
         self._local = create(directory, port)
         self._has_first_layout = (directory / "servers" / "cluster-name").exists() and not (
             directory / "server-0"
@@ -128,6 +134,7 @@ class LocalCluster:
         run: list[str | Path] = [sys.executable, flag, "dengine_sm.cli", "run", "--config", file]
         if machine is not None:
             run += ["--machine", machine]
+
         # These variables would lead the node to the log of another cluster.
         fixed = ["engine", *(f"options__{option}" for option in self._local.options())]
         ignored = {f"{ENV_PREFIX}log__{one}".upper() for one in fixed}
@@ -142,12 +149,15 @@ class LocalCluster:
             threading.Thread(target=self._collect, args=[node.stdout], daemon=True).start()
 
     def _configure_node(self, name: str, number: int, backend: str | None) -> Path:
-        file, data_dir = self._directory / f"{name}.toml", self._directory / name
+        file = self._directory / f"{name}.toml"
+        data_dir = self._directory / name
         if self._has_first_layout:
             data_dir.mkdir(exist_ok=True)
-            file, data_dir = data_dir / "node.toml", data_dir / "data"
+            file = data_dir / "node.toml"
+            data_dir = data_dir / "data"
             if backend is None and file.exists():
                 backend = load_config(file).state_machine.backend
+
         # The log's servers use the 30 ports after those of the first ten nodes.
         port = self._port + number + (30 if number >= 10 else 0)
         config = NodeConfig(
@@ -171,7 +181,8 @@ class LocalCluster:
             DEngineError: all nodes have ended; in a cluster without nodes, all servers.
         """
         what, needed = ("nodes", self._nodes) if self._nodes else ("servers", self.servers)
-        starting, is_ready = len(self._nodes), False
+        starting = len(self._nodes)
+        is_ready = False
         while needed:
             if not is_ready and not starting and (self._nodes or self._local.is_ready()):
                 is_ready = True
@@ -182,6 +193,7 @@ class LocalCluster:
             for group in (self.servers, self._nodes):
                 for name in [name for name, one in group.items() if one.poll() is not None]:
                     yield {"event": "ended", "name": name, "code": group.pop(name).returncode}
+
         raise DEngineError(f"all {what} have ended")
 
     def _next_ready_node(self) -> Event | None:

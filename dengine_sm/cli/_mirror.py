@@ -113,16 +113,19 @@ def _paced(reports: Iterator[Report], limit_s: float) -> Iterator[Report]:
 
 def _logged(reports: Iterator[Report], limit_s: float) -> Iterator[Report]:
     """Log what the mirror waits for, and fail if it waits too long."""
-    waits_for, since_s = "", 0.0
+    waits_for = ""
+    since_s = 0.0
     for report in reports:
         if not waits_for:
             since_s = time.monotonic()
         if report.waits_for and time.monotonic() - since_s > limit_s:
             raise ClientError(f"gave up waiting for {report.waits_for}", code="UNAVAILABLE")
+
         if report.waits_for and report.waits_for != waits_for:
             logger.warning("waiting for %s", report.waits_for)
         elif waits_for and not report.waits_for:
             logger.info("up to date again, at position %d", report.position)
+
         waits_for = report.waits_for
         yield report
 

@@ -69,6 +69,7 @@ def move(text: str, target: Target, machine: str | None, as_json: bool) -> None:
             raise click.UsageError("--machine: a move to a directory needs no code")
         else:
             facts, lines = _to_directory(source.config(), target.data().path, scratch)
+
     head = f"{facts['to']}: has everything up to position {facts['position']}, and is verified"
     print_result(as_json, facts, "\n".join([head, *lines]))
 
@@ -85,6 +86,7 @@ def _to_log(
 
     with progress_bar("moving"):
         position, name = to_log(data_dir, config, scratch, take)
+
     facts = {"from": str(data_dir), "to": name, "position": position, "history_from": position}
     return facts, [
         f"the history did not come along; 'dengine-sm history --target {data_dir}' still reads it",

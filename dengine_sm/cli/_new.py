@@ -78,15 +78,18 @@ def new(
         raise click.UsageError(
             f"name {name!r}: expected small letters and digits, a letter first, as in my-shop"
         )
+
     if name in installed_entry_points("dengine_sm").names:
         raise click.UsageError(f"name {name!r}: an installed plugin has it")
     if is_engine and kind == "custom":
         raise click.UsageError("expected only one of --engine and --kind custom")
+
     is_engine = is_engine or kind == "key-value"
     if custom + log + backup + bool(is_engine or kind) > 1:
         raise click.UsageError(
             "expected only one of --engine, --custom, --log, --backup and --kind"
         )
+
     flags = {"engine": is_engine, "custom": custom, "log": log, "backup": backup}
     plugin = next((one for one in flags if flags[one]), "")
     distribution = f"dengine-sm-{name}" if plugin or kind else name
@@ -95,12 +98,14 @@ def new(
     module = distribution.replace("-", "_")
     if keyword.iskeyword(module) or module in {"dengine_sm", "test", *sys.stdlib_module_names}:
         module += "_machine"
+
     title = _class_name(name, "")
     sources = {"pyproject.toml": "pyproject.toml"}
     if plugin:
         sources |= {f"{module}.py": f"{plugin}.py"}
     else:
         sources |= {f"{module}.py": "application.py", f"test_{module}.py": "test.py"}
+
     values = {
         "name": name,
         "directory": distribution,
@@ -116,11 +121,13 @@ def new(
             for old, suffix in _CLASSES.get(plugin, {}).items():
                 text = text.replace(old, _class_name(name.removesuffix(f"-{plugin}"), suffix))
             (directory / path).write_text(Template(text).substitute(values), "utf-8")
+
     if as_json:
         kind = {"engine": "key-value", "custom": "state-machine", "": "custom"}.get(plugin, plugin)
         names = {"name": name, "kind": kind, "distribution": distribution, "package": module}
         print_json({**names, "directory": str(directory), "files": sorted(sources)})
         return
+
     place = shlex.quote(str(directory) if directory.is_absolute() else f"./{directory}")
     target = {
         "log": f"--log {name} --option 'path={{scratch}}.db'",

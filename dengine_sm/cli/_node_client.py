@@ -144,6 +144,7 @@ def _ssl_context(
     except OSError as exc:  # also what ssl raises
         files = ", ".join(filter(None, (ca, cert, key)))
         raise ConfigError(f"cannot use the certificates {files}: {exc}") from exc
+
     return context
 
 
@@ -195,6 +196,7 @@ def node_options(
                 _ssl_context("", *files)  # wrong files are an error also where no server runs
             if use is not Use.READ:
                 target.require(Kind.DIRECTORY, Kind.LOG, Kind.SERVERS)
+
             machine = machine or options.get("machine")
             timeout_s = min(timeout_s, 10**8)  # `inf` has no form in gRPC
             command(*args, ask=Ask(target, use, machine, runs_code, timeout_s, files), **options)

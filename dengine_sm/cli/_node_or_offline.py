@@ -121,10 +121,13 @@ async def node_for(
     """
     if use is not Use.READ:
         await _wait_for_lock(target, timeout_s)
+
     if address := running_node(target):
         yield Reached(address)
         return
-    data, config = target.data(), target.config_of_data()
+
+    data = target.data()
+    config = target.config_of_data()
     data.require_data()
     async with AsyncExitStack() as stack:
         scratch = stack.enter_context(temporary_directory())
@@ -138,13 +141,16 @@ async def node_for(
             node_or_answer = await in_thread(_on_copy, request, config)
         else:
             node_or_answer = _in_place(request, config, use, bool(target.config_file))
+
         if isinstance(node_or_answer, Reached):
             yield node_or_answer
             return
+
         node = await stack.enter_async_context(node_or_answer)
         # A service with other code would give the command another meaning.
         if runs_code and use is Use.WRITE:
             require_deployed(node)
+
         # This server asks for no login, because the URL or the files give access to all data
         # anyway.
         server = private_server(node, socket := scratch / "socket")
@@ -157,7 +163,8 @@ async def node_for(
 
 async def _wait_for_lock(target: Target, timeout_s: float) -> None:
     """Wait while a directory is held by another command, or by a node that does not serve yet."""
-    backoff, data = Backoff(0.05, 0.5, timeout_s=timeout_s), target.data()
+    backoff = Backoff(0.05, 0.5, timeout_s=timeout_s)
+    data = target.data()
     while data.kind is Kind.DIRECTORY and not running_node(target) and is_in_use(data.path):
         if backoff.left_s() <= 0:
             raise StorageLockedError(
@@ -231,13 +238,16 @@ def _machine_of(
             text = f"--machine {machine}: {place} has the format {format!r}"
             raise ConfigError(text + rename_advice(format, readable[0]))
         return chosen
+
     chosen = machine_for(format)
     if chosen is not None and not (request.runs_code and data_name_in(format)):
         return chosen
+
     configured = config.state_machine.backend
     for name in (configured if is_given(configured) else "", stored.partition(ON)[0]):
         if name in installed_entry_points(GROUP).names and format in formats_of(name):
             return name
+
     raise MissingCodeError(place, format)
 
 
@@ -248,7 +258,9 @@ def _on_copy(request: _Request, config: NodeConfig) -> _NodeOrAnswer:
     into a temporary directory, and the result is a temporary node for that copy. The original is
     neither locked nor changed.
     """
-    data, scratch, stored = request.data, request.scratch, ""
+    data = request.data
+    scratch = request.scratch
+    stored = ""
     original = data.path if data.kind is Kind.DIRECTORY else None
     if original is not None:
         DataDirectory(original).refuse_moved()
@@ -269,18 +281,22 @@ def _on_copy(request: _Request, config: NodeConfig) -> _NodeOrAnswer:
 
 
 def _in_place(request: _Request, config: NodeConfig, use: Use, has_settings: bool) -> _NodeOrAnswer:
-    data, machine = request.data, request.machine
-    path, command = data.path, click.get_current_context().command_path
+    data = request.data
+    machine = request.machine
+    path = data.path
+    command = click.get_current_context().command_path
     if use is Use.FOLLOW:
         raise ClientError(
             f"{data}: no node runs in this data directory, and '{command}' needs one; start the "
             f"application, or: dengine-sm run --target {data}",
             code="UNAVAILABLE",
         )
+
     if not (has_settings or has_own_log(path)):
         raise ConfigError(
             f"{data}: has no log of its own; give its .toml file or its log's URL as --target"
         )
+
     # Another user's node could not use the files that this process would create. A volume often
     # belongs to root, but each start of a node writes the file STATE anew.
     owners = [one.stat().st_uid for one in (path, path / "STATE") if one.exists()]
@@ -289,16 +305,21 @@ def _in_place(request: _Request, config: NodeConfig, use: Use, has_settings: boo
             f"{data}: belongs to the user {owners[-1] or owners[0]}; run this command as that "
             "user. If the service has a new user, start it once first"
         )
-    format, stored = next(iter(stored_formats(path).values()), ""), stored_by(path)
+
+    format = next(iter(stored_formats(path).values()), "")
+    stored = stored_by(path)
     if machine_for(format) is None and not (has_settings or machine):
         raise MissingCodeError(data, format)  # the options of a custom machine are not stored
+
     config, chosen = machine_of_stopped(config, None)
     if kind_of(format) is MachineKind.KEY_VALUE and machine is None:
         return temporary_node_in_place(config, stored or chosen)
+
     # Use the stored engine even if it is not installed, so that the error names it.
     if storage := stored.partition(ON)[2]:
         section = attrs.evolve(config.state_machine, storage=storage)
         config = attrs.evolve(config, state_machine=section)
+
     return temporary_node_in_place(config, _machine_of(request, config, data, format, stored))
 
 

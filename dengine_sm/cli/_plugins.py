@@ -47,6 +47,7 @@ def backends(as_json: bool) -> None:
     for setting, kind in kinds.items():
         broken = {one.name for _, one in found if one.error}  # list a broken plugin only once
         found += [(setting, one) for one in installed(kind) if one.plug or one.name not in broken]
+
     rows = [
         {
             "name": one.name,
@@ -103,7 +104,8 @@ def check(
         raise click.UsageError("--backup: expected a URL such as s3://bucket/shop, and no --option")
     kind, name = ("backend", name or "") if log is None else ("log", log)
     if backup is not None:
-        kind, name = "backup", without_secrets(backup, backup)
+        kind = "backup"
+        name = without_secrets(backup, backup)
 
     try:
         with refusing_exits(name):

@@ -37,6 +37,7 @@ def rewind(
     path = data.path if (data := source.data()).is_local else None
     if path and data_dir.resolve().is_relative_to(path.resolve()):
         raise ConfigError(f"--target: expected a directory outside {path}")
+
     backend = stored_by(path) if path and path.is_dir() else ""
     with (
         read_range(source, None, until, branch, is_copied=True) as (log_range, scratch),
@@ -66,6 +67,7 @@ def rewind(
             lines = pending_lines(pending, "restore with --cancel-timer ID")
         elif log_range.data_name is not None:
             lines = ["its timers are not known: an earlier release wrote it"]
+
         if source.kind is Kind.BACKUP:
             lines.insert(0, f"that is the state of {when or 'its last snapshot'}")
             lines.append(
@@ -74,6 +76,7 @@ def rewind(
                 else "it is a copy, which this backup refuses; to replace a lost directory, "
                 "restore with --take-over, or give it an empty backup target"
             )
+
     return facts, lines, log_range.format
 
 
@@ -86,6 +89,7 @@ def pending_lines(pending: Pending, how_to_cancel: str) -> list[str]:
     ]
     if not any(chain(*pending.values())):
         return ["no task or timer would run again"]
+
     head = "these were pending then, and run there even if they have run since; --json lists each:"
     advice = f"timers that are due run at the start, unless you {how_to_cancel}"
     switch = (

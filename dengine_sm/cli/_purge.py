@@ -91,6 +91,7 @@ def purge(ask: Ask, as_json: bool) -> None:
                 done = run()
             except StoreFullError as exc:
                 raise StillFullError(exc) from exc
+
     left = [f"{name} in the data directory" for name in done.others]
     left += elsewhere + _OUT_OF_REACH
     text = f"the history now begins at position {done.index}. A purge cannot reach:"

@@ -36,11 +36,15 @@ def verify_replay(
     with progress_bar("replaying") as advance:
         where = target.config() if data.kind is Kind.LOG else data.path
         found = replay_answers(where, source, since, advance)
-    code, problem, told = _exit_codes.OK, "", found.difference
+    code = _exit_codes.OK
+    problem = ""
+    told = found.difference
     if told or found.failure:
-        code, problem = _exit_codes.NEGATIVE, "\n".join(filter(None, _failures(found)))
+        code = _exit_codes.NEGATIVE
+        problem = "\n".join(filter(None, _failures(found)))
     elif not found.compared or (found.compared < found.replayed and not found.has_compared_value):
-        code, problem = _exit_codes.NOT_COMPARED, _why_nothing(found, since)
+        code = _exit_codes.NOT_COMPARED
+        problem = _why_nothing(found, since)
     facts = {
         "path": str(data),
         "replayed": found.replayed,
@@ -64,6 +68,7 @@ def verify_replay(
 def _failures(found: Replayed) -> list[str]:
     if (told := found.difference) is None:
         return [found.failure]
+
     host = f"the host {printable(readable(told.node))}" if told.node else "the service"
     skip = f"--since {found.next_snapshot}"
     if not found.next_snapshot:
@@ -87,9 +92,11 @@ def _cause(found: Replayed, since: Moment | None) -> str:
             f"the commands are those of {found.other_version!r}, and another version may answer "
             "them differently"
         )
+
     if not found.replayed:
         where = f"from {since} on" if since else "after its oldest snapshot of this version"
         return f"the log retains no command {where}"
+
     if found.without_value + found.compared == found.replayed:
         return "apply returns no answers; let it return what the command has changed"
     return (

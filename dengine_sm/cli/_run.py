@@ -176,15 +176,18 @@ def run(
     if target.kind is not Kind.CONFIG:
         listen = {Kind.SERVERS: "to serve there, use: dengine-sm run --listen {0}"}
         Target(target.location).require(Kind.DIRECTORY, Kind.LOG, advice=listen)
+
     server["advertise"] = next(iter(inputs.items(advertise_client_urls or "")), None)
     overrides = {f"server.{field}": value for field, value in server.items()}
     overrides |= {"node.name": name, "backup.target": backup}
     note_flags({key: flag for key, flag in _FLAGS.items() if overrides[key] is not None})
     if any(server[field] is not None for field in _TLS_FLAGS):  # errors name all TLS flags together
         note_flags(_TLS_FLAGS)
+
     config = target.config(overrides)
     if client_cert_auth and not config.server.tls_client_ca:
         raise ConfigError("--client-cert-auth: expected --trusted-ca-file as well")
+
     sys.setswitchinterval(_SWITCH_S)
     raise_descriptor_limit()  # each connection takes a descriptor
     with sharing_the_interpreter(), answering_health_checks(config.server):
@@ -218,6 +221,7 @@ async def _serve(target: Target, config: NodeConfig, machine: str | None, as_jso
         if failed_command(exc) and not isinstance(exc, PluginError):
             raise _stopped_itself(node, exc) from exc
         raise
+
     async with node, _server(node) as address:
         gc.freeze()  # modules and classes stay: collections need not look at them again
         serving = asyncio.create_task(_until_told(node))

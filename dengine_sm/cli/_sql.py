@@ -47,7 +47,9 @@ def write_database(
     `file` must be in an empty directory. Errors call the file `shown_as`. With `reveals`, values
     that are marked as secret are exported too.
     """
-    written, version, machine = Written(), None, None
+    written = Written()
+    version = None
+    machine = None
     with ExitStack() as stack:
         if is_key_value(log_range):
             columns = [("key", str), ("value", str), ("ttl_ms", int)]
@@ -59,6 +61,7 @@ def write_database(
             machine, version = log_range.data_name, schema_reader.version_in(rows)
             fields = schema_reader.fields_in(rows).values()
             tables = [tabular.flattened(one, written.notes, reveals=reveals) for one in fields]
+
         time_ms = log_range.last.time_ms
         facts = machine, version, log_range.last.index, shown(time_ms, UTC) if time_ms else None
         columns = [("machine", str), ("version", int), ("position", int), ("time", str)]
@@ -69,6 +72,7 @@ def write_database(
                 )
         except (sqlite3.Error, OverflowError) as exc:  # OverflowError for a text of 2 GiB
             raise StorageError(f"{shown_as}: cannot write: {exc}", path=shown_as) from exc
+
     del written.tables[_ABOUT]
     return written
 
@@ -86,6 +90,7 @@ def _write(
     database.execute("ATTACH ? AS staged", [os.fsencode(file.with_name("staged"))])
     for schema in ("main", "staged"):
         database.executescript(f"PRAGMA {schema}.journal_mode=OFF; PRAGMA {schema}.synchronous=OFF")
+
     database.execute("BEGIN")
     names = distinct([one.name for one in tables], reserved="sqlite_")
     sizes = [one.size for one in tables if one.size is not None]
@@ -100,6 +105,7 @@ def _write(
             database.execute(f"INSERT INTO main.{quoted(name)} SELECT * FROM staged.rows")  # noqa: S608 - quoted
             database.execute("DROP TABLE staged.rows")
             out.tables[name] = size
+
     database.execute("COMMIT")
 
 

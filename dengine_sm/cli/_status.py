@@ -104,14 +104,17 @@ def _job_lines(jobs: dict[str, Any]) -> list[str]:
     if "states" not in jobs:  # a node of 0.3.0
         error = f", such as {jobs['error']:.200}" if "error" in jobs else ""
         return [f"{jobs['pending']} pending, {jobs['failing']} of them failing{error}"]
+
     lines = [", ".join(f"{count} {state}" for state, count in jobs["states"].items())]
     for name, one in jobs.get("functions", {}).items():
         if one["running"] is None:
             lines.append(f"{name}: {one['waiting']} waiting, or running on another node")
         else:
             lines.append(f"{name}: {one['running']} running, {one['waiting']} waiting")
+
     if "uncounted" in jobs:
         lines.append(f"{jobs['uncounted']} are not yet counted by function")
+
     lines += ["{state}: {name} {id}: {error:.200}".format_map(one) for one in jobs["examples"]]
     if names := jobs.get("waiting_for_code"):
         lines.append(f"waiting for code: {names}")

@@ -214,6 +214,7 @@ def target_option(
                 click.argument(name, cls=_HiddenArgument, type=text, required=False)(wrapped)
             else:
                 click.option(spelling, name, type=text, hidden=True)(wrapped)
+
         return click.option(
             "--target",
             type=text,
@@ -241,6 +242,7 @@ def _chosen(
     if len(given) > 1 or (given and is_typed and not may_override):
         named = " and ".join([*given, *["--target"] * is_typed])
         raise click.UsageError(f"expected only one of {named}")
+
     if given:
         [(spelling, path)] = given.items()
         target = attrs.evolve(Target.of(path), spelling=spelling)
@@ -249,11 +251,13 @@ def _chosen(
         target = attrs.evolve(Target.of(text, was_path=False), spelling=spelling)
     else:
         target = Target(Location(Kind.CONFIG, ""), spelling="")
+
     if config_file is not None:
         if target.config_file is not None:
             raise click.UsageError("expected one configuration file, observed two")
         if not target.spelling or (may_override and target.kind is Kind.SERVERS):
             target = Target(Location(Kind.CONFIG, str(config_file)), spelling="--config")
+
     if is_typed and target.spelling != "--target":
         click.echo(f"warning: --target has no effect beside {target.spelling}", err=True)
     return attrs.evolve(target, config_file=target.config_file or config_file, backend=backend)

@@ -76,7 +76,8 @@ async def _read(client: Client, kind: str) -> list[dict[str, Any]]:
 
 async def _functions_of(client: Client, ids: set[str]) -> dict[str, str]:
     """Return the function of each task with one of some IDs, among the first tasks of the list."""
-    found, pages = dict[str, str](), 0
+    found = dict[str, str]()
+    pages = 0
     async for page in _pages(client, "tasks"):
         found |= {one["id"]: one["name"] for one in page if one["id"] in ids}
         if len(found) == len(ids) or (pages := pages + 1) == _MOST_PAGES:
@@ -149,6 +150,7 @@ def _add_change(group: click.Group, action: str, done: str, summary: str, *sampl
             raise click.UsageError("--function selects among the failed tasks: expected --failed")
         if failed == bool(ids):
             raise click.UsageError("expected either IDs or --failed")
+
         facts: list[dict[str, str]] = []
         names: dict[str, str] = {}
 
@@ -162,19 +164,23 @@ def _add_change(group: click.Group, action: str, done: str, summary: str, *sampl
 
         async def change_failed(client: Client) -> None:
             # List all jobs first, so that a job that fails again is not retried a second time.
-            named, listed = [], await _read(client, kind)
+            named = []
+            listed = await _read(client, kind)
             if functions:
                 listed = _select(listed, functions)
             elif all(one["state"] != "failed" for one in listed):
                 click.echo(f"no {kind} are in the state failed", err=True)
+
             names.update((one["id"], one["name"]) for one in listed)
             for one in listed:
                 if action == "retry" and (reason := one.get("cannot_retry")):
                     facts.append({"id": one["id"], "result": "skipped", "reason": reason})
                 elif one["state"] == "failed":
                     named.append(one["id"])
+
             for start in range(0, len(named), _IDS_PER_COMMIT):
                 await change(client, named[start : start + _IDS_PER_COMMIT])
+
             _tell_what_is_left(kind, action, Counter(one["state"] for one in listed))
 
         async def change_given(client: Client) -> None:
@@ -190,6 +196,7 @@ def _add_change(group: click.Group, action: str, done: str, summary: str, *sampl
             print_result(as_json, facts, rows)
             if group is tasks:
                 _tell_counts(done, Counter(names.get(one["id"]) for one in facts))
+
         if any("reason" in one for one in facts):
             click.get_current_context().exit(_exit_codes.NEGATIVE)
 

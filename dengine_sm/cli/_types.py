@@ -121,6 +121,7 @@ def _sending(file: Path, name: str) -> Iterator[None]:
         else:
             with storage_errors(Path(name), "write"):
                 stream = stack.enter_context(open(name, "wb"))
+
         try:
             yield
         finally:  # send the file after an error too: it may report failed checks
@@ -135,9 +136,11 @@ def replacing(file: Path) -> Iterator[Path]:
     """Yield a temporary path to write to; after the block, it atomically replaces `file`."""
     if "stdout" in click.get_current_context().meta and os.isatty(1):
         raise click.UsageError("standard output is a terminal; expected a pipe or a file")
+
     target = file.resolve()  # replace a symbolic link's target, not the link
     with storage_errors(file, "write"):
         directory = TemporaryDirectory(".new", f"{file.name:.50}.", target.parent)
+
     with directory:
         yield (aside := Path(directory.name, "output"))
         with storage_errors(file, "write"):
@@ -186,7 +189,8 @@ def as_typed(text: object) -> str:
     An argument that names a pipe, such as `-`, is replaced by a temporary file. That file's path is
     shown as the pipe, such as `stdin`. A key of the configuration is shown as the flag that set it.
     """
-    shown, meta = str(text), click.get_current_context().meta
+    shown = str(text)
+    meta = click.get_current_context().meta
     for path, typed in meta.get(_TYPED, {}).items():
         shown = shown.replace(path, typed)
     return reworded(shown, meta.get(_FLAGS, {}))

@@ -88,6 +88,7 @@ def add(name: str, roles: tuple[str, ...], password: str | None, ask: Ask) -> No
     """
     if password and not inputs.one_line(password):
         raise click.UsageError("--password: expected more than a line end")
+
     hashed = hash_password(inputs.one_line(password)) if password else None
 
     def change(users: Users) -> Users:

@@ -111,6 +111,7 @@ def lock(
         if exc.code == "TAKEN":
             answer_no(str(exc))
         raise
+
     raise click.exceptions.Exit(code)
 
 
@@ -158,6 +159,7 @@ def _until_signal(ask: Ask, work: Callable[[Client], Any]) -> int:
         code: int = ask(cancellable)
     except asyncio.CancelledError:
         raise KeyboardInterrupt from None
+
     return code
 
 
@@ -190,8 +192,10 @@ async def _run(command: tuple[str, ...], held: Lock) -> int:
         losing.cancel()
         if not has_finished:
             await _end_children()
+
     if not held.is_held:
         raise _lost()
+
     code = await ending
     return code if code >= 0 else 128 - code
 

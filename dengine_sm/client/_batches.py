@@ -69,10 +69,14 @@ class Batcher(Generic[A]):
                 count + len(caller[0]) > _MAX_ITEMS or size_bytes + more_bytes > _MAX_BYTES
             ):
                 self._start(batch)
-                batch, count, size_bytes = [], 0, 0
+                batch = []
+                count = 0
+                size_bytes = 0
+
             batch.append(caller)
             count += len(caller[0])
             size_bytes += more_bytes
+
         self._start(batch)
 
     def _start(self, batch: list[_Caller[A]]) -> None:
@@ -91,6 +95,7 @@ class Batcher(Generic[A]):
                 return
             settle([future for _, future in batch], exc)
             return
+
         start = 0
         for items, future in batch:
             stop = start + len(items)

@@ -116,9 +116,11 @@ class Client:
     ) -> None:
         if target is None:
             raise TypeError("expected at least one HOST:PORT")
+
         urls = [one for text in (target, *targets) for one in _items(text)] or [target]
         if ssl_context is None and "https" in map(inputs.scheme, urls):
             ssl_context = ssl.create_default_context()
+
         self.servers = Servers(_addresses(urls), timeout_s, ssl_context, _login(token, user))
         """Calls any method of the nodes, such as those of etcd's API."""
         self._commands = Batcher(self._apply)
@@ -444,7 +446,8 @@ class Client:
         from dengine_sm.application import Query, require, result_of
 
         require(Query, call)
-        query, servers = call.to_bytes(args, kwargs), self.servers
+        query = call.to_bytes(args, kwargs)
+        servers = self.servers
         return watches.watch_query(servers, query, lambda one: result_of(call, apply_result(one)))
 
     async def call(self, name: str, *arguments: str, only_query: bool = False) -> str:

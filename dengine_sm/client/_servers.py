@@ -186,6 +186,7 @@ class Servers:
         finally:
             for one in calls:
                 one.cancel()
+
         raise error
 
     async def call(
@@ -220,18 +221,22 @@ class Servers:
         data = request.SerializeToString()
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + (self.timeout_s if timeout_s is None else timeout_s)
-        first, count = self.current, len(self._channels)
-        error, refusing = self._closed(), set[int]()
+        first = self.current
+        count = len(self._channels)
+        error = self._closed()
+        refusing = set[int]()
         order = [*range(first, count), *range(first)]
         for asked, index in enumerate(order):  # the loop may append to `order`
             left_s = deadline_s - loop.time()
             if left_s <= 0 or not self._channels:
                 break
+
             channel = self._channels[index]
             limit_s = left_s if writes and not in_session else left_s / (len(order) - asked)
             metadata = self._with_leader if asked < count and count > 1 else self.metadata
             if is_spared():
                 metadata = {**metadata, SPARED_HEADER: "true"}
+
             try:
                 answer = await channel.call(path, data, limit_s, metadata)
                 return response_type.FromString(answer)
@@ -241,6 +246,7 @@ class Servers:
                     break
                 if len(order) == count > 1 and isinstance(error, NodeCutOffError):
                     order.append(index)
+
         raise error
 
     async def stream(
@@ -262,6 +268,7 @@ class Servers:
         """
         if not self._channels:
             raise self._closed()
+
         self.check_loop()
         index = self.current
         channel = self._channel_with_room(index, path)
@@ -307,8 +314,10 @@ class Servers:
             is_lasting = error.status not in _OF_ONE_SERVER or len(refusing) == len(self.targets)
         else:
             refusing.clear()
+
         if error.status in _OF_ONE_SERVER and self.current == index:
             self.current = (index + 1) % len(self.targets)
+
         is_known = not writes or isinstance(error, NotSentError) or error.status in NOTHING_DONE
         is_known = is_known or error.message == _NO_LEADER
         doubt = "" if is_known else "; the write may or may not have happened"
@@ -317,6 +326,7 @@ class Servers:
             REFUSED_BY_VALIDATORS
         ):
             kind = ArgumentRefusedError
+
         result = kind(
             f"server {self.targets[index]!r}: {error}{doubt}",
             code=error.status.name,

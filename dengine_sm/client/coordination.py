@@ -165,6 +165,7 @@ class Lock(Lease):
             turn.cancel()
             await self.__aexit__(type(exc))
             raise
+
         return self
 
     @property
@@ -298,7 +299,8 @@ class Election:
 
         Of several changes in quick succession, only the newest may be yielded.
         """
-        prefix, seen = _prefix(self._name), 0
+        prefix = _prefix(self._name)
+        seen = 0
         look = partial(_queue, self._servers, prefix, 1)
 
         async def follow() -> AsyncGenerator[KeyValue]:

@@ -183,6 +183,7 @@ def _response(kind: Any, message: bytes | None, revision: int, newest: int) -> A
     """Decode a message as `kind`, which is etcd's `WatchResponse`; raise if the watch has ended."""
     if message is None:
         raise ClientError("the server has ended the watch", code="UNAVAILABLE")
+
     response = kind.FromString(message)
     if response.compact_revision:
         raise RevisionError(
@@ -191,8 +192,10 @@ def _response(kind: Any, message: bytes | None, revision: int, newest: int) -> A
             revision=response.header.revision,
             compacted=response.compact_revision,
         )
+
     if response.canceled:
         raise ClientError(f"the watch was refused: {response.cancel_reason}", code="REFUSED")
+
     if response.created and response.header.revision < newest:
         raise RevisionError(
             f"the store went back from revision {newest} to {response.header.revision}, as after "
@@ -200,6 +203,7 @@ def _response(kind: Any, message: bytes | None, revision: int, newest: int) -> A
             revision=response.header.revision,
             compacted=0,
         )
+
     return response
 
 

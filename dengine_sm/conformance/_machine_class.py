@@ -113,6 +113,7 @@ def check_subject(name: str, options: Mapping[str, Any]) -> None:
         raise ConfigError(f"{name} is a file: name a class in it, as in {name}:Wallet")
     if not names_a_class(name):
         _check_as_a_node(functools.partial(backend_source, name, options))
+
     if machine_tests_of(name):
         if any(given_examples()):
             raise ConfigError(

@@ -80,6 +80,7 @@ class Fixtures:
         plugin += [f"--earlier={one}" for one in places]
         for flag, examples in zip(("--command", "--query"), given_examples(), strict=True):
             plugin += [f"{flag}={os.fsdecode(one)}" for one in examples]
+
         profile, seed = profile_and_seed(request)
         with tempfile.TemporaryDirectory(prefix="dengine-sm-", dir=_scratch(profile)) as root:
             trial = Trial(subject, profile, Path(root), seed, conformance_server)

@@ -78,7 +78,8 @@ class Auth:
 
     async def AuthStatus(self, _: Any) -> Any:
         """Tell whether clients have to log in."""
-        revision, enabled = (await self._users()).revision + 1, self._logins.needs_login()
+        revision = (await self._users()).revision + 1
+        enabled = self._logins.needs_login()
         return await self._answer(pb.AuthStatusResponse, enabled=enabled, authRevision=revision)
 
     async def Authenticate(self, request: Any) -> Any:

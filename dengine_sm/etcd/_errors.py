@@ -66,4 +66,5 @@ def refusal(problem: Exception) -> RpcError | None:
             return RpcError(Status.UNIMPLEMENTED, str(problem))
         case DEngineError():
             return RpcError(Status.INTERNAL, str(problem))
+
     return None

@@ -148,17 +148,21 @@ class Gateway:
             return _json(200, {"etcdserver": VERSION, "etcdcluster": VERSION})
         if path == "/health":
             return await self._health()
+
         prefix = next(filter(path.startswith, _PREFIXES), "")
         if not prefix:
             return await self._pages(method, path, headers, body)
+
         called = self._methods.get(path[len(prefix) :])
         if called is None:
             return _refuse(RpcError(Status.NOT_FOUND, "Not Found"))
         if method != "POST":
             return 405, {"allow": "POST"}, b"expected POST\n"
+
         full_path = f"/{called.containing_service.full_name}/{called.name}"
         if required := headers.get("grpc-metadata-hasleader"):
             headers = {**headers, "hasleader": required}
+
         call: Any = _JsonCall(full_path, headers, _requests(called, body))
         try:
             if full_path in self._streaming:
@@ -181,6 +185,7 @@ class Gateway:
         handler = self._unary.get(call.path)
         if handler is None:
             raise RpcError(Status.UNIMPLEMENTED, f"no method {call.path!r}")
+
         is_converted = False
 
         def convert(data: bytes) -> bytes:
@@ -195,6 +200,7 @@ class Gateway:
         if not is_converted:
             is_long = len(data) > _LONG_BYTES
             data = await asyncio.to_thread(convert, data) if is_long else convert(data)
+
         return 200, _JSON, data
 
 
@@ -227,11 +233,13 @@ def _requests(called: Any, body: bytes) -> Iterator[bytes]:
     Raises:
         RpcError: the body is malformed, or has too many values.
     """
-    new_message, parse = GetMessageClass(called.input_type), json.JSONDecoder().raw_decode
+    new_message = GetMessageClass(called.input_type)
+    parse = json.JSONDecoder().raw_decode
     try:
         if body.count(b",") > _MOST_COMMAS:
             raise ValueError(f"the body has more than {_MOST_COMMAS} values")
-        text, at = body.decode().strip() or "{}", 0
+        text = body.decode().strip() or "{}"
+        at = 0
         while at < len(text):
             value, end = parse(text, at)
             _check_bytes(called.input_type, value)
@@ -248,10 +256,12 @@ def _check_bytes(kind: Any, value: Any) -> None:
     """
     if not isinstance(value, dict):
         raise ValueError(f"expected an object for {kind.name}")
+
     for name, found in value.items():
         field = kind.fields_by_name.get(name) or kind.fields_by_camelcase_name.get(name)
         if field is None or found is None:
             continue
+
         for one in found if isinstance(found, list) else [found]:
             if field.message_type is not None:
                 _check_bytes(field.message_type, one)
@@ -277,17 +287,21 @@ def _json_parts(kind: Any, data: memoryview) -> Iterator[bytes]:
     if len(data) <= _LONG_BYTES:
         yield _dumps(_decode(kind, bytes(data)))
         return
-    plain, at = bytearray(), 0
+
+    plain = bytearray()
+    at = 0
     inner: dict[int, list[tuple[int, int]]] = {}
     while at < len(data):
         first = at
         tag, at = _varint(data, at)
         number, at = _varint(data, at)  # etcd's messages have only varints and lengths
-        start, at = at, at + (number if tag & 7 else 0)
+        start = at
+        at = at + (number if tag & 7 else 0)
         if kind.fields_by_number[tag >> 3].message_type is None:
             plain += data[first:at]
         else:
             inner.setdefault(tag >> 3, []).append((start, at))
+
     members = _dumps(_decode(kind, bytes(plain)))[1:-1]
     yield b"{" + members
     for count, (number, places) in enumerate(sorted(inner.items())):
@@ -298,6 +312,7 @@ def _json_parts(kind: Any, data: memoryview) -> Iterator[bytes]:
             yield b"," * (index > 0)
             yield from _json_parts(field.message_type, data[start:end])
         yield b"]" * is_list
+
     yield b"}"
 
 
@@ -306,7 +321,8 @@ def _varint(data: memoryview, at: int) -> tuple[int, int]:
     number = shift = 0
     while data[at] > 0x7F:
         number |= (data[at] & 0x7F) << shift
-        at, shift = at + 1, shift + 7
+        at = at + 1
+        shift = shift + 7
     return number | data[at] << shift, at + 1
 
 

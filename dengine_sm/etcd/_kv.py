@@ -211,14 +211,17 @@ def _parts(answer: Answer, header: Any) -> list[bytes]:
                 for one in _cut(answer.previous)
             ]
         case TransactionAnswer():
-            rest, parts = pb.TxnResponse(header=header, succeeded=answer.succeeded), []
+            rest = pb.TxnResponse(header=header, succeeded=answer.succeeded)
+            parts = []
             for one in answer.answers:
                 revision = 0 if isinstance(one, TransactionAnswer) else one.revision
                 inner = _parts(one, pb.ResponseHeader(revision=revision))
                 parts += _as_field(3, _as_field(_RESPONSE_FIELDS[type(one)], inner))
         case _:
             assert isinstance(answer, PutAnswer)
-            rest, parts = pb.PutResponse(header=header, prev_kv=key_value(answer.previous)), []
+            rest = pb.PutResponse(header=header, prev_kv=key_value(answer.previous))
+            parts = []
+
     return [rest.SerializeToString(), *parts]
 
 

@@ -66,7 +66,8 @@ class LongAnswers:
     def __init__(self, usual_bytes: int, wait_for_room: Callable[[], Awaitable[None]]) -> None:
         self._usual_bytes = usual_bytes
         self._wait_for_room = wait_for_room
-        self._usual, self._oversized = asyncio.Lock(), asyncio.Lock()
+        self._usual = asyncio.Lock()
+        self._oversized = asyncio.Lock()
         self._making: set[asyncio.Task[Any]] = set()
 
     @property
@@ -162,6 +163,7 @@ async def transact_and_read(
     logged = _without_reads(transaction)
     if logged == transaction:
         return None
+
     for branch in (transaction.success, transaction.failure):
         left = most_bytes
         for wanted in _reads(branch):
@@ -172,6 +174,7 @@ async def transact_and_read(
                     return None
                 left -= sum(len(one.key) + len(one.value) for one in found.entries)
                 del found
+
     answer = await store.transact(*logged.success, compares=logged.compares, failure=logged.failure)
     try:
         whole: TransactionAnswer = await _with_reads(
@@ -180,6 +183,7 @@ async def transact_and_read(
     except RevisionError as exc:
         text = "the request is committed, but the keys that it returns were compacted meanwhile"
         raise RpcError(Status.INTERNAL, text) from exc
+
     return whole
 
 
@@ -211,7 +215,8 @@ def _without_reads(
                 case _:
                     yield one
 
-    success, failure = branch(transaction.success), branch(transaction.failure)
+    success = branch(transaction.success)
+    failure = branch(transaction.failure)
     return Transaction(transaction.compares, tuple(success), tuple(failure))
 
 
@@ -226,17 +231,20 @@ async def _with_reads(store: Store, wanted: Any, logged: Any, answer: Any, revis
     """
     if wanted == logged:
         return answer
+
     if isinstance(answer, TransactionAnswer):
         taken = [one.success if answer.succeeded else one.failure for one in (wanted, logged)]
         inner = zip(taken[0], taken[1], answer.answers, strict=True)
         answers = [await _with_reads(store, *one, revision) for one in inner]
         return attrs.evolve(answer, answers=tuple(answers))
+
     if isinstance(answer, DeleteAnswer):
         if not answer.deleted:
             return answer
         before = Range(wanted.key, wanted.end, revision=revision - 1)
         found = await store.node.range(before, consistency=_EVENTUAL)
         return attrs.evolve(answer, previous=found.entries)
+
     seen = attrs.evolve(wanted, revision=wanted.revision or answer.revision)
     found = await store.node.range(seen, consistency=_EVENTUAL)
     return attrs.evolve(found, revision=answer.revision)

@@ -39,6 +39,7 @@ class Recipes:
         if lease <= 0:
             lease = secrets.randbits(62) + 1
             await self._store.execute(GrantLease(_DEFAULT_TTL_MS, lease))
+
         key = b"%s/%x" % (name, lease)
         answer = await self._store.transact(
             Put(key, value, lease=lease),
@@ -50,6 +51,7 @@ class Recipes:
                 return found, lease
             case PutAnswer(revision):
                 return KeyValue(key, value, revision, revision, 1, lease), lease
+
         raise AssertionError(answer)
 
     async def _wait_for_turn(self, name: bytes, mine: KeyValue) -> int:
@@ -66,14 +68,17 @@ class Recipes:
                         break
                     key, since = older.entries[0].key, older.revision + 1
                     await self._wait_changed(key, b"", since, woken, puts=False)
+
             if (checking := check_again.get()()) is not None:
                 await checking
+
             now = await self._store.node.range(Range(mine.key))
             if not now.entries:
                 raise RpcError(Status.UNKNOWN, "mutex: session is expired")
         except BaseException:
             await asyncio.shield(self._store.execute(Delete(mine.key)))
             raise
+
         return now.revision
 
     async def _wait_changed(
@@ -144,7 +149,8 @@ class Recipes:
         """Send the leader's key, and again whenever the leader or its value changes."""
         woken = asyncio.Event()
         async for request in call:
-            prefix, seen = request.name + b"/", 0
+            prefix = request.name + b"/"
+            seen = 0
             async with self._store.feed.use(woken.set):
                 while True:
                     found = await self._store.first_created(prefix)
@@ -159,7 +165,8 @@ class Recipes:
     async def Resign(self, request: Any) -> Any:
         """Delete the leader's key, so that the next candidate leads."""
         _check_leader(request)
-        key, revision = request.leader.key, request.leader.rev
+        key = request.leader.key
+        revision = request.leader.rev
         answer = await self._store.transact(
             Delete(key), compares=(Compare(key, "create", "=", revision),)
         )

@@ -106,7 +106,10 @@ class Etcd(Recipes, Auth):
         self._max_range_bytes = max(max_range_bytes, max_answer_bytes)
         self._hashing = asyncio.Lock()
         self._logins = logins
-        self._store, self._node, self._space, self._url = store, store.node, store.space, url
+        self._store = store
+        self._node = store.node
+        self._space = store.space
+        self._url = url
         self._nodes: Sequence[Mapping[str, Any]] = ()
         """The nodes of the cluster, as the shared log last listed them."""
 
@@ -114,7 +117,8 @@ class Etcd(Recipes, Auth):
 
     def Range(self, request: Any) -> Any:
         """Read keys. A request for one key without options takes a fast path without a task."""
-        key, is_eventual = request.key, request.serializable
+        key = request.key
+        is_eventual = request.serializable
         consistency = consistency_for(is_eventual)
         if key and len(request.ListFields()) == 1 + is_eventual:
             found = self._node.entry_at_once(key, consistency)
@@ -190,27 +194,33 @@ class Etcd(Recipes, Auth):
     async def RangeStream(self, call: Any) -> None:
         """Send a range of any size in chunks, all as of one revision."""
         request = await anext(call, pb.RangeRequest())
-        wanted, consistency = streamed_range_of(request), consistency_for(request.serializable)
-        count, more = 0, False
+        wanted = streamed_range_of(request)
+        consistency = consistency_for(request.serializable)
+        count = 0
+        more = False
         if wanted.count_only:
             page = await self._node.range(wanted, consistency=consistency)
         else:
             page = await self._node.range_page(wanted, _CHUNK_BYTES, consistency=consistency)
+
         revision = page.revision
         rest = attrs.evolve(wanted, revision=wanted.revision or revision)
         while True:
             count += page.count
             if not page.more:
                 break
+
             rest = attrs.evolve(rest, key=page.entries[-1].key + b"\0")
             if more := count == wanted.limit:
                 # Unlike `count_only`, a page takes its count from the pages before it.
                 uncounted = Range(rest.key, rest.end, 1, rest.revision, keys_only=True)
                 count += (await self._node.range(uncounted, consistency=_EVENTUAL)).count
                 break
+
             await call.send(range_chunk(RangeAnswer(0, 0, False, page.entries)))
             rest = attrs.evolve(rest, limit=wanted.limit and wanted.limit - count)
             page = await self._node.range_page(rest, _CHUNK_BYTES, consistency=_EVENTUAL)
+
         last = RangeAnswer(revision, count, more, page.entries)
         await call.send(range_chunk(last, self._store.header(revision)))
 
@@ -273,6 +283,7 @@ class Etcd(Recipes, Auth):
 
         if encoded := await self._long.make_oversized(encode, self._max_range_bytes):
             return encoded
+
         raise refusal
 
     def _encode(self, answer: Answer) -> bytes:
@@ -310,6 +321,7 @@ class Etcd(Recipes, Auth):
         most = self._max_answer_bytes if repeats_keys(transaction) else self._max_range_bytes
         if encoded := await self._long.make(encode, max(most, _TRANSACTION_BYTES)):
             return encoded
+
         raise rejection(TOO_LARGE)
 
     async def Compact(self, request: Any) -> Any:
@@ -359,7 +371,8 @@ class Etcd(Recipes, Auth):
             except RpcError as exc:
                 if exc.status is not Status.NOT_FOUND:
                     raise
-                header, ttl_s = await self._store.header_now(), 0
+                header = await self._store.header_now()
+                ttl_s = 0
             await call.send(pb.LeaseKeepAliveResponse(header=header, ID=request.ID, TTL=ttl_s))
 
     async def LeaseTimeToLive(self, request: Any) -> Any:
@@ -461,6 +474,7 @@ class Etcd(Recipes, Auth):
             revision, entries = answer.revision, [*answer.entries]
             del answer  # see `encode_long`
             data = await asyncio.to_thread(encode_range, pb.RangeResponse(), entries)
+
         _, compacted = await self._node.revisions()
         return pb.HashKVResponse(
             header=self._store.header(revision),

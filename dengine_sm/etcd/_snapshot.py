@@ -18,12 +18,14 @@ def snapshot(
 ) -> bytes:
     """Return a database with the keys as they are at a revision, without their history."""
     keys: list[Pair] = []
-    number, latest = 0, 0
+    number = 0
+    latest = 0
     for one in sorted(entries, key=lambda one: one.mod_revision):
         number = number + 1 if one.mod_revision == latest else 0
         latest = one.mod_revision
         value = key_value(one).SerializeToString()
         keys.append((_REVISION.pack(latest, b"_", number), value))
+
     compacted = _REVISION.pack(revision, b"_", 0)
     meta = {
         b"consistent_index": index.to_bytes(8, "big"),

@@ -50,7 +50,10 @@ class Store:
     """
 
     def __init__(self, node: Node, commands: Commands, feed: Feed, space: Space) -> None:
-        self.node, self.commands, self.feed, self.space = node, commands, feed, space
+        self.node = node
+        self.commands = commands
+        self.feed = feed
+        self.space = space
         self._answer = pb.PutResponse()
         """A response with only a header, which `encoded_header` reuses.
 

@@ -58,9 +58,11 @@ class _Watch(Watcher):
     def encode(self, event: Event) -> bytes:
         """Return a change as the field `events` of etcd's WatchResponse."""
         if event.entry is None:
-            kind, kv = 1, pb.KeyValue(key=event.key, mod_revision=event.revision)
+            kind = 1
+            kv = pb.KeyValue(key=event.key, mod_revision=event.revision)
         else:
-            kind, kv = 0, key_value(event.entry)
+            kind = 0
+            kv = key_value(event.entry)
         with_previous = self.with_previous and event.revision != self._compacted
         previous = key_value(event.previous) if with_previous else None
         change = pb.Event(type=kind, kv=kv, prev_kv=previous)
@@ -121,6 +123,7 @@ class WatchStream:
                     raise
                 await self._refuse(exc)  # the client's other watches go on
                 continue
+
             match request.WhichOneof("request_union"):
                 case "create_request":
                     self._create(
@@ -133,6 +136,7 @@ class WatchStream:
                         self._answer(self._feed.revision, watch_id=watch_id, canceled=True)
                 case "progress_request":
                     self._asks_for_progress = True
+
             self._woken.set()
 
     async def _revisions(self, create: Any) -> tuple[int, int]:
@@ -160,7 +164,8 @@ class WatchStream:
         self._answers.put_nowait(pb.WatchResponse(header=self._new_header(revision), **fields))
 
     def _create(self, request: Any, revision: int, compacted: int) -> None:
-        key, end = request.key or b"\0", request.range_end
+        key = request.key or b"\0"
+        end = request.range_end
         problem = ""
         if request.start_revision < 0:
             problem = rejection(COMPACTED).message
@@ -168,9 +173,11 @@ class WatchStream:
             problem = "mvcc: watcher range is empty"
         elif request.watch_id in self._watches and request.watch_id:
             problem = "mvcc: duplicate watch ID provided on the WatchStream"
+
         if problem:
             self._refuse_new(revision, problem)
             return
+
         watch_id = request.watch_id or self._free_id()
         start = request.start_revision if request.start_revision > 0 else revision + 1
         watch = _Watch(
@@ -184,6 +191,7 @@ class WatchStream:
         )
         if start == compacted:
             watch.start_at_compacted()
+
         watch.encoded_id = pb.WatchResponse(watch_id=watch_id).SerializeToString()
         watch.first_revision = request.start_revision
         watch.takes_fragments = request.fragment
@@ -192,6 +200,7 @@ class WatchStream:
         self._feed.add(watch)
         if watch.is_behind:
             self._wake(watch_id)
+
         self._answer(revision, watch_id=watch_id, created=True)
 
     def _wake(self, watch_id: int) -> None:
@@ -226,16 +235,20 @@ class WatchStream:
             while not self._answers.empty():
                 await self._call.send(self._answers.get_nowait())
                 self._answers.task_done()
+
             if self._ready:
                 watch_id = next(iter(self._ready))
                 await self._deliver(watch_id, self._ready.pop(watch_id))
                 continue
+
             if self._asks_for_progress:
                 self._asks_for_progress = False
                 await self._send_progress(-1, self._watches.values())
+
             if loop.time() >= notices_at:
                 notices_at = loop.time() + _NOTICE_S
                 await self._notify()
+
             await self._wait(notices_at)
 
     async def _wait(self, until: float) -> None:
@@ -315,7 +328,8 @@ def _parts(changes: list[bytes]) -> Iterator[list[bytes]]:
     for change in changes:
         if part and size + len(change) > _RESPONSE_BYTES:
             yield part
-            part, size = [], 0
+            part = []
+            size = 0
         part.append(change)
         size += len(change)
     yield part

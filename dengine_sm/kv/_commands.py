@@ -353,6 +353,7 @@ def encode_command(command: Command) -> bytes:
         and type(command.value) is bytes
     ):
         return encode_put(command.key, command.value)
+
     if type(command) not in _COMMANDS:
         raise TypeError(f"expected a command of {COMMAND_SET}, observed {command!r}")
     return encode(_to_array(command))
@@ -380,6 +381,7 @@ def _to_array(command: Any) -> list[Any]:
         array.append(value)
         if getattr(command, field.name) != default:
             size = len(array)
+
     return array[:size]
 
 
@@ -418,10 +420,12 @@ def _from_array(array: Any, classes: Iterable[type], level: int) -> Any:
     """Build a command of one of these classes."""
     if type(array) is not list or not array or type(array[0]) is not int or level > _MOST_LEVELS:
         raise ValueError("no array that begins with a number")
+
     number, *fields = array
     command, accepted = _FIELDS.get(number, (object, ()))
     if command not in classes or len(fields) > len(accepted):
         raise ValueError("an unknown number, or too many fields")
+
     defaults = _DEFAULTS[command]
     for at, value in enumerate(fields):
         if isinstance(accepted[at], list) and type(value) is list:
@@ -429,6 +433,7 @@ def _from_array(array: Any, classes: Iterable[type], level: int) -> Any:
         elif type(value) is list:
             fields[at] = _from_array(value, accepted[at], level + 1)
         _check(command.__name__, fields[at], accepted[at], defaults[at])
+
     if fields and fields[-1] == defaults[len(fields) - 1]:
         raise ValueError("the last field has its default")
     return command(*fields)
@@ -482,9 +487,11 @@ def _changes(operations: Iterable[Operation]) -> tuple[set[bytes], list[Delete]]
             add(failure - success)  # only one of the lists is executed
             deleted.add(deletes_then + deletes_else)
             deletes += deletes_then + deletes_else
+
     for one in operations:
         if isinstance(one, Put):
             add([one.key])
+
     return puts, deletes
 
 
@@ -502,7 +509,8 @@ class _Ranges:
     def add(self, deletes: Iterable[Delete]) -> None:
         for start, end in sorted((one.key, one.end or one.key + b"\0") for one in deletes):
             if start < end:
-                first, stop = bisect_left(self._ends, start), bisect_right(self._starts, end)
+                first = bisect_left(self._ends, start)
+                stop = bisect_right(self._starts, end)
                 joined_start = min([start, *self._starts[first:stop][:1]])
                 joined_end = max([end, *self._ends[first:stop][-1:]])
                 self._starts[first:stop], self._ends[first:stop] = [joined_start], [joined_end]
@@ -555,12 +563,14 @@ def plain_puts(commands: Sequence[bytes]) -> PlainPuts:
             layout = f"{key_at}x{key_size}s{value_at - key_end}x{value_size}s"
             fields = [*struct.unpack(layout * len(commands), joined)]
             return PlainPuts(fields[::2], fields[1::2], key_size, value_size)
+
     keys: list[bytes | None] = []
     values = []
     for command in commands:
         key, value = _plain_put(command) or (None, b"")
         keys.append(key)
         values.append(value)
+
     longest_key = max(map(len, filter(None, keys)), default=0)
     return PlainPuts(keys, values, longest_key, max(map(len, values)))
 
@@ -573,6 +583,7 @@ def _plain_put(command: bytes) -> tuple[bytes, bytes] | None:
     """
     if command[:2] != b"\x83\x01":
         return None
+
     try:
         head = command[2]
         if 0x40 <= head < 0x58:
@@ -581,6 +592,7 @@ def _plain_put(command: bytes) -> tuple[bytes, bytes] | None:
             key_at, size = 4, command[3]
         else:
             return None
+
         key_end = key_at + size
         head = command[key_end]
         if 0x40 <= head < 0x58:
@@ -596,6 +608,7 @@ def _plain_put(command: bytes) -> tuple[bytes, bytes] | None:
             return None
     except IndexError:
         return None
+
     if value_at + size != len(command):
         return None
     return command[key_at:key_end], command[value_at:]

@@ -240,7 +240,8 @@ class Execution:
         )
 
     def _run(self, block: EntryBlock) -> None:
-        payloads, times = block.payloads, block.times
+        payloads = block.payloads
+        times = block.times
         puts = plain_puts(payloads)
         position = 0
         while position < len(payloads):
@@ -254,11 +255,14 @@ class Execution:
                     self._advance(*_latest(times[position : position + count]))
                 position += count
                 continue
+
             self._history.end_revision()
             if payloads[position]:
                 self._execute(payloads[position], position)
+
             self._history.limit(self.state, self.state.revision)
             position += 1
+
         self.state.term, self.state.index = block.term, block.last_id.index
 
     def _advance(self, time_ms: int, elapsed_ms: int) -> None:
@@ -276,20 +280,26 @@ class Execution:
         These puts have no options, come before the next deadline, and are within the size limits.
         The result is the position after the last of them, or `start` if there is none.
         """
-        keys, values, limits = puts.keys, puts.values, self.state.limits
+        keys = puts.keys
+        values = puts.values
+        limits = self.state.limits
         due_ms = self._deadlines.next_due_ms
         if keys[start] is None or due_ms <= self.state.elapsed_ms:
             return start
+
         stop = min(len(keys), start + _MOST_PUTS)
         if not all(run := keys[start:stop]) and None in run:  # `all` is the faster test
             stop = keys.index(None, start)
         if due_ms < NEVER:
             stop = next((at for at in range(start + 1, stop) if times[at][1] >= due_ms), stop)
-        most_key, most_value = limits.max_key_bytes, limits.max_value_bytes
+
+        most_key = limits.max_key_bytes
+        most_value = limits.max_value_bytes
         if puts.longest_key > most_key or puts.longest_value > most_value:
             for at in range(start, stop):
                 if len(keys[at]) > most_key or len(values[at]) > most_value:
                     return at
+
         return stop
 
     def _put_many(self, position: int, keys: list[Any], values: list[bytes]) -> int:
@@ -349,7 +359,9 @@ class Execution:
         `before` has each key's row from before the chunk, for the history. If an earlier entry of
         the chunk has changed a key, this method replaces that item by the newer row.
         """
-        rows, pack, unpack = self.rows, HEADER.pack, HEADER.unpack_from
+        rows = self.rows
+        pack = HEADER.pack
+        unpack = HEADER.unpack_from
         puts = zip(revisions, keys, values, before, strict=True)
         for at, (revision, stored, value, row) in enumerate(puts):
             if stored in rows:
@@ -369,11 +381,15 @@ class Execution:
         except ValueError:
             self.rejected.add(position)
             return
-        self._left, self._rows_read, self._ranges = _ANSWER_BYTES, 0, 0
+
+        self._left = _ANSWER_BYTES
+        self._rows_read = 0
+        self._ranges = 0
         if isinstance(command, InSession):
             succeeded, value = self._execute_once(command)
         else:
             succeeded, value = self._attempt(command)
+
         if not succeeded:
             self.rejected.add(position)
         if value is not None and self._has_room(value):
@@ -438,6 +454,7 @@ class Execution:
                     raise Refused(present)
                 self.rows[USERS] = encode_command(command)
                 return None
+
         return _REVISION.pack(state.revision)
 
     def _execute_once(self, command: InSession) -> tuple[bool, bytes | None]:
@@ -448,11 +465,13 @@ class Execution:
         newest = [] if row is None else decode_prefix(row)[2:]
         if not newest or command.sequence < newest[0]:
             return False, SEQUENCE_PASSED if newest else SESSION_UNKNOWN
+
         if command.sequence > newest[0]:
             self._left = _KEPT_ANSWER_BYTES
             newest = [command.sequence, *self._attempt(command.command)]
             self._end_lease(session)
             self._begin_lease(session, _SESSION_MS, *newest)
+
         return newest[1], newest[2]
 
     # Keys
@@ -465,17 +484,22 @@ class Execution:
         row = self._get(stored)
         self._history.add_change(self.state, stored, row)
         revision = self.state.revision
-        changed, age, version, before = revision, 0, 0, 0
+        changed = revision
+        age = 0
+        version = 0
+        before = 0
         if row is not None:
             changed, age, version, before = HEADER.unpack_from(row)
         if value is None:
             value = (row or b"")[HEADER_BYTES:]
         if lease is None:
             lease = before
+
         if lease != before:
             self._detach(before, stored)
             if lease:
                 self.rows[ATTACHED + lease_bytes(lease) + stored] = b""
+
         header = HEADER.pack(revision, revision - changed + age, version + 1, lease)
         self.rows[stored] = header + value
         self.state.keys += row is None
@@ -534,7 +558,8 @@ class Execution:
         """Execute a transaction; if its answer is too large, leave everything as it was."""
         state = self.state.copy()
         savepoint = self._history.savepoint()
-        rows, patched = self.rows, self._patched
+        rows = self.rows
+        patched = self._patched
         self.rows = {}
         self._patched = Patched(patched, self.rows)
         self._get = self._patched.get
@@ -547,6 +572,7 @@ class Execution:
             raise
         finally:
             self.rows, self._patched, self._get = rows, patched, patched.get
+
         return answer
 
     def _transact(self, chosen: tuple[bool, list[Any]]) -> TransactionAnswer:
@@ -611,7 +637,8 @@ class Execution:
     # Leases
 
     def _change_lease(self, command: GrantLease | KeepAlive | RevokeLease) -> LeaseAnswer:
-        state, number = self.state, command.lease
+        state = self.state
+        number = command.lease
         lease = lease_bytes(number)
         self._expire_lease(lease)
         row = self._get(LEASE + lease)
@@ -620,14 +647,17 @@ class Execution:
                 raise Refused(LEASE_EXISTS)
             self._begin_lease(lease, command.ttl_ms)
             return LeaseAnswer(state.revision, number, command.ttl_ms)
+
         if row is None:
             raise Refused(LEASE_NOT_FOUND)
+
         ttl_ms = decode_prefix(row)[0]
         if isinstance(command, KeepAlive):
             self._end_lease(lease)
             self._begin_lease(lease, ttl_ms)
         else:
             self._revoke(lease)
+
         return LeaseAnswer(state.revision, number, ttl_ms)
 
     def _new_private_lease(self, ttl_ms: int, *newest: Any) -> int:

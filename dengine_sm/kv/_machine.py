@@ -252,7 +252,8 @@ class KeyValueStateMachine(MachineOnEngine):
         super()._install(metadata, directory)
 
     def _long_key_error(self, rows: Mapping[bytes, Any]) -> ConfigError | None:
-        longest, key = self._engine.max_key_bytes, max(rows, key=len, default=b"")
+        longest = self._engine.max_key_bytes
+        key = max(rows, key=len, default=b"")
         if longest is None or len(key) <= longest:
             return None
         return ConfigError(
@@ -393,6 +394,7 @@ class KeyValueStateMachine(MachineOnEngine):
             if not 0 < value < 1 << 63
         ]:
             raise ConfigError("; ".join(problems), problems=problems)
+
         longest = self._engine.max_key_bytes
         if longest is not None:
             longest -= _KEY_OVERHEAD_BYTES
@@ -404,6 +406,7 @@ class KeyValueStateMachine(MachineOnEngine):
                     f"backend stores at most {longest}; set [state_machine.options] "
                     f"max_key_bytes = {longest} on the present backend first, or choose another"
                 )
+
         new = attrs.evolve(limits, **changes)
         return None if new == limits else encode_command(Configure(*attrs.astuple(new)))
 
@@ -442,9 +445,11 @@ class KeyValueStateMachine(MachineOnEngine):
         """List entries in key order, at one point in time."""
         if limit is not None and limit < 0:
             raise ValueError(f"limit: expected 0 or more, observed {limit}")
+
         start = stored_key(prefix)
         if start_after is not None and start_after >= prefix:
             start = stored_key(start_after + b"\0")
+
         with self._live_rows() as (live, state):
             stop = after(stored_key(prefix)) if prefix else None
             rows = islice(live.scan(max(start, USER), stop), limit)
@@ -731,7 +736,8 @@ def read_snapshot(directory: Path) -> Iterator[tuple[bytes, bytes, int | None]]:
     Raises:
         SnapshotError: it is damaged.
     """
-    state, deadlines = State(), {}
+    state = State()
+    deadlines = {}
     for rows in read_rows(directory):
         for stored, row in zip(*rows, strict=True):
             if stored == STATE:

@@ -56,10 +56,12 @@ def read_range(
     later = 0
     if 0 < request.revision < state.revision:
         rows, later = at_revision(rows, history, state, request)
+
     found = iter(rows_in(rows, request.key, request.end))
     if request.count_only:
         count = sum(1 for _ in found)
         return RangeAnswer(state.revision, count, False, ()), max_bytes, later + count
+
     filters = (
         (request.min_mod_revision, request.max_mod_revision, _mod_revision),
         (request.min_create_revision, request.max_create_revision, _create_revision),
@@ -76,11 +78,14 @@ def read_range(
         left -= len(stored) + len(row[:row_end])
         if left < 0:
             return RangeAnswer(state.revision, 0, True, ()), left, later + len(entries)
+
     count = len(entries) + sum(1 for _ in found)
     for least, most, number_of in filters if has_filter else ():
         entries = [one for one in entries if least <= number_of(one) <= (most or NEVER)]
+
     if request.sort_order != "none" or request.sort_target != "key":
         entries.sort(key=SORT_KEYS[request.sort_target], reverse=request.sort_order == "descend")
+
     more = 0 < limit < len(entries)
     if more:
         del entries[limit:]
@@ -104,7 +109,8 @@ _RELATIONS: Mapping[str, Callable[[Any, Any], bool]] = {"=": eq, "!=": ne, "<": 
 
 def compare_rows(rows: Rows, compare: Compare) -> tuple[bool, int]:
     """Return whether a comparison holds, and how many keys it has looked at."""
-    relation, value_of = _RELATIONS[compare.relation], _TARGETS[compare.target]
+    relation = _RELATIONS[compare.relation]
+    value_of = _TARGETS[compare.target]
     compared = rows_in(rows, compare.key, compare.end)
     found = [relation(value_of(key_value(*row)), compare.operand) for row in compared]
     if not found:  # an absent key has no value, and 0 for all else

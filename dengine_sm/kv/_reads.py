@@ -113,7 +113,8 @@ def _select_sorted(rows: Rows, state: State, request: Range, max_bytes: int) -> 
             count += 1
             yield row
 
-    found, limit = scan(), min(request.limit or NEVER, 1 << 62)
+    found = scan()
+    limit = min(request.limit or NEVER, 1 << 62)
     row_end = HEADER_BYTES if request.keys_only else None
     entries: list[KeyValue] = []
     more = False
@@ -124,8 +125,10 @@ def _select_sorted(rows: Rows, state: State, request: Range, max_bytes: int) -> 
         max_bytes -= _size(entries[-1])
         if max_bytes < 0:
             return RangeAnswer(state.revision, 0, True, ())
+
     for _ in found:
         pass
+
     return RangeAnswer(state.revision, count, more, tuple(entries))
 
 

@@ -32,7 +32,8 @@ class Renewals:
     """
 
     def __init__(self, state: State, get: Callable[[bytes], bytes | None]) -> None:
-        self._revision, self._elapsed_ms = state.revision, state.elapsed_ms
+        self._revision = state.revision
+        self._elapsed_ms = state.elapsed_ms
         self._get = get
         self._leases: dict[int, tuple[int, int]] = {}
         """The time to live and the deadline of each lease that the unapplied entries have named."""
@@ -43,10 +44,12 @@ class Renewals:
             self._elapsed_ms = max(self._elapsed_ms, block.times[position][1])
             if key is not None:
                 continue
+
             try:
                 command = decode_command(block.payloads[position])
             except ValueError:
                 continue
+
             match command:
                 case KeepAlive(lease) if lease > 0 and (ttl_ms := self._renew(lease)):
                     yield position, encode_answer(LeaseAnswer(self._revision, lease, ttl_ms))

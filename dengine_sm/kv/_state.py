@@ -131,9 +131,12 @@ def next_headers(rows: list[bytes], revisions: list[int]) -> tuple[bytes, ...] |
         return None
     if not all(rows):  # a new key has the age 0
         changed += _column([0 if row else now for row, now in zip(rows, revisions, strict=True)])
-    now, ones = _column(revisions), int.from_bytes((1).to_bytes(8, "big") * len(rows), "big")
+
+    now = _column(revisions)
+    ones = int.from_bytes((1).to_bytes(8, "big") * len(rows), "big")
     for at, column in enumerate((now, now - changed + ages, versions + ones)):
         fields[at::4] = array("Q", column.to_bytes(8 * len(rows), "big"))
+
     return struct.unpack(layout, fields)
 
 

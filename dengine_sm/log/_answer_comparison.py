@@ -24,7 +24,9 @@ from zlib_ng.zlib_ng import crc32
 
 from dengine_sm.contract import ApplyResult, Outcome
 
-REJECTED, NO_VALUE, NO_COMMAND = 1, 2, 3
+REJECTED = 1
+NO_VALUE = 2
+NO_COMMAND = 3
 
 _WORD = struct.Struct("<I")
 _KEPT = 1 << 18
@@ -75,8 +77,11 @@ class AnswerComparison:
     """
 
     def __init__(self, has_values: bool, on_compared: Callable[[Told, bool], None]) -> None:
-        self._has_values, self._on_compared = has_values, on_compared
-        self._first, self.last, self._words = 1, 0, bytearray()
+        self._has_values = has_values
+        self._on_compared = on_compared
+        self._first = 1
+        self.last = 0
+        self._words = bytearray()
         self._waiting: list[tuple[int, Told]] = []
         """A heap of the hosts' checksums for entries that this node has not applied yet, ordered by
         their last index.
@@ -90,15 +95,19 @@ class AnswerComparison:
         if first != self.last + 1:
             self.forget()
             self._first = first
+
         if not self._has_values:
             checksums = [one if one == REJECTED else NO_VALUE for one in checksums]
+
         if not all(commands):
             pairs = zip(commands, checksums, strict=True)
             checksums = [one if command else NO_COMMAND for command, one in pairs]
+
         self._words += struct.pack(f"<{len(checksums)}I", *checksums)
         self.last = first + len(checksums) - 1
         while self._waiting and self._waiting[0][0] <= self.last:
             self._compare(heapq.heappop(self._waiting)[1])
+
         if (surplus := self.last - self._first - _KEPT) > _KEPT:
             del self._words[: surplus * _WORD.size]
             self._first += surplus
@@ -119,7 +128,8 @@ class AnswerComparison:
             self._on_compared(told, told.checksum == crc32(self._slice(told.first, told.last)))
 
     def _slice(self, first: int, last: int) -> bytearray:
-        start, stop = first - self._first, last + 1 - self._first
+        start = first - self._first
+        stop = last + 1 - self._first
         return self._words[start * _WORD.size : stop * _WORD.size]
 
     def checksums(self, first: int, last: int) -> list[int]:
@@ -132,7 +142,8 @@ class AnswerComparison:
         Only the entries whose checksums are still in memory are searched. If none of them holds a
         command, the result is `last + 1`.
         """
-        index, words = max(after + 1, self._first), self._words
+        index = max(after + 1, self._first)
+        words = self._words
         while index <= self.last:
             if _WORD.unpack_from(words, (index - self._first) * _WORD.size) != (NO_COMMAND,):
                 break

@@ -52,8 +52,10 @@ class AnswerExchange:
     def __init__(
         self, client: StoreClient, appender: Appender, follower: Follower, membership: Membership
     ) -> None:
-        self._client, self._appender = client, appender
-        self._follower, self._membership = follower, membership
+        self._client = client
+        self._appender = appender
+        self._follower = follower
+        self._membership = membership
         follower.on_answers = self._hear
         self.begin()
 
@@ -96,7 +98,8 @@ class AnswerExchange:
             self._told_to = max(self._told_to, told.last)
         if is_equal or self.difference:
             return
-        own, other = readable(self._client.metadata.node), readable(told.node)
+        own = readable(self._client.metadata.node)
+        other = readable(told.node)
         hosts = f"two runs of the host {own}" if own == other else f"the hosts {own} and {other}"
         self.difference = f"{hosts} have answered a command at {told.place} differently"
         self._membership.show_difference(self.difference)
@@ -140,7 +143,8 @@ class AnswerExchange:
         if (comparison := self._comparison) is None:
             return []
         self._told_to = self._first_untold(comparison) - 1
-        node, marks = self._client.metadata.node, self._follower.decoder.marks
+        node = self._client.metadata.node
+        marks = self._follower.decoder.marks
         return comparison.to_tell(node, self._told_to, marks)
 
     def _first_untold(self, comparison: AnswerComparison) -> int:
@@ -175,15 +179,19 @@ class AnswerExchange:
             others = {one.name for one in await client.members()} - {client.metadata.node}
             if any(one.position.index >= index for one in await client.manifest.published()):
                 return True
+
             tail = await client.tail(Place(decoder.position.sequence))
             while decoder.position.sequence < tail and decoder.answered_to < index:
                 # The records only update the decoder, because the applier has stopped.
                 decoder.read(await client.read_retrying(Place(decoder.position.sequence)))
+
             seen |= others
             serving = {
                 one for one, duty in decoder.duties.items() if duty.activity != Activity.STOPS
             }
             if all(decoder.raised_at.get(one) == index for one in others | (seen & serving)):
                 break
+
             await asyncio.sleep(_POLL_S)
+
         return decoder.answered_to >= index

@@ -99,14 +99,18 @@ async def find_header(
 
     `start` is the position of the newest published snapshot, or None without a snapshot.
     """
-    place, format, is_empty = Place(start or 0), "", start is None
+    place = Place(start or 0)
+    format = ""
+    is_empty = start is None
     while place.position < tail:
         for record in await read(place):
             place = Place(*record[:2])
             if header := header_in(record):
                 # A seed writes its header just before it publishes the snapshot.
                 return Found(header, format, is_empty and header.origin == Origin.SEED, place)
-            format, is_empty = format or format_in(record), is_empty and record.kind == "barrier"
+            format = format or format_in(record)
+            is_empty = is_empty and record.kind == "barrier"
+
     return Found(None, format, is_empty, place)
 
 
@@ -140,7 +144,9 @@ def check_name(header: Header, machine: MachineDescription, store: LogStore, for
     # A custom machine may take a new name, which the header gets at the next snapshot.
     if machine.reads(header.name) or (format and machine.reads(name_in(format))):
         return
-    name, own = name_in(format) or header.name, machine.name
+
+    name = name_in(format) or header.name
+    own = machine.name
     text = f"{store.name} holds the data of {name!r}, but this process runs {own!r}. "
     text += f"To give it a log of its own, {own_log_hint(store)}"
     is_certain = bool(format) or header.origin != Origin.EARLIER
@@ -155,8 +161,10 @@ def check_name(header: Header, machine: MachineDescription, store: LogStore, for
             # Without a snapshot, the log has only the name, and not the version.
             text += rename_advice(format or f"{name}/1", machine.formats[0])
             text += "" if format else ", with the version that it had"
+
     if is_certain:
         raise ConfigError(text)
+
     warn_once("dengine_sm.log", "%s", text)
 
 
@@ -173,6 +181,7 @@ def check_place(header: Header, store: LogStore, *, is_strict: bool = False) -> 
     """
     if (place := place_of(store)) == header.place:
         return
+
     is_earlier = header.origin == Origin.EARLIER
     text = (
         f"{store.name} {'is also used' if is_earlier else 'was created'} with "
@@ -184,6 +193,7 @@ def check_place(header: Header, store: LogStore, *, is_strict: bool = False) -> 
         raise ConfigError(text)
     if is_strict and not is_earlier:
         raise ConfigError(f"{text} (refused because of strict=True)")
+
     warn_once("dengine_sm.log", "%s", text)
 
 

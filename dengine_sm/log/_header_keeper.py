@@ -25,12 +25,15 @@ class HeaderKeeper:
     """
 
     def __init__(self, client: StoreClient, appender: Appender, follower: Follower) -> None:
-        self._client, self._appender, self._follower = client, appender, follower
+        self._client = client
+        self._appender = appender
+        self._follower = follower
         self.header: Header | None = None
 
     async def enter(self, machine: _header.MachineDescription) -> None:
         """Read the published snapshots and check the header; append one if there is none."""
-        client, store = self._client, self._client.store
+        client = self._client
+        store = self._client.store
         read = partial(client.read_retrying, may_be_long=True)
         while True:
             self._follower.published = published = await client.manifest.published()
@@ -38,6 +41,7 @@ class HeaderKeeper:
             format = published[0].metadata.format if published else ""
             if machine.is_too_old_for(format):
                 return  # the node refuses that snapshot, and leaves the log unchanged
+
             tail = await client.tail(Place())
             try:
                 found = await _header.find_header(read, start, tail)
@@ -45,12 +49,14 @@ class HeaderKeeper:
                     continue  # a seed has just finished
                 if found.header or not (machine.may_create or client.metadata.identity):
                     _header.refuse_empty(found, store)
+
                 header = found.header or _header.header_for(found, machine, store, format)
                 _header.check_name(header, machine, store, format)
                 if found.header:
                     _header.check_place(header, store, is_strict=machine.is_strict)
                     self.header = header
                     return
+
                 # The next round sees whether another node, or a seed, has come first.
                 await self._appender.store("state", pack_header(header), found.end)
             except PurgedError:
@@ -68,7 +74,8 @@ class HeaderKeeper:
 
     async def seed(self, metadata: SnapshotMetadata, directory: Path) -> None:
         """Give a new log its header and its first snapshot."""
-        store, manifest = self._client.store, self._client.manifest
+        store = self._client.store
+        manifest = self._client.manifest
         start = Position(0, metadata.last_included.index)
         name = _header.name_in(metadata.format) or _header.UNNAMED
         header = Header(name, _header.place_of(store), Origin.SEED)
@@ -81,6 +88,7 @@ class HeaderKeeper:
                 await self._appender.store("state", pack_header(header))
                 if await manifest.commit(uploaded, only_as_first=True):
                     return
+
         await manifest.set_filling(False)
         raise CommitLogError(
             f"{store.name} is in use; expected a new one. Name another in the URL or [log.options]"
@@ -92,8 +100,10 @@ class HeaderKeeper:
         Two kinds of record do not count as use: those that the store writes for read barriers, and
         the header `own`, which an interrupted attempt to seed may have left.
         """
-        store, call = self._client.store, self._client.call
-        tail, place = await call("find its end", partial(store.tail, Place())), Place()
+        store = self._client.store
+        call = self._client.call
+        tail = await call("find its end", partial(store.tail, Place()))
+        place = Place()
         with suppress(PurgedError):
             while place.position < tail:
                 for record in await call("read the log", partial(store.read, place)):
@@ -101,4 +111,5 @@ class HeaderKeeper:
                         return False
                     place = Place(*record[:2])
             return True
+
         return False

@@ -53,30 +53,38 @@ class LocalMetadata:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._fd = -1
-        self.identity, self.place, self.node = "", Place(), ""
+        self.identity = ""
+        self.place = Place()
+        self.node = ""
         if (path := directory / "STREAM").exists():
             match decode(read_file(path)):
                 case [str(identity), int(position)]:
-                    self.identity, self.place = identity, Place(position)
+                    self.identity = identity
+                    self.place = Place(position)
                 case other:
                     raise unknown_format(str(path), other, "[identity, position]")
+
         with suppress(OSError):
             data = (directory / "PLACE").read_bytes()[: _PLACE.size + 4]
             if self.identity and data == _packed(data[:-4]) and len(data) > _PLACE.size:
                 self.place = max(self.place, Place(*_PLACE.unpack_from(data)))
+
         self._synced = self.place
 
     def open(self, identity: str) -> None:
         """Store the log's identity, and give the node a name if its directory has none yet."""
-        directory, path = self._directory, self._directory / "NODE"
+        directory = self._directory
+        path = self._directory / "NODE"
         if not path.exists():
             make_directory(directory)
             name = f"{socket.gethostname()}/{directory.parent.name}-{secrets.token_hex(3)}"
             write_file(path, readable(name).encode())
+
         self.node = read_file(path).decode()
         with storage_errors(directory, "open"):
             self._fd = os.open(directory / "PLACE", os.O_WRONLY | os.O_CREAT, 0o600)
             self._write()
+
         if not self.identity:
             write_file(directory / "STREAM", encode([identity, 0]))
 

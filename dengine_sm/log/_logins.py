@@ -10,7 +10,8 @@ from pathlib import Path
 from dengine_sm._base.retries import doubled_s
 from dengine_sm._base.tls import context_trusting
 
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.1, 5.0
+FIRST_PAUSE_S = 0.1
+LONGEST_PAUSE_S = 5.0
 UNKNOWN_PAUSE_S = 1.0
 
 logger = logging.getLogger("dengine_sm.log")
@@ -25,7 +26,9 @@ class LoginBackoff:
 
     def __init__(self) -> None:
         self._refusal: Exception | None = None
-        self._due_s, self._repetitions, self._is_known = 0.0, 0, True
+        self._due_s = 0.0
+        self._repetitions = 0
+        self._is_known = True
 
     def check(self) -> None:
         """Raise the server's latest refusal again, unless it is time for another login."""
@@ -50,8 +53,10 @@ class LoginBackoff:
         """
         if self._refusal is None:
             pause_s = FIRST_PAUSE_S if is_known else UNKNOWN_PAUSE_S
-            self._due_s, self._repetitions = time.monotonic() + pause_s, 0
-        self._refusal, self._is_known = refusal, is_known
+            self._due_s = time.monotonic() + pause_s
+            self._repetitions = 0
+        self._refusal = refusal
+        self._is_known = is_known
 
 
 class TlsFiles:
@@ -69,7 +74,8 @@ class TlsFiles:
     def __init__(self, ca: Path | None, cert: Path | None, key: Path | None) -> None:
         # Links stay unresolved, because a rotation may point them to new files.
         self._ca, self._cert, self._key = (one and one.absolute() for one in (ca, cert, key))
-        self._contents, self._problem = self._read(), ""
+        self._contents = self._read()
+        self._problem = ""
         self._context = self._load()
 
     def context(self) -> ssl.SSLContext:
@@ -80,7 +86,9 @@ class TlsFiles:
         """
         if (contents := self._read()) != self._contents:
             try:
-                self._context, self._contents, self._problem = self._load(), contents, ""
+                self._context = self._load()
+                self._contents = contents
+                self._problem = ""
             except OSError as exc:
                 if self._problem != str(exc):
                     logger.warning("%s; what was read before stays in force", exc)

@@ -39,9 +39,12 @@ class Membership:
     def __init__(
         self, client: StoreClient, appender: Appender, follower: Follower, keeper: HeaderKeeper
     ) -> None:
-        self._client, self._appender = client, appender
-        self._follower, self._keeper = follower, keeper
-        self._address, self._announce_now = "", asyncio.Event()
+        self._client = client
+        self._appender = appender
+        self._follower = follower
+        self._keeper = keeper
+        self._address = ""
+        self._announce_now = asyncio.Event()
         self._duty: Duty | None = None
         self._duty_at = 0
         """The position of this node's latest duty record; 0 until that record is stored."""
@@ -55,7 +58,10 @@ class Membership:
     async def join(self) -> asyncio.Task[None]:
         """Announce this node, and return the task that goes on doing so."""
         self._announce_now = asyncio.Event()  # the event loop may be a new one
-        self._duty, self._calling, self._asked_at, self._difference = None, None, 0, ""
+        self._duty = None
+        self._calling = None
+        self._asked_at = 0
+        self._difference = ""
         await self._client.call("announce this node", self._announce)
         return asyncio.create_task(self._beat())
 
@@ -72,7 +78,8 @@ class Membership:
 
     async def tell_duty(self, duty: Duty) -> None:
         """Append a duty record for this node; after a failure, the heartbeat repeats it."""
-        self._duty, self._duty_at = duty, 0
+        self._duty = duty
+        self._duty_at = 0
         await self._store_duty(duty, self._follower.tell)
 
     def show_difference(self, difference: str) -> None:
@@ -80,7 +87,8 @@ class Membership:
 
         The text `difference` goes into this host's duty record, where `dengine-sm status` reads it.
         """
-        self._difference, self._duty_at = difference, 0
+        self._difference = difference
+        self._duty_at = 0
         self.repeat_duty()
 
     async def _store_duty(self, duty: Duty, store: Callable[[bytes], Awaitable[int]]) -> None:
@@ -104,7 +112,8 @@ class Membership:
         Each round also syncs how far the node has read, and fails the batches that were stored but
         have not been read back in time.
         """
-        client, store = self._client, self._appender.store
+        client = self._client
+        store = self._appender.store
         node = client.metadata.node
         while client.is_open:  # a store may swallow the cancellation of this task
             await sleep(until_tick(_BEAT_S), self._announce_now)
@@ -115,27 +124,34 @@ class Membership:
                     await self._announce()
                     if self._is_asked(node):
                         await store("state", pack_roll_call(node, is_question=False))
+
                     if skipped := self._awaited_in_vain(node):
                         # An uploader of release 0.4.0 does not repeat the header after its
                         # snapshot.
                         if self._keeper.header:
                             await store("state", pack_header(self._keeper.header))
                         await store("state", pack_skipped(node, skipped))
+
                     # The duty record is repeated after each snapshot mark, because a node that
                     # begins at a snapshot reads no earlier record.
                     if self._duty and self._duty_at <= self._follower.decoder.newest_mark_at:
                         await self._store_duty(self._duty, partial(store, "state"))
+
                 client.outage.succeeded("announce")
             except Exception as exc:  # also a bug of the store, which must not end this loop
                 cause = f"{client.store.name}: {str(exc) or 'no answer'}"
                 client.outage.failed("announce", began_s, cause)
+
             if not client.metadata.is_synced:
                 await in_thread(client.metadata.sync)
+
             self._appender.fail_undelivered(began_s)
 
     async def _announce(self) -> None:
-        client, position = self._client, self._follower.decoder.position.sequence
-        node, elapsed_ms = client.metadata.node, client.clock.elapsed_ms()
+        client = self._client
+        position = self._follower.decoder.position.sequence
+        node = client.metadata.node
+        elapsed_ms = client.clock.elapsed_ms()
         await client.store.announce(Member(node, self._address, position, elapsed_ms))
 
     def _is_asked(self, node: str) -> bool:
@@ -207,6 +223,7 @@ class Membership:
     async def _call_roll(self) -> None:
         if self._asked_at and not await self._silent():
             return
+
         latest_at = self._asked_at = await self._ask_all()
         deadline_s = time.monotonic() + _ROLL_CALL_S
         while silent := await self._silent():

@@ -36,7 +36,8 @@ class Outage:
     """
 
     def __init__(self, data_dir: Path | None = None, failed_s: float = -math.inf) -> None:
-        self.failed_s, self._answered_s = failed_s, math.inf
+        self.failed_s = failed_s
+        self._answered_s = math.inf
         self.cause = ""
         """The cause of the latest failure, set from the first failure on; empty while the store
         answers.
@@ -65,7 +66,8 @@ class Outage:
 
         The outage ends when every kind of call that had failed has succeeded again.
         """
-        is_back, self._answered_s = self._is_out_of_touch(), time.monotonic()
+        is_back = self._is_out_of_touch()
+        self._answered_s = time.monotonic()
         if is_back:
             self.failed_s = self._answered_s
         if self._since_s.pop(activity, None) is not None and not self._since_s:

@@ -502,6 +502,7 @@ class RecordDecoder:
             elif record.data[:4] == _VERSION_MAGIC:
                 self._is_next_extra = True
                 self._read_mark(items).precedes_version = True
+
             self.read_bytes += len(record.data) + _STORED_BYTES
             self.position = self.position.at(record.position)
             match record.kind:
@@ -514,16 +515,19 @@ class RecordDecoder:
                     self._read_state(record)
                 case kind if kind not in ("log", "mark", "barrier", "fence"):
                     logger.warning(_FOREIGN, record.position)
+
         return items
 
     def _read_commands(self, record: Record) -> Committed | None:
         fields = unpack_commands(record)
         if fields is None:
             return None
+
         number, time_ms, stamped_ms, commands = fields
         before = self.position
         if record.data[:4] == _VERSION_MAGIC and (change := change_in(commands[0])):
             self.changes[before.index] = change
+
         elapsed_ms, lead_ms = self._limit(stamped_ms, record.stored_ms)
         times = max(before.time_ms, time_ms), elapsed_ms
         self.position = Position(record.position, before.index + len(commands), *times, lead_ms)
@@ -533,11 +537,14 @@ class RecordDecoder:
         if batch is not None and is_cut_back:
             # The record may be read late, and a clock that lags would begin its delays in the past.
             self._clock.set_back(elapsed_ms + int((time.perf_counter() - batch.began_s) * 1000))
+
         if is_cut_back:
             self._clock.note_cut(stamped_ms, elapsed_ms)
+
         new = commands[max(0, self._first_index - 1 - before.index) :]
         if not new:
             return None
+
         first_index = self.position.index + 1 - len(new)
         return Committed(EntryBlock(first_index, self._term, [times] * len(new), new), batch)
 
@@ -598,6 +605,7 @@ class RecordDecoder:
     def _read_mark(self, items: list[Committed | SnapshotMark]) -> SnapshotMarkState:
         for mark in self.marks.values():
             self._compare(mark, is_last=True)
+
         self.is_mark_extra, self._is_next_extra = self._is_next_extra, False
         mark = self.marks.setdefault(self.position.index, SnapshotMarkState(self.position))
         mark.position, mark.bytes_before, mark.uploader = self.position, self.read_bytes, ""
@@ -605,10 +613,12 @@ class RecordDecoder:
         mark.is_declined, mark.answer_bytes_before = False, self._answer_bytes
         while len(self.marks) > _MARKS_KEPT:
             del self.marks[min(self.marks)]
+
         if self.position.index >= self._first_index - 1:
             items.append(SnapshotMark(self.position.index))
         else:  # the node's state is already past this snapshot mark
             mark.is_skipped = mark.is_declined = True
+
         return mark
 
     def _read_state(self, record: Record) -> None:
@@ -617,6 +627,7 @@ class RecordDecoder:
         except (ValueError, TypeError):
             logger.warning(_FOREIGN, record.position)
             return
+
         if index == _ENVELOPES_MAGIC.decode():
             self.roll_call = {node} if checksum else {node, *self.roll_call}
             self.heard_at[node] = record.position

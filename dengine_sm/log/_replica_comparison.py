@@ -62,6 +62,7 @@ def require_agreement(
     others = max(counts.values(), default=0)
     if others < own + (not is_last) or not others:
         return
+
     listed = ", ".join(f"{name} {one.hex()[:12]}" for name, one in sorted(told.items()))
     advice = "No state has a majority, so"
     if others > own:
@@ -69,6 +70,7 @@ def require_agreement(
             "If the others are right, move it aside, but do not delete it, and start again: "
             "the node installs their snapshot. Otherwise"
         )
+
     raise StateDivergenceError(
         f"the state of this node ({node}) at {log_id} has diverged from the others: its "
         f"snapshot has checksum {checksum.hex()[:12]}, observed {listed}. Its data "

@@ -66,7 +66,9 @@ class RetryPolicy:
             InDoubtError: an attempt may have been carried out.
             DEngineError: no attempt was carried out.
         """
-        backoff, doubt, earlier = Backoff(PAUSE_S, timeout_s=self.timeout_s), False, ""
+        backoff = Backoff(PAUSE_S, timeout_s=self.timeout_s)
+        doubt = False
+        earlier = ""
         while not self.is_closed:
             try:
                 async with asyncio.timeout_at(None if may_be_long else backoff.deadline_s):
@@ -85,9 +87,12 @@ class RetryPolicy:
                 if doubt and not (may_be_long or isinstance(exc, DataLossError)):
                     raise _failure(what, exc, doubt) from exc
                 raise
+
             await backoff.pause()
+
         if doubt:
             raise _failure(what, "the log was closed", doubt)
+
         raise NotRunningError(f"cannot {what}: the log is closed")
 
 

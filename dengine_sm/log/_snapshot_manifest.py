@@ -87,7 +87,9 @@ class SnapshotManifest:
         retry: RetryPolicy,
         count_retained: Callable[[Sequence[int]], int] = lambda _: 2,
     ) -> None:
-        self._store, self._call, self._count_retained = store, retry.call, count_retained
+        self._store = store
+        self._call = retry.call
+        self._count_retained = count_retained
         self.send_files = send_files
         """Yields the archive of a snapshot for `upload`."""
 
@@ -131,6 +133,7 @@ class SnapshotManifest:
             if not await self._call("find a snapshot", partial(is_deleted, kept[-1])):
                 break
             kept.pop()
+
         return await self._end_at(kept[-1]) if kept else []
 
     async def _end_at(self, oldest: Published) -> list[Published]:
@@ -253,12 +256,15 @@ class SnapshotManifest:
                 only_as_first or published[0].position.sequence >= new.position.sequence
             ):
                 break  # this snapshot is listed now, or another node has published a newer one
+
             if published and follows not in (None, published[0].position.sequence):
                 return False
             if published:
                 new = attrs.evolve(new, origin=published[0].origin)
+
             kept = [new, *published][: self.retained([new, *published])]
             await self._swap("publish a snapshot", _pack(kept), version)
+
         await self._trim_blobs(published[-1])
         return encode(published[0].blob) == encode(new.blob)
 
@@ -321,6 +327,7 @@ def _pack(published: list[Published]) -> bytes:
 def _unpack(record: bytes) -> list[Published]:
     if not record or record == _FILLING:
         return []
+
     try:
         fields = decode(record)
         match fields:
@@ -329,6 +336,7 @@ def _unpack(record: bytes) -> list[Published]:
             case [str(format), *_]:
                 error = unknown_format("the record of published snapshots", format, "a list")
                 raise UnreadableError(*error.args, is_lasting=True)
+
         return [
             Published(
                 SnapshotMetadata(LogId(*last), *rest), Position(*position), LogId(*origin), *blob

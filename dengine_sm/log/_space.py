@@ -67,7 +67,8 @@ class StoreSpace:
     """Watches how full a shared log's store is, and deletes history to make room."""
 
     def __init__(self, client: StoreClient, follower: Follower) -> None:
-        self._client, self._follower = client, follower
+        self._client = client
+        self._follower = follower
         self.wanted: Callable[[HistorySection], Wanted] = Wanted
         """A callback that decides how much history to keep when the store is full. Its argument is
         the retention that is recorded in the log. The node replaces this default by its own
@@ -121,7 +122,8 @@ class StoreSpace:
 
     async def room_bytes(self) -> float:
         """Return how much the store could take at most, if it deleted all of its history."""
-        space, published = await measure(self._client.store), self._follower.published
+        space = await measure(self._client.store)
+        published = self._follower.published
         needed = self._follower.decoder.stored_since(
             published[0].position.index if published else 0
         )
@@ -129,7 +131,9 @@ class StoreSpace:
 
     async def watch(self) -> None:
         """Measure the store periodically; if it is nearly full, delete history or else warn."""
-        follower, measured_s, seen = self._follower, -math.inf, None
+        follower = self._follower
+        measured_s = -math.inf
+        seen = None
         task = asyncio.current_task()
         while task and not task.cancelling():  # a store may swallow the cancellation
             await asyncio.sleep(until_tick(_POLL_S))
@@ -137,9 +141,12 @@ class StoreSpace:
             now = follower.decoder.read_bytes // step_bytes, follower.published[:1]
             is_short = self._is_refused or self.used_ratio >= _WARNING_RATIO
             if is_short or now != seen or time.monotonic() > measured_s + _MEASURE_S:
-                measured_s, seen, self._is_refused = time.monotonic(), now, False
+                measured_s = time.monotonic()
+                seen = now
+                self._is_refused = False
                 with suppress(DEngineError):  # an outage has its own warning
                     await self._look()
+
             await self._warn_of_share()
 
     async def share_warning(self) -> str:
@@ -193,9 +200,11 @@ class StoreSpace:
         if not (published := await self._client.manifest.published()):
             self._stuck_at = [] if of_record else None
             return
+
         newest = published[0]
         if self.is_opening and not self._is_own(newest.metadata.format):
             return
+
         may_drop = would_snapshot_help = of_record is not None and not of_record.keeps_history
         if (wanted := await self._wanted(newest)) is not None:
             count_of = partial(published_count, *wanted[:3])
@@ -206,8 +215,10 @@ class StoreSpace:
                     text = "%s: the history before position %d is not retained, and was deleted"
                     logger.info(text, self._client.store.name, published[count - 1].position.index)
                 return
+
             may_drop |= wanted.limits == HistorySection() and not wanted.is_purge
             would_snapshot_help |= count_of([time.time_ns() // 10**6, *times_ms]) == LEAST
+
         if of_record and may_drop and newest.position.sequence > self._freed_to:
             is_retained = wanted is None or wanted.limits != HistorySection()
             await self._drop_oldest(published, is_retained=is_retained)
@@ -232,6 +243,7 @@ class StoreSpace:
         else:  # trim anyway, as the store may have no room even for another snapshot mark
             await self._client.manifest.trim_log(oldest)
             self._freed_to = oldest.position.sequence
+
         # Records precede the oldest listed snapshot only if that is the log's first.
         if is_retained and (kept != published or oldest.metadata.last_included == oldest.origin):
             logger.warning(
@@ -254,6 +266,7 @@ class StoreSpace:
             stored = follower.decoder.retention
         else:
             return None
+
         wanted = self.wanted(HistorySection(*stored[1:]))
         if wanted.snapshot_bytes or not wanted.limits.max_bytes:
             return wanted
@@ -266,14 +279,19 @@ class StoreSpace:
 
         A full store may be unable to tell its end. Reading then stops after several empty reads.
         """
-        client, found, tail, empty_reads = self._client, Retention(), None, 0
+        client = self._client
+        found = Retention()
+        tail = None
+        empty_reads = 0
         with suppress(StoreFullError):
             tail = await client.retry.call("find the log's end", partial(client.store.tail, place))
+
         while empty_reads < _EMPTY_READS if tail is None else place.position < tail:
             records = await client.read_retrying(place)
             empty_reads = 0 if records else empty_reads + 1
             place = Place(*records[-1][:2]) if records else place
             found = max([found, *map(retention_in, records)])
+
         return found
 
 
@@ -307,12 +325,14 @@ def _ratio(space: Space | None) -> float:
 def _warning(space: Space | None) -> str:
     if space is None or _ratio(space) < _WARNING_RATIO:
         return ""
+
     outcome = f"refuses commands. Raise that limit. {REMEDY}"
     if space.drops_history:
         outcome = (
             "drops its oldest history, even if that is retained. Raise that limit, or restart the "
             "service with a lower max_bytes in its history setting"
         )
+
     return (
         f"the store is {_ratio(space):.0%} full, with {space.used_bytes} of {space.limit_bytes} "
         f"bytes ({space.setting}), and a full one {outcome}"

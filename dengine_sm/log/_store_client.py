@@ -46,9 +46,13 @@ class StoreClient:
     """
 
     def __init__(self, directory: Path, timeout_s: float, loss_error: type[DataLossError]) -> None:
-        self._directory, self.timeout_s, self._loss_error = directory, timeout_s, loss_error
+        self._directory = directory
+        self.timeout_s = timeout_s
+        self._loss_error = loss_error
         self._read_limit_s = max(timeout_s, 2 * ANSWER_S)  # an idle read may wait for a second
-        self.is_open, self.identity, self.outage = False, Identity("", 0), Outage()
+        self.is_open = False
+        self.identity = Identity("", 0)
+        self.outage = Outage()
         self.send_files = send_files
         """Yields the archive of a snapshot, and verifies it; a node sets its store's method."""
 

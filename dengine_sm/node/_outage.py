@@ -42,6 +42,7 @@ class OutageGuard:
         if reason := self._outage():
             self._interrupt(reason)
             raise CutOffError(reason)
+
         try:
             async with asyncio.timeout(None) as scope:
                 self._guarded.add(scope)

@@ -17,7 +17,9 @@ from typing import Any
 from dengine_sm._base.forks import uninherited_file
 from dengine_sm._base.platform import lock
 
-_FOLDER, _READ_CACHE, _CHECK = ".connect", "replica-", "check-"
+_FOLDER = ".connect"
+_READ_CACHE = "replica-"
+_CHECK = "check-"
 _KEY = "deploy_progress"
 _MOST_READS = 5
 
@@ -45,7 +47,8 @@ class _Note:
     def _write(self, text: str) -> None:
         """Replace the note. A full disk must not fail a call, so an error is ignored."""
         _notes(self._data_dir, self._prefix)  # removes the files of dead processes
-        aside, earlier = self._path.with_name(f"new-{self._path.name}"), self._file
+        aside = self._path.with_name(f"new-{self._path.name}")
+        earlier = self._file
         with suppress(OSError):
             try:
                 self._file = uninherited_file(aside, "w")
@@ -140,7 +143,8 @@ def with_live_checks(machine: Mapping[str, Any], nodes: Collection[str]) -> dict
 
 def with_local_checks(machine: Mapping[str, Any], data_dir: Path) -> dict[str, Any]:
     """Return the status of a `Machine`, adding the deploy progress of a directory's processes."""
-    known, notes = machine.get(_KEY, []), map(json.loads, _notes(data_dir, _CHECK))
+    known = machine.get(_KEY, [])
+    notes = map(json.loads, _notes(data_dir, _CHECK))
     shown = {one.get("process") for one in known}
     return _with_checks(machine, [*known, *(one for one in notes if one["process"] not in shown)])
 
@@ -151,9 +155,11 @@ def _with_checks(machine: Mapping[str, Any], checks: list[Any]) -> dict[str, Any
 
 
 def _notes(data_dir: Path, prefix: str) -> list[str]:
-    found, paths = set[str](), list[Path]()
+    found = set[str]()
+    paths = list[Path]()
     with suppress(OSError):  # a note is only a hint, which a process without descriptors can miss
         paths += (data_dir / _FOLDER).glob(f"{prefix}*")
+
     for path in paths:  # this loop appends the paths that it has to read again
         with suppress(OSError), open(path, "rb") as file:
             try:
@@ -165,4 +171,5 @@ def _notes(data_dir: Path, prefix: str) -> list[str]:
                     path.unlink()
                 elif paths.count(path) < _MOST_READS:  # the writer has just replaced the note
                     paths.append(path)
+
     return sorted(found)

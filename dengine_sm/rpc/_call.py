@@ -107,16 +107,21 @@ def parse_request(headers: Sequence[tuple[bytes, bytes]]) -> Request:
                 raise ValueError(f"{name!r} is unknown, repeated or late")
             pseudo[name] = value.decode("latin-1")
             continue
+
         if name != name.lower() or name in _CONNECTION_HEADERS:
             raise ValueError(f"header {name!r} is not allowed")
         if name == b"te" and value != b"trailers":
             raise ValueError(f"te is {value!r}, expected trailers")
-        key, text = name.decode("latin-1"), value.decode("latin-1")
+
+        key = name.decode("latin-1")
+        text = value.decode("latin-1")
         fields[key] = f"{fields[key]},{text}" if key in fields else text
+
     if pseudo and not (pseudo.get(b":method") and pseudo.get(b":scheme") and pseudo.get(b":path")):
         raise ValueError("expected :method, :scheme and :path")
     if b":authority" in pseudo:
         fields.setdefault("host", pseudo[b":authority"])
+
     timeout = fields.get("grpc-timeout")
     return Request(
         method=pseudo.get(b":method", ""),
@@ -220,11 +225,13 @@ class Call(Stream):
             if self._handler is not None and not self.is_closed:
                 self.refuse(RpcError(Status.INTERNAL, "expected one message, received none"))
             return
+
         try:
             answer = self._handler(request, self)
         except Exception as exc:
             self._fail(exc)
             return
+
         if type(answer) is bytes:
             self._answer(answer, request)
         else:
@@ -241,6 +248,7 @@ class Call(Stream):
             self._task = asyncio.Task(self._await(work), loop=loop, eager_start=True)
         else:
             self._task = loop.create_task(self._await(work))
+
         if self._deadline is not None and self._timer is None and self in self.connection.running:
             late = RpcError(Status.DEADLINE_EXCEEDED, "the call's time is over")
             self._timer = loop.call_at(self._deadline, self.refuse, late)
@@ -283,7 +291,8 @@ class Call(Stream):
             request: the call's request, if its handler is safe to repeat. While the client is slow
                 to read, a long answer is then dropped to save memory, and computed again later.
         """
-        connection, size = self.connection, len(message) + PREFIX.size
+        connection = self.connection
+        size = len(message) + PREFIX.size
         if (
             size > MAX_FRAME or size > connection.window
             or size > connection.peer_window + self.credit
@@ -291,6 +300,7 @@ class Call(Stream):
         ):  # fmt: skip
             self._answer_slowly(message, request)
             return
+
         connection.window -= size
         stream_id = self.id
         connection.write(
@@ -306,7 +316,9 @@ class Call(Stream):
     def _answer_slowly(self, message: bytes, request: bytes | None) -> None:
         if self.is_closed or self.ending:
             return
-        unread, limit = self.connection.backlog_bytes, self.connection.limits.output_bytes
+
+        unread = self.connection.backlog_bytes
+        limit = self.connection.limits.output_bytes
         is_long = len(message) > MAX_FRAME and self.connection.unsent_bytes > 0
         if is_long and request is not None and self.connection.is_full:
             self._request = request

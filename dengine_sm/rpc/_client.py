@@ -135,9 +135,11 @@ class ClientCall(Stream):
             self.error = kind(_OF_HTTP.get(headers.http_status, Status.UNKNOWN), text)
         else:
             return
+
         self.is_received = True
         if not self._is_ended:
             self.connection.reset(self.id, ErrorCode.CANCEL)
+
         self.connection.close_stream(self)
 
     def refuse(self, error: RpcError) -> None:
@@ -227,6 +229,7 @@ class ClientConnection(Connection[Response]):
             self._nap.cancel()
             self._nap = None
             self.loop.call_later(1.0, self.tick)
+
         while len(self.streams) >= self._allowed and not self.is_draining:
             waiter = self.loop.create_future()
             self._waiting.append(waiter)
@@ -235,16 +238,20 @@ class ClientConnection(Connection[Response]):
             except asyncio.CancelledError:
                 self._wake_next()
                 raise
+
         if self.is_draining or self.is_closing:
             raise NotSentError(Status.UNAVAILABLE, "the connection is closing")
+
         self.last_stream = stream_id = self.last_stream + 2 if self.last_stream else 1
         if stream_id == _LAST_STREAM:
             self._retire()
+
         call = self.streams[stream_id] = ClientCall(self, stream_id)
         start = _frames.header_frames(stream_id, headers, 0)
         if message is None:
             self.write(start)
             return call
+
         data = pack(message)
         call._is_ended = True
         if len(data) <= min(MAX_FRAME, self.window, self.peer_window) and not self.is_paused:
@@ -254,6 +261,7 @@ class ClientConnection(Connection[Response]):
             self.write(start)
             self.send(call, data)
             self.finish(call, _frames.frame(_frames.DATA, END_STREAM, stream_id))
+
         return call
 
     def _retire(self) -> None:
@@ -507,6 +515,7 @@ class Channel:
         connection = self._connection
         if connection is not None and not connection.is_draining:
             return connection
+
         try:
             # The timeout includes the wait for another call's attempt to connect, so that queued
             # calls fail together and not one timeout after another.
@@ -520,8 +529,10 @@ class Channel:
             unnamed = "it takes too long" if isinstance(exc, TimeoutError) else _HUNG_UP
             text = f"cannot connect to {self.address!r}: {str(exc) or unnamed}"
             raise NotSentError(Status.UNAVAILABLE, text, is_lasting=_is_tls_refusal(exc)) from exc
+
         if self._is_closed:
             raise NotSentError(Status.UNAVAILABLE, f"the channel to {self.address!r} is closed")
+
         assert self._connection is not None
         return self._connection
 

@@ -114,29 +114,36 @@ class Connection(asyncio.Protocol, Generic[H]):
         """Handle every frame that is complete."""
         if self.is_closing:
             return
+
         self.silent_s = 0.0
         buffer = self._rest + data if self._rest else data
-        at, size = 0, len(buffer)
+        at = 0
+        size = len(buffer)
         self._is_corked = True
         while (start := at + _HEAD_BYTES) <= size and not self.is_closing:
             word, flags, stream_id = _unpack_head(buffer, at)
-            length, kind = word >> 8, word & 0xFF
+            length = word >> 8
+            kind = word & 0xFF
             end = start + length
             try:
                 if length > MAX_FRAME:
                     raise FrameError(ErrorCode.FRAME_SIZE_ERROR, "frame too large")
                 if end > size:
                     break
+
                 stream_id &= MAX_WINDOW
                 if self._block_stream and (kind != 9 or stream_id != self._block_stream):
                     raise _broken("a header block is not complete")
+
                 if kind < 10:
                     _RECEIVERS[kind](self, flags, stream_id, buffer[start:end])
                 else:
                     self.annoyed()
             except FrameError as exc:
                 self._fail(exc)
+
             at = end
+
         self._rest = buffer[at:]
         self._is_corked = False
         if self._output:
@@ -166,6 +173,7 @@ class Connection(asyncio.Protocol, Generic[H]):
         if self._received > _RENEW_BYTES:
             self.write(self._grant(0, self._received))
             self._received = 0
+
         stream = self.streams.get(stream_id)
         if stream is None or stream.is_received:
             if stream is None and self.is_draining and stream_id > self.last_stream:
@@ -175,15 +183,18 @@ class Connection(asyncio.Protocol, Generic[H]):
             if stream_id in self.cut_off:
                 return
             raise FrameError(ErrorCode.STREAM_CLOSED, "data after the end", stream_id)
+
         stream.window -= size
         if stream.window < 0:
             raise FrameError(ErrorCode.FLOW_CONTROL_ERROR, "window exceeded", stream_id)
         if flags & _frames.PADDED:
             payload = _frames.unpadded(flags, payload)
+
         if payload:
             stream.data_received(payload)
         elif not flags & _frames.END_STREAM:
             self.annoyed()
+
         if flags & _frames.END_STREAM and not stream.is_closed:
             stream.is_received = True
             stream.end_received()
@@ -194,14 +205,19 @@ class Connection(asyncio.Protocol, Generic[H]):
             if flags & _frames.WITH_PRIORITY:
                 _check_priority(stream_id, payload[:5])
                 payload = payload[5:]
+
         if not flags & _frames.END_HEADERS:
-            self._block, self._block_flags, self._block_stream = payload, flags, stream_id
+            self._block = payload
+            self._block_flags = flags
+            self._block_stream = stream_id
             return
+
         try:
             headers = self._headers.read(payload)
         except ValueError as exc:
             self.last_stream = max(self.last_stream, stream_id)
             raise FrameError(ErrorCode.PROTOCOL_ERROR, str(exc), stream_id) from exc
+
         self.headers_received(stream_id, headers, flags & _frames.END_STREAM > 0)
 
     def _on_continuation(self, flags: int, stream_id: int, payload: bytes) -> None:
@@ -235,6 +251,7 @@ class Connection(asyncio.Protocol, Generic[H]):
             raise _broken("SETTINGS on a stream")
         if len(payload) % 6 or (flags & _frames.ACK and payload):
             raise FrameError(ErrorCode.FRAME_SIZE_ERROR, "malformed SETTINGS")
+
         self.is_greeted = True
         for name, value in struct.iter_unpack(">HI", payload):
             if name == _frames.INITIAL_WINDOW:
@@ -249,6 +266,7 @@ class Connection(asyncio.Protocol, Generic[H]):
                 raise _broken(f"setting {name} cannot be {value}")
             elif name == _frames.MAX_STREAMS:
                 self.peer_allows(value)
+
         if not flags & _frames.ACK:
             self.write(_frames.frame(_frames.SETTINGS, _frames.ACK, 0))
             self.pump()
@@ -260,12 +278,15 @@ class Connection(asyncio.Protocol, Generic[H]):
         self.annoyed()
         if stream_id:
             raise _broken("PING on a stream")
+
         _check_size(payload, 8)
         if flags & _frames.ACK:
             return
+
         if self._pong:
             self.write(_PONG + payload)
             return
+
         # Go's clients ping after every answer. A packet for each would double their packets.
         self._pong = _PONG + payload
         if self._pong_timer is None:
@@ -285,9 +306,11 @@ class Connection(asyncio.Protocol, Generic[H]):
         _check_size(payload, 4)
         if stream_id:
             self._check_not_idle(stream_id)
+
         grant = int.from_bytes(payload, "big") & MAX_WINDOW
         if not grant:
             raise FrameError(ErrorCode.PROTOCOL_ERROR, "window update of 0", stream_id)
+
         if not stream_id:
             self.window += grant
             if self.window > MAX_WINDOW:
@@ -297,6 +320,7 @@ class Connection(asyncio.Protocol, Generic[H]):
             if self.peer_window + stream.credit > MAX_WINDOW:
                 raise FrameError(ErrorCode.FLOW_CONTROL_ERROR, "window too large", stream_id)
             self._make_ready(stream)
+
         if self._ready:
             self.pump()
 
@@ -346,9 +370,11 @@ class Connection(asyncio.Protocol, Generic[H]):
         self._is_flushing = False
         if self._output:
             output = self._pong + b"".join(self._output)
-            self._output, self._pong = [], b""
+            self._output = []
+            self._pong = b""
             if self.is_closing or self._transport.is_closing():
                 return
+
             self._transport.write(output)
             if self.is_paused:
                 kept = self._transport.get_write_buffer_size()
@@ -410,6 +436,7 @@ class Connection(asyncio.Protocol, Generic[H]):
             stream.credit -= size
             self.write(FRAME_HEAD.pack(size << 8, 0, stream.id) + data)
             return
+
         stream.unsent = memoryview(bytes(stream.unsent) + data if stream.unsent else data)
         self._count_unsent(len(data))
         self._make_ready(stream)
@@ -465,11 +492,14 @@ class Connection(asyncio.Protocol, Generic[H]):
             allowed = min(MAX_FRAME, self.window, self.peer_window + stream.credit)
             if stream.unsent and self.window <= 0:
                 break
+
             self._ready.popleft()
             stream.is_ready = False
             if not stream.unsent or allowed <= 0:
                 continue  # the stream is queued again when its own window opens
-            data, stream.unsent = stream.unsent[:allowed], stream.unsent[allowed:]
+
+            data = stream.unsent[:allowed]
+            stream.unsent = stream.unsent[allowed:]
             size = len(data)
             self.window -= size
             stream.credit -= size
@@ -487,8 +517,10 @@ class Connection(asyncio.Protocol, Generic[H]):
                 stream.wake()
                 if stream.ending:
                     self.finish(stream, stream.ending)
+
         if gathered >= _WRITE:
             self.loop.call_soon(self.pump)  # other connections get their turn first
+
         self._is_corked = was_corked
         if not was_corked:
             self.flush()
@@ -518,6 +550,7 @@ class Connection(asyncio.Protocol, Generic[H]):
                 self.leave()
         elif self.streams and 0 <= self.silent_s - self.limits.idle_s / 2 < 1:
             self.write(_frames.frame(_frames.PING, 0, 0, bytes(8)))
+
         self.stalled_s = self.stalled_s + 1 if self.unsent_bytes else 0
         self._answer_late()
         if self.memory.held:

@@ -17,10 +17,20 @@ WINDOW = 65_535
 """The bytes that each side may send on a stream until the other side grants more."""
 MAX_WINDOW = (1 << 31) - 1
 
-DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS = 0, 1, 2, 3, 4
-PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = 5, 6, 7, 8, 9
+DATA = 0
+HEADERS = 1
+PRIORITY = 2
+RST_STREAM = 3
+SETTINGS = 4
+PUSH_PROMISE = 5
+PING = 6
+GOAWAY = 7
+WINDOW_UPDATE = 8
+CONTINUATION = 9
 END_STREAM = ACK = 0x1
-END_HEADERS, PADDED, WITH_PRIORITY = 0x4, 0x8, 0x20
+END_HEADERS = 0x4
+PADDED = 0x8
+WITH_PRIORITY = 0x20
 
 HEADER_TABLE_SIZE, ENABLE_PUSH, MAX_STREAMS, INITIAL_WINDOW, MAX_FRAME_SIZE, MAX_HEADERS = range(
     1, 7
@@ -118,6 +128,7 @@ class HeaderReader(Generic[T]):
         known = self._known.get(block)
         if known is not None:
             return known
+
         entries = self._decoder.header_table.dynamic_entries
         before = len(entries), entries[0] if entries else None
         try:
@@ -126,11 +137,13 @@ class HeaderReader(Generic[T]):
             raise FrameError(ErrorCode.ENHANCE_YOUR_CALM, "too many headers") from exc
         except (HPACKError, IndexError) as exc:
             raise FrameError(ErrorCode.COMPRESSION_ERROR, "malformed header block") from exc
+
         after = len(entries), entries[0] if entries else None
         resized = 0x20 <= int.from_bytes(block[:1], "big") < 0x40
         repeatable = not resized and before[0] == after[0] and before[1] is after[1]
         if not repeatable or len(self._known) == 32:
             self._known.clear()
+
         parsed = self._parse(headers)
         if repeatable and len(block) <= 1024:
             self._known[block] = parsed

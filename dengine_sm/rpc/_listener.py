@@ -77,6 +77,7 @@ class Listener:
         except BaseException:
             self.close()
             raise
+
         return port
 
     def listen_unix(self, path: str) -> None:
@@ -109,11 +110,13 @@ class Listener:
                 self._loop.remove_reader(listening.fileno())
                 self._loop.call_later(_RETRY_S, self._resume, listening)
                 return
+
             # A new descriptor has the lowest free number, so the highest ones stay free for files.
             if 0 < limit - limit // 8 <= accepted.fileno():
                 accepted.close()
                 self._warn(f"the limit of {limit} open files is nearly reached; raise 'ulimit -n'")
                 continue
+
             task = self._loop.create_task(self._set_up(accepted))
             self._connecting.add(task)
             task.add_done_callback(partial(self._end_set_up, accepted))

@@ -53,18 +53,22 @@ class ServerConnection(Connection[Request]):
         if stream_id <= self.last_stream:
             self._trailers_received(stream_id, headers, ended)
             return
+
         if self.is_draining:
             return  # GOAWAY has told the client that this is ignored
         if not stream_id & 1:
             raise FrameError(ErrorCode.PROTOCOL_ERROR, "clients open odd streams")
+
         self.last_stream = stream_id
         if not headers.method:
             raise FrameError(ErrorCode.PROTOCOL_ERROR, "a request without a method", stream_id)
+
         # Cancelled calls count until their handlers have ended.
         most = self.limits.streams
         if len(self.streams) >= most or len(self.running) >= most:
             self.annoyed()
             raise FrameError(ErrorCode.REFUSED_STREAM, "too many calls", stream_id)
+
         server = self._server
         call = (Call if headers.is_grpc else WebCall)(self, stream_id, headers)
         self.streams[stream_id] = call
@@ -178,16 +182,20 @@ class Server:
         """Refuse new calls, let those under way finish, then cancel them; may be repeated."""
         if self._listener is None or self._ticking is None:
             return
+
         self._listener.close()
         self._listener = None
         for connection in list(self.connections):
             connection.leave()
+
         await self._empty_within(grace_s)
         for connection in list(self.connections):
             connection.cancel()
+
         await self._empty_within(1.0)
         for connection in list(self.connections):
             connection.abort()
+
         self._ticking.cancel()
 
     async def _empty_within(self, seconds: float) -> None:
@@ -215,7 +223,8 @@ class Server:
         `sender` calls this before it sends `size` bytes. One oversized answer at a time does not
         count against the limit, because it could otherwise never be delivered.
         """
-        unsent, limit = self.memory.unsent, self.limits.output_bytes
+        unsent = self.memory.unsent
+        limit = self.limits.output_bytes
         if unsent > limit and unsent - self._oversized_bytes() > limit:
             max(self.connections, key=self.backlog_bytes).abort()
         if size > limit // 4:
@@ -308,6 +317,7 @@ class _Door(asyncio.Protocol):
             self._data = self._data[len(PREFACE) :]
         else:
             return
+
         self._server.forget(self)
         self._transport.set_protocol(protocol)
         protocol.connection_made(self._transport)

@@ -98,19 +98,24 @@ class Stream:
 
     def data_received(self, data: bytes) -> None:
         """Split the payload of a DATA frame into messages, and keep an incomplete rest."""
-        length, limit = len(data) - _PREFIX_BYTES, self.connection.limits.message_bytes
+        length = len(data) - _PREFIX_BYTES
+        limit = self.connection.limits.message_bytes
         if self._parts:
             self._parts.append(data)
             self._have += len(data)
             if self._have < self._need:
                 return
-            data, self._parts = b"".join(self._parts), None
+            data = b"".join(self._parts)
+            self._parts = None
         elif 0 <= length <= limit and _unpack_prefix(data) == (False, length):
             # The usual frame: one whole message, not compressed.
             if self._hold(length + _OVERHEAD):
                 self.message_received(data[_PREFIX_BYTES:])
             return
-        at, size, need = 0, len(data), PREFIX.size
+
+        at = 0
+        size = len(data)
+        need = PREFIX.size
         while size - at >= PREFIX.size and not self.is_closed:
             is_compressed, length = PREFIX.unpack_from(data, at)
             need = PREFIX.size + length
@@ -118,11 +123,13 @@ class Stream:
                 self._let_in(length, need - (size - at))
             if need > size - at or self.is_closed:
                 break
+
             self._is_let_in = False
             message = data[at + PREFIX.size : at + need]
             at += need
             need = PREFIX.size
             self.message_received(self._unpack(message) if is_compressed else message)
+
         if at < size:
             self._parts, self._have, self._need = [data[at:]], size - at, need
             self._age_s = 0
@@ -184,9 +191,11 @@ class Stream:
     def _unpack(self, message: bytes) -> bytes:
         """Decompress a gzip or deflate message; refuse the call if it is malformed or too big."""
         limit = self.connection.limits.message_bytes
-        unpacked, decompressor = b"", zlib.decompressobj(wbits=47)
+        unpacked = b""
+        decompressor = zlib.decompressobj(wbits=47)
         with contextlib.suppress(zlib.error):
             unpacked = decompressor.decompress(message, limit + 1)
+
         if len(unpacked) > limit:
             text = f"message unpacks to more than {limit} bytes"
             self.refuse(RpcError(Status.RESOURCE_EXHAUSTED, text, is_lasting=True))
@@ -194,6 +203,7 @@ class Stream:
             self.refuse(RpcError(Status.INTERNAL, "malformed compressed message"))
         elif len(unpacked) > len(message):
             self._hold(len(unpacked) - len(message))
+
         return unpacked
 
     def __aiter__(self) -> AsyncIterator[bytes]:
@@ -209,6 +219,7 @@ class Stream:
             if self.is_closed:
                 raise RpcError(Status.CANCELLED, "the call has ended")
             await self.changed()
+
         message = self._messages.popleft()
         self._queued -= len(message) + PREFIX.size
         held = min(len(message) + _OVERHEAD, self._held)

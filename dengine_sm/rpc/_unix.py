@@ -56,6 +56,7 @@ def _shortened(path: str) -> Iterator[str]:
     if len(os.fsencode(path)) <= _LONGEST_PATH_BYTES:
         yield path
         return
+
     directory, name = os.path.split(path)
     if hasattr(os, "O_PATH") and os.path.isdir(DESCRIPTORS):  # needs no temporary directory
         fd = os.open(directory, os.O_PATH)
@@ -64,6 +65,7 @@ def _shortened(path: str) -> Iterator[str]:
         finally:
             os.close(fd)
         return
+
     base = tempfile.gettempdir()
     base = base if len(os.fsencode(base)) < _LONGEST_PATH_BYTES - 40 else "/tmp"  # noqa: S108  # mkdtemp is safe there
     aside = tempfile.mkdtemp(dir=base)  # a TemporaryDirectory would be deleted by a forked child

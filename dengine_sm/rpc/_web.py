@@ -80,7 +80,9 @@ class WebCall(Call):
         """Read the body, call the handler, and send what it returns."""
         client_host.set((self.peer or [""])[0])
         client_certificate.set(self.peer_certificate)
-        request, parts, size = self._headers, [], 0
+        request = self._headers
+        parts = []
+        size = 0
         async for part in self:
             parts.append(part)
             size += len(part)
@@ -88,21 +90,25 @@ class WebCall(Call):
                 raise RpcError(Status.RESOURCE_EXHAUSTED, "the body is too large")
             if not self._hold(len(part)):  # `async for` has released the part's memory
                 return
+
         if request.headers.get("content-length", str(size)) != str(size):
             self.connection.reset(self.id, ErrorCode.PROTOCOL_ERROR)
             self.connection.close_stream(self)
             return
+
         status, fields, body = await _answer(
             handler, request.method, request.path, request.headers, b"".join(parts)
         )
         self._begin_with(status, fields)
         if request.method == "HEAD":
             return
+
         if isinstance(body, bytes):
             # Do not wait until the body is sent, because waiting would keep all of it in memory.
             if not self.is_closed:
                 self.connection.send(self, body)
             return
+
         try:
             async for part in body:
                 await self.send_data(part)
@@ -210,10 +216,13 @@ class Http1Connection:
                 while self._http.our_state is h11.IDLE and not self._is_leaving:
                     async with asyncio.timeout(self._limits.idle_s):
                         request = await self._read()
+
                     if request is None:
                         break
+
                     with self._while_connected():
                         answer = await _answer(self._server.web, *request)
+
                     await self._send(request[0], answer)
                     del answer  # an answer can be large, and the connection may idle for long
                     self._memory.release(self._memory.held)
@@ -229,7 +238,8 @@ class Http1Connection:
 
     async def _read(self) -> tuple[str, str, dict[str, str], bytes] | None:
         """Read a request's method, path, headers and body; return None if the client has left."""
-        request, parts = None, []
+        request = None
+        parts = []
         while True:
             event = self._http.next_event()
             if event is h11.NEED_DATA:

@@ -271,6 +271,7 @@ class Access:
         for login in self._users.values():
             hashes = {*login.user.tokens, login.user.password.partition(":")[2]} - {""}
             self._logins.update(dict.fromkeys(hashes, login))
+
         if token:
             self._logins[hash_token(token)] = Login(User("root", (ROOT,)), ())
 
@@ -291,6 +292,7 @@ class Access:
         except OSError as exc:  # also what ssl raises
             told = ", ".join(f"{name} {path!r}" for name, path in files.items())
             raise ConfigError(f"server: cannot use {told}: {exc}") from exc
+
         context.set_alpn_protocols(["h2", "http/1.1"])
         return context
 
@@ -299,7 +301,8 @@ class Access:
 
         `follow_files` compares them to notice a rotation, or a corrected mode or owner.
         """
-        versions, settings = [], self._settings
+        versions = []
+        settings = self._settings
         for name in (settings.tls_cert, settings.tls_key, settings.tls_client_ca):
             with contextlib.suppress(OSError):  # TLS is off, or the file is being replaced
                 found = os.stat(name)
@@ -313,6 +316,7 @@ class Access:
             versions = self._versions()
             if versions == self._seen:
                 continue
+
             self._seen = versions
             try:
                 self.ssl_context.newest = self._new_context()
@@ -334,12 +338,15 @@ class Access:
         """
         if not self.needs_login():
             return None
+
         if call.path == _LOGIN:
             _note_host(call)
             return None
+
         login = self._login_of(call)
         if login is not None:
             return self._check_rights(login, call.path, request)
+
         authorization = _authorization(call)
         if authorization is None:
             raise RpcError(Status.UNAUTHENTICATED, NOT_LOGGED_IN)
@@ -421,6 +428,7 @@ class Access:
         """Check an `authorization` header that is not cached yet, and return the user's login."""
         with contextlib.suppress(DEngineError):
             await self._node.wait_ready()  # another node may just have added the user
+
         self.needs_login()
         scheme, _, credentials = authorization.partition(" ")
         login = self._known(authorization)
@@ -431,6 +439,7 @@ class Access:
                 login = None  # the user was changed during the password check
             if login is not None:
                 self._logins[digest(authorization)] = login
+
         if login is None:
             raise RpcError(Status.UNAUTHENTICATED, "unknown token, or wrong name or password")
         return login
@@ -457,12 +466,15 @@ class Access:
             name, _, password = base64.b64decode(credentials, validate=True).decode().partition(":")
         except ValueError:
             return None
+
         login = self._users.get(name)
         stored = (login and login.user.password) or UNUSABLE_PASSWORD
         async with self._turns.setdefault(host, asyncio.Lock()), self._one_at_a_time:
             token = await asyncio.to_thread(check_password, password, stored)
+
         if login is not None and token is not None:
             return attrs.evolve(login, token=token)
+
         logger.warning("%s: wrong name or password for %r", host, name)
         return None
 

@@ -57,7 +57,8 @@ class HttpError(Exception):
     """Ends a request with a status and a JSON body."""
 
     def __init__(self, status: int, kind: str, message: object, **headers: str) -> None:
-        self.status, self.headers = status, headers
+        self.status = status
+        self.headers = headers
         self.body = {"error": kind, "message": str(message), "fields": {}}
 
 
@@ -145,5 +146,6 @@ def http_error(error: Exception) -> HttpError:
             return HttpError(504, "OutcomeUnknown", error)
         case DEngineError():
             return HttpError(500, "InternalError", error)
+
     logger.error("a request for %s failed", PREFIX, exc_info=error)
     return HttpError(500, "InternalError", f"{type(error).__name__}: {error}")

@@ -56,7 +56,8 @@ def metrics_text(families: list[Metric], traffic: Traffic | None) -> bytes:
 
 
 def _node_metrics(node: Node, is_ready: bool) -> Iterator[Metric]:
-    status, counted = node.status(), node.statistics()
+    status = node.status()
+    counted = node.statistics()
     yield InfoMetricFamily(
         "dengine_sm",
         "Always 1; its labels describe the node.",
@@ -157,6 +158,7 @@ def _tasks(machine: Mapping[str, Any] | None) -> Iterator[Metric]:
         }
         for name, text in texts.items():
             yield GaugeMetricFamily(f"dengine_sm_tasks_{name}", text, tasks.get(name, 0))
+
         for kind, states in {
             "tasks": ("pending", "failing", "failed", "parked"),
             "timers": ("pending", "failed", "parked"),
@@ -168,6 +170,7 @@ def _tasks(machine: Mapping[str, Any] | None) -> Iterator[Metric]:
                 gauge.add_metric([state], counts.get(state, 0))
             gauge.add_metric(["waiting_for_code"], machine.get(kind, {}).get("waiting_count", 0))
             yield gauge
+
         for state, text in {
             "running": "The tasks of a function that run on this node.",
             "waiting": "The pending and failing tasks of a function that do not run on this node.",
@@ -204,6 +207,7 @@ def _calls(traffic: Traffic) -> Iterator[Metric]:
         started.add_metric(names, counts.started)
         for code, count in counts.handled.items():
             handled.add_metric([*names, Status[code].go_name], count)
+
     yield started
     yield handled
     prefix = "etcd_network_client_grpc"

@@ -53,22 +53,27 @@ class GatedMethod:
     """
 
     def __init__(self, node: Node, name: str, run: Callable[[Any], Any]) -> None:
-        self._node, self._run, self._name = node, run, name
+        self._node = node
+        self._run = run
+        self._name = name
         self._gates = defaultdict[int, Gate](lambda: Gate(self._note_shed, lambda: node.outage))
 
     def __call__(self, request: Any, call: Call) -> Any:
         """Return what `run` returns for a request, or an awaitable of that."""
         if (limit_s := call.time_left()) is None or SPARED_HEADER in call.headers:
             return self._run(request)
+
         gate = self._gates[round(math.log2(limit_s + 0.001))]
         if gate.overload is not None:
             return self._run_later(gate, request, limit_s)
         if type(response := self._run(request)) is bytes:
             return response
+
         ticket = Ticket(gate, limit_s, *self._count(request))
         if type(response) is Later:
             response.future.add_done_callback(partial(_leave, gate, gate.count(ticket)))
             return response
+
         return _counted(response, gate, ticket)
 
     def _count(self, request: Any) -> tuple[int, int]:

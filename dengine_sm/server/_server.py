@@ -116,7 +116,9 @@ class NodeServer:
         self._following: asyncio.Task[None] | None = None
         self._traffic = Traffic()
         self._monitoring = Monitoring(node, self._traffic)
-        self._commands, self._feed, self._space = Commands(node), Feed(node), Space(node)
+        self._commands = Commands(node)
+        self._feed = Feed(node)
+        self._space = Space(node)
         self._calls = Calls(
             node, self._commands, self._feed, self._space, max_request_bytes, max_answer_bytes
         )
@@ -139,7 +141,8 @@ class NodeServer:
         """
         size = self._max_request_bytes
         most_bytes = max(32 << 20, 4 * size)  # the limit of one client's unanswered requests
-        access, others = self._access, self._access.guard(self._monitoring)
+        access = self._access
+        others = self._access.guard(self._monitoring)
         pages = MachinePages(
             self._node, access, self._space, self._traffic, self._max_answer_bytes, others
         )
@@ -196,7 +199,8 @@ class NodeServer:
         from dengine_sm.etcd._store import Store
         from dengine_sm.server._standard import standard_handlers
 
-        access, is_ready = self._access, self._monitoring.is_ready
+        access = self._access
+        is_ready = self._monitoring.is_ready
         store = Store(self._node, self._commands, self._feed, self._space)
         url = f"{'https' if access.ssl_context else 'http'}://{self._calls.address}"
         limits = self._max_answer_bytes, self._wait_for_room, self._max_range_bytes
@@ -242,16 +246,20 @@ class NodeServer:
                 may_refuse = needs_leader or "hasleader" in call.headers
                 if may_refuse and node.outage and (needs_leader or _asks_for_leader(call)):
                     raise CommitLogError(_CUT_OFF)
+
                 request = parse(data)
                 if (checking := check(call, request)) is not None:
                     response: Any = run_after(checking, request, call)
                 else:
                     response = gated(request, call) if gated else run(request)
+
                 if type(response) is bytes:
                     return finish(response)
+
                 if type(response) is Later:
                     response.answer = partial(answer_later, response.answer)
                     return response
+
                 return wait(response, partial(check, call, request))
             except Exception as exc:
                 raise refuse(exc) from exc

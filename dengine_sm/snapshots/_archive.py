@@ -85,12 +85,15 @@ def _send(
                 if checksum is not None:
                     digest.update(chunk)
                 yield chunk
+
             if member.name != METADATA:
                 sent.append(FileDigest(member.name, member.size, digest.digest()))
             if padding := -member.size % tarfile.BLOCKSIZE:
                 yield bytes(padding)
+
         if checksum is not None and combined_checksum(sent) != checksum:
             raise mismatch(directory)
+
         yield bytes(2 * tarfile.BLOCKSIZE)
 
 
@@ -99,7 +102,8 @@ def _opened_ahead(paths: list[Path]) -> Generator[IO[bytes]]:
 
     Later files are opened in advance, so that they stay readable if they are deleted meanwhile.
     """
-    unopened, most = iter(paths), max(os.sysconf("SC_OPEN_MAX") // 2, _LEAST_OPEN_FILES)
+    unopened = iter(paths)
+    most = max(os.sysconf("SC_OPEN_MAX") // 2, _LEAST_OPEN_FILES)
     files: deque[IO[bytes]] = deque()
     try:
         for _ in paths:
@@ -134,16 +138,19 @@ def verify_archive(stream: ByteStream) -> SnapshotMetadata:
     Raises:
         SnapshotError: the archive is damaged, or is not a snapshot.
     """
-    files, metadata = [], None
+    files = []
+    metadata = None
     for name, content in _read_archive(stream):
         if name == METADATA:
             metadata, _ = content_of(b"".join(content), Path(name))
             continue
-        digest, size = hashlib.sha256(), 0
+        digest = hashlib.sha256()
+        size = 0
         for chunk in content:
             digest.update(chunk)
             size += len(chunk)
         files.append(FileDigest(name, size, digest.digest()))
+
     if metadata is None:
         raise SnapshotError(f"not a snapshot: it has no file {METADATA}")
     if combined_checksum(files) != metadata.checksum:

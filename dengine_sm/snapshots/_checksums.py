@@ -87,6 +87,7 @@ def covered_names(directory: Path, checksum: bytes) -> set[str] | None:
         with suppress(PermissionError):
             if is_file_name(path.name):
                 files.append(digest_of(path))
+
     # Names such as `.DS_Store` are the likeliest to be added, but a machine may use them too.
     hidden = [file for file in files if is_clutter(file.name)]
     visible = [file for file in files if not is_clutter(file.name)]
@@ -94,6 +95,7 @@ def covered_names(directory: Path, checksum: bytes) -> set[str] | None:
     for some in chain([files, visible], with_hidden, _subsets(visible), _subsets(files)):
         if combined_checksum(some) == checksum:
             return {file.name for file in some}
+
     return None
 
 

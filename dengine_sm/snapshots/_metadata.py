@@ -82,6 +82,7 @@ def _check_letter_case(directory: Path) -> None:
     for name, reserved in product(names, (METADATA, _NEW_METADATA)):
         if name == reserved or name.casefold() != reserved.casefold():
             continue
+
         text = (
             f"the state machine has written a file named {name!r} into its snapshot, and the node "
             f"needs the name {reserved!r} for the metadata"
@@ -90,5 +91,6 @@ def _check_letter_case(directory: Path) -> None:
         if reserved not in names and os.path.lexists(directory / reserved):
             text += f"; this file system ignores letter case, {advice}"
             raise SnapshotError(text, path=directory / name)
+
         text += f"; that fails where the file system ignores letter case, as on macOS, {advice}"
         warn_once(logger.name, "%s", text)

@@ -98,12 +98,15 @@ def _complete(directory: Path, metadata: SnapshotMetadata, sessions: bytes) -> s
         if not sessions or exc.path != directory / METADATA:
             raise
         logger.warning("%s. Until then, the node overwrites that file", exc)
+
     for path in directory.iterdir():
         sync_path(path)
+
     last = metadata.last_included
     content = [metadata.format, last.term, last.index, metadata.checksum]
     if sessions := sessions or sessions_in(directory):
         content = [2, *content, sessions]
+
     write_file(directory / METADATA, encode(content))
     return _name_of(metadata)
 
@@ -237,6 +240,7 @@ class SnapshotStore:
         found = []
         with storage_errors(self.directory, "read"):
             paths = self.paths()
+
         for path in paths:
             try:
                 found.append(describe(path))
@@ -245,6 +249,7 @@ class SnapshotStore:
                     raise
                 if path.exists():  # otherwise the node has just deleted this snapshot
                     logger.warning("this snapshot is not used: %s", exc)
+
         return sorted(found, key=lambda one: one.metadata.last_included, reverse=True)
 
     def keep(
@@ -272,12 +277,15 @@ class SnapshotStore:
                 break
         else:
             return 0
+
         if also is not None and also.directory < snapshot.directory:
             snapshot = also
+
         with storage_errors(self.directory, "delete old snapshots"):
             for path in self.paths():
                 if path < snapshot.directory:
                     self.remove(path)
+
         return snapshot.metadata.last_included.index
 
     def remove(self, path: Path) -> None:

@@ -101,7 +101,9 @@ def build_catalog(engine: Engine) -> None:
     with closing(engine.view()) as view:
         if others := [key for key, _ in view.scan(PAGES, OTHER_ROWS)]:
             engine.write(dict.fromkeys(others))
-    last, start = Page.of(b"", None, []), OTHER_ROWS
+
+    last = Page.of(b"", None, [])
+    start = OTHER_ROWS
     while True:
         with closing(engine.view()) as view:
             keys = [key for key, _ in islice(view.scan(start, None), _BUILT_ROWS)]
@@ -111,6 +113,7 @@ def build_catalog(engine: Engine) -> None:
         if pages:
             engine.write(dict(map(Page.row, pages)))
         start = keys[-1] + b"\0"
+
     engine.write(dict([last.row()]) | Journal.empty())
 
 
@@ -123,7 +126,9 @@ class CatalogView:
     def __init__(
         self, longest_bound: int | None, journal: Added | FollowedJournal, view: View
     ) -> None:
-        self._longest_bound, self._journal, self._view = longest_bound, journal, view
+        self._longest_bound = longest_bound
+        self._journal = journal
+        self._view = view
         self.close = view.close
 
     def _added_to(self, page: Page) -> bytes:
@@ -214,7 +219,8 @@ class Cataloged:
         if value is None:
             # The journal is read before the cache. The writing thread caches a rewritten page
             # before it drops that page's keys from the journal, so this order misses no key.
-            added, page = self._version.added, self._cache.get(key)
+            added = self._version.added
+            page = self._cache.get(key)
             if page is None or page.lists(key, added_to(page.name, added)):
                 # A view decides, because a write may have added the key since the `get` above.
                 with closing(self.view()) as view:
@@ -260,7 +266,8 @@ class Cataloged:
 
             def take_keys(page: Page) -> list[bytes]:
                 """Return the new list of a page's keys, and take its keys out of the journal."""
-                name, earlier = page.name, added_to(page.name, added)
+                name = page.name
+                earlier = added_to(page.name, added)
                 keys = page.keys(earlier + journaled.pop(name, b""))
                 if earlier:
                     journaled[name] = b""
@@ -272,8 +279,10 @@ class Cataloged:
 
             stored = {**rows}
             rewritten = [*self._rewrite(sorted(due), find, take_keys)]
+
         for pages in rewritten:
             stored.update(map(Page.row, pages))
+
         self._is_in_doubt = True
         try:
             if journaled:
@@ -284,7 +293,9 @@ class Cataloged:
         except BaseException:
             self._cache = PageCache()
             raise
-        self._version, self._is_in_doubt = self._journal.latest, False
+
+        self._version = self._journal.latest
+        self._is_in_doubt = False
 
     def _changes(
         self, rows: Mapping[bytes, bytes | None], find: _Find, added: Added
@@ -344,6 +355,7 @@ class Cataloged:
             self._journal = Journal(self._engine)
             self._version.next = self._version = self._journal.latest
             self._is_in_doubt = False
+
         views: list[CatalogView] = []
         cached = self._cache.get
 

@@ -50,7 +50,8 @@ class DuePage:
     """
 
     def __init__(self, index: Deadlines, rows: Rows) -> None:
-        self._index, self._rows = index, rows
+        self._index = index
+        self._rows = rows
         self._keys: list[bytes] = []
 
     def first(self, now: int, due: int, owner: bytes) -> tuple[int, bytes]:
@@ -58,6 +59,7 @@ class DuePage:
         keys = self._keys
         while keys and self._rows.get(keys[0]) is None:
             del keys[0]
+
         if not keys:
             later = NEVER, b""
             for one in islice(self._index.scan(self._rows, due, owner), _PAGE):
@@ -67,12 +69,14 @@ class DuePage:
                 keys.append(self._index.key(*one))
             if not keys:
                 return later
+
         return int.from_bytes(keys[0][2:10], "big"), keys[0][10:]
 
     def note_written(self, written: Iterable[bytes]) -> None:
         """Add the deadlines that belong into the page, given the keys of any rows that were set."""
         if keys := self._keys:
-            prefix, last = keys[-1][:2], keys[-1]
+            prefix = keys[-1][:2]
+            last = keys[-1]
             for key in written:
                 if prefix < key < last:
                     insort(keys, key)

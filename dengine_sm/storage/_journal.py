@@ -77,7 +77,8 @@ class Version:
     """
 
     def __init__(self, end: int, added: Added) -> None:
-        self.end, self.added = end, added
+        self.end = end
+        self.added = added
         self.next: Version | None = None
         """The version of the journal after the next write; None for the newest version.
 
@@ -133,12 +134,15 @@ class Journal:
 
         These pages have keys in the journal's oldest rows, which can be deleted afterwards.
         """
-        end, size = self.latest.end, self._bytes
+        end = self.latest.end
+        size = self._bytes
         first = end - len(self._sizes)
         for oldest in self._sizes:
             if size <= _JOURNAL_BYTES and end - first < _JOURNAL_ROWS:
                 break
-            first, size = first + 1, size - oldest
+            first = first + 1
+            size = size - oldest
+
         for name, since in self._since.items():
             if since >= first:
                 break
@@ -152,7 +156,8 @@ class Journal:
                 the page is being rewritten, so the journal drops the keys that it has for that
                 page.
         """
-        number, added = self.latest.end, _copied(self.latest.added, changes)
+        number = self.latest.end
+        added = _copied(self.latest.added, changes)
         row = _row(_name(number), [[*changes], [*changes.values()]])
         self._apply(number, changes.items(), len(row), added)
         end = number + 1
@@ -161,6 +166,7 @@ class Journal:
         for obsolete in range(end - len(self._sizes), first):
             rows[_name(obsolete)] = None
             self._bytes -= self._sizes.popleft()
+
         self.latest.next = self.latest = Version(end, added)  # assigns from left to right
         return rows
 
@@ -196,11 +202,14 @@ class FollowedJournal:
                 break
         else:
             known = Version(first, [{}] * _SHARDS)
+
         if known.end == end:
             return known.added
+
         changes: list[tuple[bytes, bytes]] = []
         for number in range(known.end, end):
             changes += zip(*_read(view, _name(number))[0], strict=True)
+
         added = _copied(known.added, dict(changes))
         _add(changes, added)
         # The list is replaced in one assignment, so that neither another thread nor an interruption

@@ -61,7 +61,8 @@ class MachineOnEngine(BaseStateMachine):
         POSIX releases a process's locks on a file when any descriptor of that file is closed. So a
         second reader of the state in this process could otherwise release the engine's locks.
         """
-        self._complete_rows, self._applied_in = complete_rows, applied_in
+        self._complete_rows = complete_rows
+        self._applied_in = applied_in
         self.__handover = Handover()
         self.__room = NeededRoom()
         # A node detects `SupportsDestroy` by the presence of `destroy_state`, so only an instance
@@ -90,7 +91,8 @@ class MachineOnEngine(BaseStateMachine):
             except BaseException:
                 self._storage.close_store()
                 raise
-        self._files, self._storage.is_open = files, True
+        self._files = files
+        self._storage.is_open = True
 
     def _open(self) -> StateFiles | None:
         if isinstance(self._storage.store, StoredEngine):

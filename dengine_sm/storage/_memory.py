@@ -195,6 +195,7 @@ class MemoryEngine(Engine):
                 if gone := [key for key in absent if key in live]:
                     view.deleted = view.deleted or SortedList()
                     view.deleted.update(gone)
+
             for key in rows:
                 if key >= DATA:
                     continue
@@ -202,6 +203,7 @@ class MemoryEngine(Engine):
                     self._bookkeeping.discard(key)
                 elif key not in live:
                     self._bookkeeping.add(key)
+
             # `map` is faster, and holds the interpreter lock until it ends.
             old = map(live.get, rows) if len(rows) < RUN else (live.get(key) for key in rows)
             self._value_bytes -= sum(map(len, filter(None, old)))
@@ -210,9 +212,11 @@ class MemoryEngine(Engine):
                 self._unordered.update(rows)
                 if len(self._unordered) > RUN:
                     self._drop_outdated_order()
+
             # Readers in other threads see this update as one step, and take None for an absent key.
             with self._updating:
                 live.update(rows)
+
             untracked(live)  # Python 3.14 tracks every dict
             for key in absent:
                 del live[key]
@@ -228,12 +232,14 @@ class MemoryEngine(Engine):
         with self._lock:
             self._in_steps = rows
             self.write(present)
+
         while step := dict.fromkeys(islice(absent, _STEP)):
             self.write(step)
             if self._order is not None:
                 # Each step updates the sorted keys, or the next scan would have to do it for all.
                 with self._ordering:
                     self._update_order()
+
         self._in_steps = None
 
     def flush(self) -> None:
@@ -280,10 +286,12 @@ class MemoryEngine(Engine):
                 if view is not None:
                     view.is_ordered = True
                 keys = list(islice(order.irange(start, stop, (True, False)), _PAGE))
+
         is_last = len(keys) < _PAGE
         end = stop if is_last else keys[-1]
         with holding(self._lock):
             gone = list(deleted.irange(start, end, (True, False)))
+
         return (sorted({*keys, *gone}) if gone else keys), is_last
 
     def _update_order(self) -> SortedList[bytes]:

@@ -126,7 +126,8 @@ class ModelledEngine:
         self.restarts = 0
         self.suspects: Sequence[bytes] = ()
         """If there are any, `reopen` compares these keys and all rows before and afterwards."""
-        self._create, self._is_strict = create, is_strict
+        self._create = create
+        self._is_strict = is_strict
         self._unclosed: dict[object, Any] = {}
         """The engine and the views that still have to be closed, in the order of opening.
 
@@ -196,6 +197,7 @@ class ModelledEngine:
         """Close the engine, and open a new instance."""
         if self.suspects:
             self.compare(self.suspects)
+
         self.close()
         self.engine = self._create()
         self.restarts += 1
@@ -268,9 +270,11 @@ class ModelledView:
     """A view, and the rows that it must show."""
 
     def __init__(self, engine: ModelledEngine, view: View) -> None:
-        self.view, self.opening = view, engine.last_line
+        self.view = view
+        self.opening = engine.last_line
         self._engine = engine
-        self._rows, self._keys = dict(engine.rows), sorted(engine.rows)
+        self._rows = dict(engine.rows)
+        self._keys = sorted(engine.rows)
 
     def __enter__(self) -> ModelledView:
         return self

@@ -33,6 +33,7 @@ class Patched:
         changes = self._changes
         if self._order is None:
             self._order = SortedList()
+
         order = self._order
         # A dict keeps its order: what was added since the last scan is at its end.
         order.update(islice(reversed(changes), len(changes) - len(order)))
@@ -40,6 +41,7 @@ class Patched:
         rows = self._rows.scan(start, stop)
         if not changed:
             return rows
+
         unchanged = (row for row in rows if row[0] not in changes)
         new = ((key, value) for key in changed if (value := changes[key]) is not None)
         return merge(unchanged, new)
@@ -133,7 +135,8 @@ class Overlay(Patched):
         if self._pins:
             for kept in [*self._pins.values()]:
                 kept.update({key: self.get(key) for key in rows if key not in kept})
-        changes, undo = self._changes, self._undo[-1]
+        changes = self._changes
+        undo = self._undo[-1]
         for key in rows:
             if key not in undo:
                 undo[key] = changes.get(key, _ABSENT)
@@ -196,7 +199,8 @@ class Overlay(Patched):
         """Return the changes and forget them; the caller writes them to the rows below."""
         taken = {**self._changes}
         self._changes.clear()
-        self._undo, self._order = [{}], None
+        self._undo = [{}]
+        self._order = None
         return taken
 
     def pin(self) -> Pinned:

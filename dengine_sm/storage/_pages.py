@@ -10,7 +10,8 @@ from zlib_ng.zlib_ng import crc32
 from dengine_sm.errors import CorruptionError
 from dengine_sm.storage.engine import View
 
-PAGES, LAST_PAGE = b"\0\0\0", b"\0\0\2"
+PAGES = b"\0\0\0"
+LAST_PAGE = b"\0\0\2"
 END = b"\xfe"
 """The byte that follows each packed key. Within keys, FD becomes FD 00, and FE becomes FD 01."""
 
@@ -123,13 +124,15 @@ def pages_of(
     boundary would be longer than `longest_bound` bytes.
     """
     parts = min(max(len(keys) // _PAGE_KEYS, len(b"".join(keys)) // _PAGE_BYTES), len(keys))
-    pages, first = [], 0
+    pages = []
+    first = 0
     for part in range(1, parts):
         cut = len(keys) * part // parts
         bound = _separator(keys[cut - 1], keys[cut])
         if bound[:longest_bound] == bound:
             pages.append(Page.of(low, bound, keys[first:cut]))
-            low, first = bound, cut
+            low = bound
+            first = cut
     return [*pages, Page.of(low, high, keys[first:])]
 
 
@@ -152,7 +155,8 @@ class PageCache:
 
     def put(self, pages: list[Page]) -> None:
         """Cache neighbouring pages, and drop the cached pages that covered the same range."""
-        lows, high = self._lows, pages[-1].high
+        lows = self._lows
+        high = pages[-1].high
         end = len(lows) if high is None else bisect_left(lows, high)
         self._replace(slice(bisect_left(lows, pages[0].low), end), pages)
         while self._bytes > _CACHED_BYTES:

@@ -106,7 +106,8 @@ def look_up_all(
 
     Damage can hide a row from lookups alone, and a later read would take that row for absent.
     """
-    progress, done = ProgressLog(logger), 0
+    progress = ProgressLog(logger)
+    done = 0
     for keys, _ in blocks:
         done += len(keys)
         progress.info("%s: checking the state, %d rows so far", directory, done)

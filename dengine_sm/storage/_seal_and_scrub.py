@@ -52,7 +52,8 @@ from dengine_sm.storage.engine import (
 CompleteRows: TypeAlias = Callable[[Rows], Iterator[Block]]
 """A function that yields `blocks_of` all rows, and raises `CorruptionError` if some are missing."""
 
-_SEAL, _OPEN = "SEAL", "SEAL.open"
+_SEAL = "SEAL"
+_OPEN = "SEAL.open"
 _SEALED_BYTES = 16 << 20
 """The least size of a state for which a clean stop stores checksums of its files, in the file
 `SEAL`.
@@ -195,7 +196,8 @@ def mark_open(directory: Path) -> FileIO | None:
     for damage. The returned file holds the lock until it is closed. The result is None if the disk
     refused.
     """
-    new, file = directory / f"{_OPEN}.new", None
+    new = directory / f"{_OPEN}.new"
+    file = None
     try:
         # The file is locked before it gets its name. Readers test the lock by taking it briefly,
         # which could otherwise make this call fail.
@@ -206,6 +208,7 @@ def mark_open(directory: Path) -> FileIO | None:
         if file is not None:
             file.close()
         return None
+
     return file
 
 
@@ -231,6 +234,7 @@ def may_read_unchecked(directory: Path, engine: Engine) -> bool:
     if engine.has_checksums or offered(engine, SupportsSealing) is None:
         # Such an engine gets no seal, so only SHARE-1 and the checks of each read apply.
         return True
+
     try:
         with uninherited_file(directory / _OPEN, "r") as file:
             lock(file.fileno(), is_shared=True)
@@ -239,6 +243,7 @@ def may_read_unchecked(directory: Path, engine: Engine) -> bool:
     except FileNotFoundError:
         if (directory / _SEAL).exists() and _is_as_written(engine):
             return True
+
     return may_check_later(directory, engine)
 
 
@@ -285,6 +290,7 @@ def scrub(view: Callable[[], View], complete_rows: CompleteRows, directory: Path
     with closing(view()) as pinned:
         for _ in complete_rows(pinned):
             view().close()
+
     # Each block gets a new view, because an engine cannot reuse the pages that an open view shows.
     start = DATA
     while True:

@@ -60,15 +60,18 @@ class CheckedReader:
         """
         if (opened := self._open) is None:
             raise StorageError(f"{self._directory}: the reader is closed", path=self._directory)
+
         seen = self._seen_write  # read first, as another thread may open a newer view meanwhile
         try:
             view = opened[0].view()
         except BaseException as exc:
             raise_catchable(exc)
+
         if self._with_catalog is None:
             checked = _SharedView(view, False, opened[1])
         else:
             checked = _SharedView(self._with_catalog(view), True, opened[1])
+
         return self._confirmed(checked, view, seen) if self._is_on_server else checked
 
     def _confirmed(self, checked: View, stored: View, seen: int) -> View:
@@ -105,7 +108,8 @@ class _SharedView(CheckedView):
     """
 
     def __init__(self, view: View, has_added_checksums: bool, files: StateFiles) -> None:
-        self._view, self._has_added_checksums = view, has_added_checksums
+        self._view = view
+        self._has_added_checksums = has_added_checksums
         self._files: StateFiles | None = files
 
     def close(self) -> None:

@@ -98,6 +98,7 @@ def _rows_in(blocks: Iterable[bytes], path: Path) -> Iterator[Block]:
                     continue
         except ValueError as exc:
             raise SnapshotCorruptionError(f"{path}: {exc}", path=path) from exc
+
         raise SnapshotCorruptionError(f"{path}: not a block of rows", path=path)
 
 
@@ -127,7 +128,8 @@ def write_in_order(
 ) -> None:
     """Do what `install_rows` does, with blocks of keys and values that come from `path`."""
     last: dict[bytes, bytes | None] = {}
-    progress, done = ProgressLog(logger), 0
+    progress = ProgressLog(logger)
+    done = 0
     for keys, values in blocks:
         rows = dict(zip(keys, values, strict=True))
         # `STATE` is written last, so that a partly filled state reports that it is empty.
@@ -136,11 +138,14 @@ def write_in_order(
         write(rows)
         done += len(keys)
         progress.info("%s: installing the snapshot, %d rows so far", path.parent, done)
+
     try:
         observed = applied_in(last.get(STATE))
     except ValueError as exc:
         raise SnapshotCorruptionError(f"{path}: {exc}", path=path) from exc
+
     if observed != expected:
         text = f"{path}: holds the state at {observed}, expected {expected}"
         raise SnapshotCorruptionError(text, path=path)
+
     write(last)

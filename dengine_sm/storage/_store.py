@@ -91,9 +91,11 @@ class _RecentRows:
         if self.is_paused or _OVERHEAD_BYTES * len(rows) > _RECENT_BYTES:
             self.is_complete, self._older, self._rows, self._bytes = False, {}, {}, 0
             return
+
         added = {**rows}  # copying and deleting a few keys is faster than filtering
         for key in [key for key in rows if key < DATA and key != STATE]:
             del added[key]
+
         self._rows.update(added)
         self._bytes += _OVERHEAD_BYTES * len(added) + len(b"".join(added))
         self._bytes += sum(map(len, filter(None, added.values())))
@@ -190,6 +192,7 @@ class StoredEngine:
             if waited_ms == _COLLECT_AFTER_MS:
                 gc.collect()
             time.sleep(0.001)
+
         self._readable, self._recent = None, _RecentRows()  # a write may have ended meanwhile
 
     def is_closing(self) -> bool:
@@ -228,6 +231,7 @@ class StoredEngine:
             row = newer.get(key, older.get(key))
             if row is not None:
                 return row[start:]
+
         # The following lines inline `_enter` and `_checked`, to save the cost of two calls.
         users = self._users
         users.append(None)
@@ -237,10 +241,12 @@ class StoredEngine:
             raise_catchable(exc)
         finally:
             users.pop()
+
         if stored is None:
             if self.damage is not None:
                 self.require_sound()
             return None
+
         if not self._adds_checksums:
             return stored[start:]
         if crc32(stored, crc32(key)) != _CRC_RESIDUE:
@@ -311,6 +317,7 @@ class StoredEngine:
                 key: None if value is None else value + _pack_crc(crc32(value, crc32(key)))
                 for key, value in rows.items()
             }
+
         self._enter()
         try:
             self._readable = None
@@ -402,7 +409,8 @@ class _StoredView(CheckedView):
     """A view of a `StoredEngine`, whose `close` waits until the view is closed or dropped."""
 
     def __init__(self, has_added_checksums: bool, views: _OpenViews) -> None:
-        self._has_added_checksums, self._views = has_added_checksums, views
+        self._has_added_checksums = has_added_checksums
+        self._views = views
         # A weak reference releases a dropped view. A `__del__` would also run after `close`, and
         # could swallow a signal handler's exception.
         self._key: ref[_StoredView] | None = ref(self, partial(_release, views))

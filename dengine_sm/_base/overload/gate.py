@@ -36,7 +36,9 @@ class Ticket:
     judge: Judge | None = None
 
     def __init__(self, gate: Gate, limit_s: float, size: int, trivial: int = 0) -> None:
-        self._gate, self.limit_s, self.size = gate, limit_s, size
+        self._gate = gate
+        self.limit_s = limit_s
+        self.size = size
         self.measured = size - trivial
         """How many of the calls tell the speed of the node; trivial ones only take room."""
         self.began_s = self.sent_s = time.monotonic()
@@ -60,7 +62,8 @@ class Gate:
     """
 
     def __init__(self, on_shed: Callable[[int], object], is_outage: Callable[[], object]) -> None:
-        self._on_shed, self._is_outage = on_shed, is_outage
+        self._on_shed = on_shed
+        self._is_outage = is_outage
         self.overload: Overload | None = None
         self._lock = threading.RLock()  # a signal handler may make a call
         self._passed: set[object] = set()
@@ -81,8 +84,11 @@ class Gate:
             ticket = Ticket(self, limit_s, 1)
             ticket.judge = judge
             return self._run_in_overload(call, ticket, argument)
+
         # A ticket would slow every query down, so only a call that the rule has to see gets one.
-        token, began_s, answers = object(), time.monotonic(), self._answers
+        token = object()
+        began_s = time.monotonic()
+        answers = self._answers
         try:
             self._passed.add(token)
             result = call(argument, 0.0)
@@ -91,10 +97,12 @@ class Gate:
             self._passed.discard(token)
             self._leave_unticketed(limit_s, began_s, answers, judge, exc)
             raise
+
         if self.overload is None:
             self._answers += 1
         else:
             self._leave_unticketed(limit_s, began_s, answers, judge, None)
+
         return result
 
     def _leave_unticketed(
@@ -106,12 +114,16 @@ class Gate:
         error: BaseException | None,
     ) -> None:
         ticket = Ticket(self, limit_s, 1)
-        ticket.began_s, ticket.sent_s, ticket.answers = began_s, began_s, answers
+        ticket.began_s = began_s
+        ticket.sent_s = began_s
+        ticket.answers = answers
         ticket.judge = judge
         self.leave(self.count(ticket), error)
 
     def _run_in_overload(self, call: Callable[[A, float], T], ticket: Ticket, argument: A) -> T:
-        limit_s, waited_s, verdict = ticket.limit_s, 0.0, None
+        limit_s = ticket.limit_s
+        waited_s = 0.0
+        verdict = None
         try:
             if is_spared():
                 self.count(ticket)
@@ -125,6 +137,7 @@ class Gate:
         except BaseException as exc:
             self.leave(ticket, exc)
             raise
+
         self.leave(ticket, None)
         return result
 
@@ -147,6 +160,7 @@ class Gate:
             raise
         finally:
             LIMIT.set(None)
+
         self.leave(ticket, None)
         return result
 
@@ -182,6 +196,7 @@ class Gate:
             self._passed.discard(ticket)
             self._riders -= ticket.size - 1
             return
+
         now_s = time.monotonic()
         is_answered = isinstance(error, Exception | None) and not isinstance(error, _UNANSWERED)
         is_late = not is_answered and now_s - ticket.began_s >= _LATE_SHARE * ticket.limit_s
@@ -194,6 +209,7 @@ class Gate:
                 return  # it was shed
             if is_late:
                 self._forget_lost(now_s)
+
             self._answers += ticket.measured * is_answered
             pending = len(self._passed) + self._riders + self._admitted_size + self._waiting_size
             counts = size, self._answers - ticket.answers, pending
@@ -202,6 +218,7 @@ class Gate:
             self.overload = after_attempt(self.overload, attempt, ticket.limit_s)
             shed = self._take_surplus()
             self._admit()
+
         if shed:
             self._on_shed(sum(one.size for one in shed))
             tell((one.waiter, False) for one in shed)
@@ -219,6 +236,7 @@ class Gate:
             self._riders -= ticket.size - 1
         else:
             return False
+
         return True
 
     def _forget_lost(self, now_s: float) -> None:

@@ -66,7 +66,8 @@ class Overload(NamedTuple):
 
 def after_attempt(state: Overload | None, attempt: Attempt, limit_s: float) -> Overload | None:
     """Return the state after an attempt of calls with a time limit; None is no overload."""
-    now_s, share_s = attempt.ended_s, limit_s * _SHARE
+    now_s = attempt.ended_s
+    share_s = limit_s * _SHARE
     took_s = max(now_s - attempt.sent_s, 1e-6)
     speed = attempt.answers / took_s
     if attempt.is_outage or attempt.pending < attempt.parallel:
@@ -89,9 +90,11 @@ def after_attempt(state: Overload | None, attempt: Attempt, limit_s: float) -> O
         return None
 
     if attempt.is_answered:
-        first_s, last_s = min(first_s, now_s), now_s
+        first_s = min(first_s, now_s)
+        last_s = now_s
     elif now_s - last_s > limit_s:  # a silent node may be out of reach
-        first_s, is_shedding = math.inf, False
+        first_s = math.inf
+        is_shedding = False
     # The calls that time out together with the first answer may have waited through one pause.
     is_shedding |= attempt.is_late and now_s - first_s >= share_s
     before_s = now_s - share_s if is_shedding and attempt.is_answered else -math.inf

@@ -50,7 +50,8 @@ class Call(ABC):
     """
 
     def __init__(self, command: bytes) -> None:
-        self.command, self.began_s = command, time.monotonic()
+        self.command = command
+        self.began_s = time.monotonic()
         self.is_spared = is_spared()
         """Whether an overload neither holds the call back nor sheds it. That is so for a task's
         call, a row of a batch, and a call that is sent again because it may have run.

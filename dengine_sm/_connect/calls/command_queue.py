@@ -53,7 +53,8 @@ from dengine_sm.node._session import (
 )
 from dengine_sm.node._state.session_table import RESULT_LOST, Refusal
 
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.01, 0.2
+FIRST_PAUSE_S = 0.01
+LONGEST_PAUSE_S = 0.2
 _MOST_OVERLAPPING = 64
 _MOST_SOCKETS = 24
 """How many batches may wait in the primary worker. Each takes a thread of the event loop's pool."""
@@ -79,7 +80,8 @@ class _Batch:
     """
 
     def __init__(self, calls: list[Call], answers: int) -> None:
-        self.answers, self.sent_s = answers, time.monotonic()
+        self.answers = answers
+        self.sent_s = time.monotonic()
         self.spared = {call for call in calls if call.is_spared}
         """The calls that `_take` has not counted. Others may become spared by their outcome."""
         self.left = len(calls) - len(self.spared)
@@ -93,7 +95,9 @@ class CommandQueue:
     """
 
     def __init__(self, sender: Sender) -> None:
-        self.sender, self._worker, self._timeout_s = sender, sender.worker, sender.timeout_s
+        self.sender = sender
+        self._worker = sender.worker
+        self._timeout_s = sender.timeout_s
         self._lock = threading.RLock()
         """Guards the waiting calls. It is reentrant, because a signal handler may make a call."""
         self._arrived: asyncio.Future[None]
@@ -150,7 +154,8 @@ class CommandQueue:
         """Queue a call behind the other calls of a series, unless that has stopped."""
         if call.is_spared:
             call.hold_outcome()
-        call.series, call.is_spared = series, True
+        call.series = series
+        call.is_spared = True
         with self._lock:
             series.is_stopped |= self.is_closing
             series.waiting.append(call)
@@ -184,7 +189,8 @@ class CommandQueue:
     def stop(self, series: Series, calls: Iterable[Call]) -> None:
         """Abandon the calls of a series that have no outcome yet, and send no later ones."""
         with self._lock:
-            series.is_stopped, series.is_under_way = True, False
+            series.is_stopped = True
+            series.is_under_way = False
             for call in calls:
                 self.abandon(call)
 
@@ -196,6 +202,7 @@ class CommandQueue:
         """
         if self.overload or call.began_s < self._direct_after_s or not self._lend_session(call):
             return None
+
         try:
             outcomes = send_batch(socket, self.sender.socket_prefix, [call.encoded()])
         except BaseException:
@@ -203,15 +210,18 @@ class CommandQueue:
             # supersedes this one, so the session stays usable.
             self._release_session(call)
             raise
+
         if outcomes is None:
             self._release_session(call)
             return None
+
         if (
             isinstance(outcomes[0], Exception)
             and time.monotonic() >= call.began_s + self._timeout_s
         ):
             # The queue can notice an overload only in the calls that pass through it.
             self._direct_after_s = time.monotonic() + 3 * self._limit_s
+
         return self._conclude(call, outcomes[0], was_in_doubt=False)
 
     # In the background thread
@@ -277,7 +287,8 @@ class CommandQueue:
         await self._arrived
         timer.cancel()
         with self._lock:
-            self._is_asleep, self._expected = False, 0
+            self._is_asleep = False
+            self._expected = 0
 
     def _take(self) -> list[Call]:
         """Remove the next batch of calls from the queue, and return it.
@@ -286,7 +297,9 @@ class CommandQueue:
         A batch for a server does not mix a series with other calls, which need not keep an order.
         Nor does it mix spared calls with others, since a server sheds a request as a whole.
         """
-        calls, size_bytes, room = list[Call](), 0, MAX_BATCH_COMMANDS
+        calls = list[Call]()
+        size_bytes = 0
+        room = MAX_BATCH_COMMANDS
         with self._lock:
             first = self._within(self.overload) if self.overload else self._waiting
             for call in [*islice(first, MAX_BATCH_COMMANDS)]:
@@ -300,11 +313,13 @@ class CommandQueue:
                     or (self._worker is None and call.is_spared != calls[0].is_spared)
                 ):
                     break
+
                 del self._waiting[call]
                 if call.is_spared:
                     self._spared.pop(call, None)
                 else:
                     self._under_way += 1
+
                 if call.series is None:
                     calls.append(call)
                     room -= 1
@@ -312,10 +327,13 @@ class CommandQueue:
                     calls += (taken := call.series.take(room, MAX_BATCH_BYTES - size_bytes))
                     size_bytes += sum(len(one.command) for one in taken[1:])
                     room -= len(taken)
+
             if not calls:
-                self._arrived, self._is_asleep = self._loop.create_future(), True
+                self._arrived = self._loop.create_future()
+                self._is_asleep = True
                 if not self._under_way:
                     self.overload = None
+
         return calls
 
     async def _attempt(
@@ -357,7 +375,9 @@ class CommandQueue:
         self, calls: list[Call], batch: _Batch, is_queued: asyncio.Future[None] | None
     ) -> int:
         """Do the work of `_attempt`, and remove each call from the list once it has its outcome."""
-        sender, was_in_doubt, in_order = self.sender, calls[0].may_have_run, False
+        sender = self.sender
+        was_in_doubt = calls[0].may_have_run
+        in_order = False
         outcomes: Outcomes
         handed = None
         try:
@@ -372,6 +392,7 @@ class CommandQueue:
                     node = sender.route(calls)  # another process may have taken over meanwhile
                 if len(calls) > 1 and not was_in_doubt:
                     self._sort_sessions(calls)
+
             with self._lock:  # a caller that abandons its call must learn whether it was sent
                 for call in [*calls]:
                     if call.is_abandoned:
@@ -380,6 +401,7 @@ class CommandQueue:
                     else:
                         call.may_have_run = True
                         in_order |= call.series is not None
+
             commands = [call.encoded() for call in calls]
             if is_queued and calls and (handed := await sender.hand_over(node, commands)):
                 outcomes = handed.outcomes
@@ -388,6 +410,7 @@ class CommandQueue:
                 outcomes = await sender.send(node, commands, in_order) if calls else []
         except Exception as exc:
             outcomes = [exc] * len(calls)
+
         while True:  # a `Machine` answers a batch of slow commands part by part
             answered = self._deliver(calls, outcomes, was_in_doubt)
             ended = calls[: len(outcomes)]
@@ -396,13 +419,16 @@ class CommandQueue:
                 self._measure(batch, ended, outcomes[0])
             if not calls:
                 return answered
+
             lost = ProposalOutcomeUnknown("the node has stopped")
             further = handed.further() if handed else sender.send(node, [])
             outcomes = await further or [lost] * len(calls)
 
     def _deliver(self, calls: list[Call], outcomes: Outcomes, was_in_doubt: bool) -> int:
         """End or repeat the first calls; return how many callers of `execute` are answered."""
-        ended, repeated, rows = [], [], []
+        ended = []
+        repeated = []
+        rows = []
         # No call ends within this loop, so that `_fail` can end all of them if the loop raises.
         for call, outcome in zip(calls, outcomes, strict=False):
             if (series := call.series) is not None:
@@ -412,14 +438,17 @@ class CommandQueue:
                 ended.append((call.waiter, final))
             elif not call.is_abandoned:
                 repeated.append(call)
+
         tell(ended)
         if repeated:
             self._set_aside(self._repeat(repeated), repeated)
+
         if rows:
             for series, call, outcome, final in rows:
                 series.note(call, outcome, final)
             for series in {row[0] for row in rows}:
                 self._advance(series)
+
         return len(ended)
 
     def _advance(self, series: Series) -> None:
@@ -434,6 +463,7 @@ class CommandQueue:
                         self._set_aside(self._repeat([first]), [first])
                     else:
                         self._append([first])
+
         if has_progressed:
             _wake([series])
 
@@ -475,13 +505,16 @@ class CommandQueue:
         """Apply the rule of an overload, after some calls of a batch have got their outcomes."""
         if batch.spared and not (ended := [call for call in ended if call not in batch.spared]):
             return
+
         batch.left -= len(ended)
         self._free(size := len(ended))
-        now_s, is_answered = time.monotonic(), isinstance(outcome, ApplyResult)
+        now_s = time.monotonic()
+        is_answered = isinstance(outcome, ApplyResult)
         self._answers += size * is_answered
         is_late = now_s - ended[0].began_s >= (self._limit_s if is_answered else self._timeout_s)
         if not (is_late or self.overload):
             return
+
         # An attempt that has used all its time cannot tell a busy node from a lost one.
         has_failed = not is_answered and now_s - batch.sent_s < 0.9 * self._timeout_s
         is_outage = not is_answered and is_late and self.sender.is_outage()
@@ -493,12 +526,14 @@ class CommandQueue:
             self.overload = overload = after_attempt(self.overload, attempt, self._timeout_s)
             if overload is None:
                 return
+
             # A call is shed under the lock while it is in the queue, so no attempt can have it.
             others = (one for one in self._waiting if not (one.is_spared or one.may_have_run))
             surplus = islice(others, max(0, waiting - overload.room))
             shed = [*takewhile(lambda one: one.began_s < overload.shed_before_s, surplus)]
             for call in shed:
                 self.abandon(call)
+
         if shed:
             self.shed.add(len(shed))
             tell((call.waiter, shed_error()) for call in shed)
@@ -516,19 +551,23 @@ class CommandQueue:
             return self._conclude_error(call, outcome, was_in_doubt)
         if call.session is not None:
             self.session_ids[call.session[0]] = next(self._uses), call.began_s
+
         is_typed_rejection = call.is_typed and not outcome.succeeded
         if isinstance(outcome, Refusal) or (
             is_typed_rejection and outcome.value in (SESSION_UNKNOWN, SEQUENCE_PASSED)
         ):
             return self._conclude_refusal(call, outcome, was_in_doubt)
+
         self._release_session(call)
         if is_typed_rejection and was_in_doubt and is_purged_key(outcome):
             return failure(PURGED_IN_FLIGHT, "UNKNOWN", is_known=False)
+
         if is_typed_rejection and awaits_deploy(outcome):
             call.may_have_run, call.failures = False, call.failures + 1
             spent_s = time.monotonic() - call.began_s + _pause_s(call.failures)
             if spent_s < deploy_wait_s(self._timeout_s):
                 return closed() if self.is_closing else None
+
         return outcome
 
     def _conclude_error(self, call: Call, error: Exception, was_in_doubt: bool) -> Exception | None:
@@ -537,9 +576,11 @@ class CommandQueue:
             # A call over gRPC has raised this, perhaps after the command was sent.
             self._release_session(call)
             return crashed(error, is_known=not call.may_have_run)
+
         if isinstance(error, ProposalOutcomeUnknown):
             unknown = ClientError(str(error), code="UNAVAILABLE", outcome_known=False)
             error = lasting_like(error, unknown)
+
         is_unknown = isinstance(error, ClientError) and not error.outcome_known
         call.may_have_run, call.failures = was_in_doubt or is_unknown, call.failures + 1
         call.is_spared |= call.may_have_run
@@ -559,8 +600,10 @@ class CommandQueue:
             text = f"the command may or may not have run, and no node can tell: {error}"
             unknown = ClientError(text, code=error.code, outcome_known=False)
             return as_wrong_call(lasting_like(error, unknown))
+
         if time.monotonic() < call.began_s + self._timeout_s:
             return None
+
         is_known = not call.may_have_run
         code = error.code if is_known and isinstance(error, ClientError) else "DEADLINE_EXCEEDED"
         return failure(f"no result within {self._timeout_s:g} s: {error}", code, is_known=is_known)
@@ -577,17 +620,22 @@ class CommandQueue:
         if refusal.value == RESULT_LOST:
             self._release_session(call)
             return result_lost(session_id)
+
         if refusal.value != SEQUENCE_PASSED:
             # The session has expired, and so have the sessions that were idle for longer.
             expired, self._idle_sessions = self._idle_sessions, []
             for one in session_id, *(one for one, _ in expired):
                 self.session_ids.pop(one, None)
+
         if was_in_doubt:
             reason = "expired, or an upgrade has closed it"
             if refusal.value == SEQUENCE_PASSED:
                 reason = "is used by another client, or a purge has erased its answer"
             return failure(f"session {session_id} {reason}", "DEADLINE_EXCEEDED", is_known=False)
-        call.session, call.may_have_run, call.failures = None, False, 1
+
+        call.session = None
+        call.may_have_run = False
+        call.failures = 1
         return None
 
     # Sessions
@@ -628,7 +676,8 @@ class CommandQueue:
         answers to concurrent attempts may arrive out of order. Nor is this alone enough, since the
         node has a clock of its own.
         """
-        uses, oldest_s = self.session_ids, time.monotonic() - _OLD_SESSION_S
+        uses = self.session_ids
+        oldest_s = time.monotonic() - _OLD_SESSION_S
         for session in self._idle_sessions.copy():
             if uses.get(session[0], _UNUSED)[1] < oldest_s:
                 with suppress(ValueError):  # another thread has borrowed the session

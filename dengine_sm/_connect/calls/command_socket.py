@@ -60,7 +60,8 @@ class CommandClient:
     """A caller's end of the command socket or the feed socket; it connects when it is used."""
 
     def __init__(self, path: str, timeout_s: float) -> None:
-        self._path, self._timeout_s = path, timeout_s
+        self._path = path
+        self._timeout_s = timeout_s
         self._socket: socket.socket | None = None
         self._asking: socket.socket | None = None
         """The socket on which the last request was sent, if that request was a query; otherwise
@@ -98,6 +99,7 @@ class CommandClient:
         """
         if len(command) > MOST_BYTES:
             return None
+
         # The socket is put back only after the answer. If a signal interrupts this command, the
         # next one connects again, and so cannot receive this command's answer.
         connection, self._socket, is_sent = self._socket, None, False
@@ -105,8 +107,10 @@ class CommandClient:
             if connection is None:
                 connection = _unix.connect(self._path)
                 connection.settimeout(self._timeout_s)
+
             if timeout_s is not None and timeout_s != connection.gettimeout():
                 connection.settimeout(timeout_s)
+
             self._asking = connection if is_query else None
             head = SIZE.pack(len(command) | QUERY_BIT * is_query | _STALE_BIT * may_be_stale)
             connection.sendall(head + command, NO_SIGNAL)
@@ -124,16 +128,19 @@ class CommandClient:
                 state = "does not answer" if isinstance(exc, TimeoutError) else "has stopped"
                 raise ProposalOutcomeUnknown(f"the node {state}") from exc
             return None
+
         self._socket = connection
         if outcome <= Answer.REJECTED:
             return ApplyResult(0, Outcome.REJECTED if outcome else Outcome.APPLIED, value or None)
         if outcome == Answer.NOT_RUN:
             return None
+
         raise ProposalOutcomeUnknown(value.decode(errors="replace"))
 
 
 def _read(connection: socket.socket, begun: bytes, size: int) -> bytes:
-    parts, size = [begun], size - len(begun)
+    parts = [begun]
+    size = size - len(begun)
     while size > 0:
         if not (part := connection.recv(CHUNK_BYTES)):
             raise ConnectionResetError("the primary worker has stopped")
@@ -146,7 +153,8 @@ class SocketPool:
     """The connections that callers borrow to use a private socket from their own threads."""
 
     def __init__(self, path: str, timeout_s: float, count: int) -> None:
-        self._path, self._timeout_s = path, timeout_s
+        self._path = path
+        self._timeout_s = timeout_s
         self._sockets = [CommandClient(path, timeout_s) for _ in range(count) if path]
         self._idle, self._is_closed = [*self._sockets], False
 
@@ -192,8 +200,10 @@ def send_batch(client: CommandClient, prefix: bytes, commands: Sequence[bytes]) 
         answer = client.send(prefix + encode([*map(bytes, commands)]))
     except ProposalOutcomeUnknown as exc:
         return [exc] * len(commands)
+
     if answer is None:
         return None
+
     outcomes: list[ApplyResult | Exception] = []
     for item in decode(answer.value or b""):
         if len(item) == 3:
@@ -204,6 +214,7 @@ def send_batch(client: CommandClient, prefix: bytes, commands: Sequence[bytes]) 
             is_refusal, index, outcome, value = item
             kind = Refusal if is_refusal else ApplyResult
             outcomes.append(kind(index, _OUTCOMES[outcome], value))
+
     return outcomes
 
 
@@ -216,7 +227,9 @@ class CommandServer(asyncio.Protocol):
     """
 
     def __init__(self, node: Node, transports: set[asyncio.Transport]) -> None:
-        self._node, self._transports, self._data = node, transports, bytearray()
+        self._node = node
+        self._transports = transports
+        self._data = bytearray()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -229,12 +242,14 @@ class CommandServer(asyncio.Protocol):
         self._data += data
         if len(self._data) < SIZE.size:
             return
+
         is_query, size = divmod(SIZE.unpack_from(self._data)[0], QUERY_BIT)
         may_be_stale, size = divmod(size, _STALE_BIT) if is_query else (0, size)
         if size > MOST_BYTES:
             self._transport.abort()
         elif len(self._data) >= SIZE.size + size:
-            command, self._data = bytes(memoryview(self._data)[SIZE.size :]), bytearray()
+            command = bytes(memoryview(self._data)[SIZE.size :])
+            self._data = bytearray()
             if is_query:
                 self._ask(command, bool(may_be_stale))
             else:
@@ -253,7 +268,8 @@ class CommandServer(asyncio.Protocol):
 
     def write_outcomes(self, outcomes: Outcomes) -> None:
         """Answer a batch of commands; `send_batch` reads the answer."""
-        items, lasting = list[Any](), set[bool]()
+        items = list[Any]()
+        lasting = set[bool]()
         for one in outcomes:
             if isinstance(one, ApplyResult):
                 value = None if one.value is None else bytes(one.value)

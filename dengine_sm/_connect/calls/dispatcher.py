@@ -77,14 +77,18 @@ class Dispatcher(LoopThread):
 
     def __init__(self, router: Router, local: Reader | None) -> None:
         super().__init__("the connection was closed")
-        self.router, self.worker, self.local = router, router.worker, local
+        self.router = router
+        self.worker = router.worker
+        self.local = local
         self._directory = self.worker.directory if self.worker else None
-        self._queue, self._limit_s = router.queue, limit_of(router.timeout_s)
+        self._queue = router.queue
+        self._limit_s = limit_of(router.timeout_s)
         self._deadlines = Deadlines(self._limit_s)
         self.running_series: set[object] = set()
         """The series of the calls of `execute_many` that have not returned yet."""
         # The primary worker answers sooner on a connection that carries only queries.
-        path, self._sender = router.queue.sender.socket_path, router.queue.sender
+        path = router.queue.sender.socket_path
+        self._sender = router.queue.sender
         self._command_socket = SocketPool(path, router.timeout_s, self._sender.direct_sockets)
         self.query_sockets = SocketPool(path, router.timeout_s, _QUERY_SOCKETS)
         self.gate = Gate(self._queue.shed.add, self._sender.is_outage)
@@ -106,6 +110,7 @@ class Dispatcher(LoopThread):
                 outcome = self._queue.send_directly(call, socket)
             finally:
                 self._command_socket.put_back(socket)
+
         if outcome is None:
             call.waiter = waiter = queue.SimpleQueue[Any]()
             try:
@@ -122,8 +127,10 @@ class Dispatcher(LoopThread):
                     self._queue.abandon(call)
                 elif call.sending:
                     call.sending.discard(call)
+
         if isinstance(outcome, ApplyResult):
             return outcome
+
         raise self.for_caller(outcome or too_late(self.router.timeout_s, call.may_have_run))
 
     async def execute_async(self, call: Call) -> ApplyResult:
@@ -141,8 +148,10 @@ class Dispatcher(LoopThread):
                 self._queue.abandon(call)
             elif call.sending:
                 call.sending.discard(call)
+
         if isinstance(outcome, ApplyResult):
             return outcome
+
         raise self.for_caller(outcome or too_late(self.router.timeout_s, call.may_have_run))
 
     async def wait_in_time(self, future: asyncio.Future[Any]) -> Any:
@@ -155,7 +164,8 @@ class Dispatcher(LoopThread):
         A `ClientError` is copied, because all calls of a batch may have got the same object.
         """
         if type(error) is ClientError:
-            shared, error = error, ClientError(str(error), code=error.code)
+            shared = error
+            error = ClientError(str(error), code=error.code)
             error.is_lasting = shared.is_lasting
             error.outcome_known, error.__cause__ = shared.outcome_known, shared.__cause__
             add_cause(error, self._directory)
@@ -195,7 +205,8 @@ class Dispatcher(LoopThread):
         Those calls may be waiting for the node that `successor` starts. The wait is limited, and
         ends early if that start fails.
         """
-        end_s, worker = unfrozen_s() + self._limit_s, successor.worker
+        end_s = unfrozen_s() + self._limit_s
+        worker = successor.worker
         while self.awaited or self.router.has_calls or self._has_direct_calls():
             is_over = unfrozen_s() > end_s or not successor.is_alive()
             if is_over or worker is None or worker.own.failure:

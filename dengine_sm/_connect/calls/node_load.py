@@ -27,8 +27,10 @@ class NodeLoad:
     """What one connection knows of the node's load. It only estimates, so it needs no lock."""
 
     def __init__(self, router: Router, thread: LoopThread) -> None:
-        self._router, self._thread = router, thread
-        self._parallel, self._used_s = _FEW, -math.inf
+        self._router = router
+        self._thread = thread
+        self._parallel = _FEW
+        self._used_s = -math.inf
         self._asked_s = math.inf
         """When the question under way was asked; infinite while there is none."""
 
@@ -44,7 +46,8 @@ class NodeLoad:
         return 0 if now_s - self._asked_s > _OVERDUE_S else self._parallel
 
     async def _ask(self) -> None:
-        router, parallel = self._router, 0
+        router = self._router
+        parallel = 0
         try:
             if router.worker and router.worker.node:
                 parallel = await measure_parallel()

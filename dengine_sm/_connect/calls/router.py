@@ -37,8 +37,11 @@ class Router:
     """
 
     def __init__(self, sender: Sender) -> None:
-        self.client, self.election, self.worker = sender.client, sender.election, sender.worker
-        self.timeout_s, self.queue = sender.timeout_s, CommandQueue(sender)
+        self.client = sender.client
+        self.election = sender.election
+        self.worker = sender.worker
+        self.timeout_s = sender.timeout_s
+        self.queue = CommandQueue(sender)
         self._reads = 0
         """The number of queries and status calls that `retry` is trying at present."""
         self._is_closing = False
@@ -63,6 +66,7 @@ class Router:
         finishing = Backoff(FIRST_PAUSE_S, timeout_s=FINISH_S)
         while self.has_calls and finishing.left_s() > 0:  # an event would slow every call
             await finishing.pause()
+
         try:
             await self.queue.shed.send_last()
             await self._disconnect()
@@ -81,7 +85,8 @@ class Router:
     async def scrape(self) -> str:
         """Return the node's metrics."""
         await self.queue.shed.send()
-        request, kind = node_pb.MetricsRequest(), node_pb.MetricsResponse
+        request = node_pb.MetricsRequest()
+        kind = node_pb.MetricsResponse
         return (await call_service(self.client, request, kind, writes=False)).text
 
     async def status(self) -> dict[str, Any]:
@@ -141,8 +146,10 @@ class Router:
                     if backoff.left_s() <= 0:
                         text = f"no result within {self.timeout_s:g} s: {exc}"
                         raise failure(text, exc.code) from exc
+
                 changed = self.worker.changed if self.worker else None
                 await backoff.pause(backoff.left_s(), changed)
+
             raise closed()
         finally:
             self._reads -= 1

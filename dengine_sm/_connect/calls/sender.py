@@ -58,7 +58,8 @@ class Sender(ABC):
     """
 
     def __init__(self, client: Client, election: ElectionLoop | None) -> None:
-        self.client, self.election = client, election
+        self.client = client
+        self.election = election
         self.worker = worker = election.worker if election else None
         self.timeout_s = client.servers.timeout_s
         self.socket_path = "" if worker is None else str(worker.directory.command_socket)

@@ -57,11 +57,14 @@ class Series:
         """The calls of the present attempt that have to be sent again, with their outcomes."""
         self._sent = self._unanswered = 0
         self._has_progressed = False
-        self._taken_s, self._quickest_s, self._longest_s = 0.0, math.inf, timeout_s / 4
+        self._taken_s = 0.0
+        self._quickest_s = math.inf
+        self._longest_s = timeout_s / 4
 
     def take(self, room: int, room_bytes: int) -> list[Call]:
         """Remove the first call, and as many as fit behind it; they are the next attempt."""
-        waiting, room = self.waiting, min(room, self.size)
+        waiting = self.waiting
+        room = min(room, self.size)
         calls = [first := waiting.popleft()]
         while waiting and len(calls) < room and waiting[0].may_have_run == first.may_have_run:
             if (room_bytes := room_bytes - len(waiting[0].command)) < 0:
@@ -79,9 +82,11 @@ class Series:
             is_same_failure = final is None and repeated[-1][0].may_have_run
             if not is_same_failure:
                 self._end_overtaken()
+
         if final is None:
             repeated.append((call, outcome))
             return
+
         if isinstance(final, ApplyResult):
             # Each further command would wait for the deploy just as long, or be refused too.
             is_rejected = call.is_typed and not final.succeeded
@@ -89,8 +94,10 @@ class Series:
                 self.is_stopped, self.stopped_by = True, self.stopped_by or call
         elif not isinstance(final, ResultLostError | TypeError):
             self.is_stopped = True
+
         if call.sending:  # the caller may be stuck in its input, and collect nothing
             call.sending.discard(call)
+
         self.ended.append((call, final))  # last, because the caller's thread reads `stopped_by`
         self._has_progressed = True
 

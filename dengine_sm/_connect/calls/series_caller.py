@@ -41,8 +41,11 @@ class SeriesCaller:
         encode: Callable[[Any], Call],
         decode: Callable[[ApplyResult], object],
     ) -> None:
-        self._dispatcher, self._encode, self._decode = dispatcher, encode, decode
-        self._queue, self._timeout_s = dispatcher.router.queue, dispatcher.router.timeout_s
+        self._dispatcher = dispatcher
+        self._encode = encode
+        self._decode = decode
+        self._queue = dispatcher.router.queue
+        self._timeout_s = dispatcher.router.timeout_s
         self._series, self._limit_s = Series(self._timeout_s), limit_of(self._timeout_s)
         self._outcomes: list[Any] = []
         self._open: dict[Call, int] = {}
@@ -68,6 +71,7 @@ class SeriesCaller:
                         self._input_error = exc
                     else:
                         self._add(item)
+
                 waiter = self._series.waiter = SimpleQueue[object]()
                 if self._must_wait():
                     try:
@@ -76,6 +80,7 @@ class SeriesCaller:
                         self._time_out()
                 elif not self._may_read():
                     break
+
         return self._conclusion(return_exceptions)
 
     async def run_async(
@@ -95,12 +100,14 @@ class SeriesCaller:
                         self._add(item)
                     if not len(self._outcomes) % _TURN_ITEMS:
                         await asyncio.sleep(0)
+
                 waiter = self._series.waiter = asyncio.get_running_loop().create_future()
                 if self._must_wait():
                     if await self._dispatcher.wait_in_time(waiter) is None:
                         self._time_out()
                 elif not self._may_read():
                     break
+
         return self._conclusion(return_exceptions)
 
     @contextmanager
@@ -135,7 +142,9 @@ class SeriesCaller:
         if item is _END:
             self._is_read = True
             return
-        series, outcomes = self._series, self._outcomes
+
+        series = self._series
+        outcomes = self._outcomes
         try:
             call = self._encode(item)
         except (TypeError, ValueError) as exc:
@@ -144,6 +153,7 @@ class SeriesCaller:
         except Exception as exc:  # such as an item that computes its fields when they are read
             self._input_error = exc
             return
+
         self._open[call] = len(outcomes)
         self._open_bytes += len(call.command)
         outcomes.append(None)
@@ -157,15 +167,19 @@ class SeriesCaller:
         return is_under_way and not self._may_read()
 
     def _collect(self) -> None:
-        ended, outcomes, decode = self._series.ended, self._outcomes, self._decode
+        ended = self._series.ended
+        outcomes = self._outcomes
+        decode = self._decode
         while ended:
             call, outcome = ended.popleft()
             if (position := self._open.pop(call, None)) is None:  # it has timed out
                 continue
+
             self._open_bytes -= len(call.command)
             if isinstance(outcome, Exception):
                 outcomes[position] = self._dispatcher.for_caller(outcome)
                 continue
+
             try:
                 outcomes[position] = decode(outcome)
             except DEngineError as exc:
@@ -186,9 +200,11 @@ class SeriesCaller:
         self._open.clear()
 
     def _left_behind(self, call: Call) -> ClientError:
-        text, code = "the batch has stopped after an earlier command had failed", "ABORTED"
+        text = "the batch has stopped after an earlier command had failed"
+        code = "ABORTED"
         if self._queue.is_closing:
-            text, code = "the connection was closed, or has begun or stopped serving", "CLOSED"
+            text = "the connection was closed, or has begun or stopped serving"
+            code = "CLOSED"
         return failure(text, code, is_known=not call.may_have_run)
 
     def _conclusion(self, return_exceptions: bool) -> list[Any]:
@@ -212,16 +228,19 @@ class SeriesCaller:
         ]
         if unknown := [at for at in failed if _is_unknown(outcomes[at])]:
             parts.append(f"{len(unknown)} may or may not have run")
+
         if self._input_error is not None:
             parts.append(f"then the input has raised {self._input_error!r:.200}")
         elif not self._is_read:
             parts.append("the rest of the input was not read")
+
         # After a rejection, the first error of the node or connection says why the batch stopped.
         stops = [
             at for at in failed if at == self._stopped_at or isinstance(outcomes[at], ClientError)
         ]
         for at in sorted({*failed[:1], *stops[:1]}):
             parts.append(f"outcomes[{at}] is {type(outcomes[at]).__name__}: {outcomes[at]!s:.500}")
+
         return f"execute_many: {'; '.join(parts)}"
 
 

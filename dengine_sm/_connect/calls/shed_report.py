@@ -21,7 +21,8 @@ class ShedReport:
     """Counts shed calls, and reports them to the node, which has the totals of all workers."""
 
     def __init__(self, sender: Sender) -> None:
-        self._client, worker = sender.client, sender.worker
+        self._client = sender.client
+        worker = sender.worker
         self._service = str(worker.directory.path) if worker else sender.client.servers.name
         self._counts = deque[int]()
         self._later: asyncio.Task[None] | None = None

@@ -40,7 +40,8 @@ _FINAL = (bytes, QueryError)
 class _Guests:
     """The `Reader` of a custom machine. It has no storage: its queries read the node's state."""
 
-    shared, has_plugin_open = None, False
+    shared = None
+    has_plugin_open = False
 
     def __init__(self) -> None:
         self.running: dict[object, None] = {}
@@ -73,7 +74,8 @@ class CustomDispatcher(Dispatcher):
         self._threads = QueryThreads()
         self._asking: set[Waiter] = set()
         """The waiters of the queries that this process's own node has yet to answer."""
-        self._max_staleness_s, self._barrier_s = max_staleness_s, -math.inf
+        self._max_staleness_s = max_staleness_s
+        self._barrier_s = -math.inf
         self._local_queries: tuple[object, LocalQueries | None] = None, None
         """A cached pair: the machine that the last local query found, and what asks it."""
         super().__init__(router, _Guests() if router.has_local_queries else None)
@@ -106,9 +108,11 @@ class CustomDispatcher(Dispatcher):
                 raise self._too_late() from None
             finally:
                 self._asking.discard(route)
+
         if not isinstance(outcome, _FINAL):
             work = self._repeat(query, may_be_stale, began_s)
             outcome = self.run(work, self.router.timeout_s, False, began_s)
+
         return outcome
 
     async def query_async(self, query: bytes) -> bytes:
@@ -118,7 +122,9 @@ class CustomDispatcher(Dispatcher):
     async def _ask_async(self, query: bytes) -> bytes:
         if self._judge and (limit := LIMIT.get()):
             limit.judge = self._judge
-        began_s, outcome = time.monotonic(), None
+
+        began_s = time.monotonic()
+        outcome = None
         may_be_stale = 0 <= began_s - self._barrier_s < self._max_staleness_s
         route = self._begin(query, may_be_stale, asyncio.get_running_loop().create_future)
         if isinstance(route, CommandClient):
@@ -132,9 +138,11 @@ class CustomDispatcher(Dispatcher):
                     raise self._too_late()
             finally:
                 self._asking.discard(route)
+
         if not isinstance(outcome, _FINAL):
             work = self._repeat(query, may_be_stale, began_s)
             outcome = await self.run_async(work, self.router.timeout_s, False, began_s)
+
         return self._answer_of(outcome, may_be_stale, began_s)
 
     def _query_here(
@@ -145,11 +153,14 @@ class CustomDispatcher(Dispatcher):
         That route also repairs a damaged state, and reports every failure of the node.
         """
         assert self.worker is not None and self.local is not None
-        running, thread, can = self.local.running, threading.get_ident(), None
+        running = self.local.running
+        thread = threading.get_ident()
+        can = None
         # A thread runs one machine's call at a time. So the code of another machine runs no local
         # query, and neither does a signal handler that has interrupted one.
         if self.worker.own.primary or current.owner is not None or thread in running:
             return None
+
         try:
             running[thread] = None
             if node := self.worker.node:
@@ -157,17 +168,22 @@ class CustomDispatcher(Dispatcher):
                     can = core_of(node).reads.if_caught_up(may_be_stale)
                 except DEngineError:
                     return None
+
             if can is None:
                 work = self.router.catch_up(time.monotonic() - began_s, may_be_stale)
                 can = self.run(work, self.router.timeout_s, False, began_s)
+
             if can is None:
                 return None
+
             known, queries = self._local_queries
             if can is not known:
                 queries = LocalQueries(can.handle_query) if has_thread(can.handle_query) else None
                 self._local_queries = can, queries
+
             if queries is None:
                 return None
+
             try:
                 answer = queries.answer(query, began_s + self._limit_s)
             except (Exception, SystemExit, asyncio.CancelledError) as exc:
@@ -175,6 +191,7 @@ class CustomDispatcher(Dispatcher):
                 if isinstance(exc, ConfigError):
                     raise
                 return exc if isinstance(exc, QueryError) else None
+
             if answer is None:
                 raise self._too_late()
             return answer
@@ -214,7 +231,9 @@ class CustomDispatcher(Dispatcher):
             except BaseException:
                 self._asking.discard(waiter)
                 raise
+
             return waiter
+
         # The first query to each primary worker goes through the router, because the election may
         # then decide that this process takes over.
         primary = self.worker and self.worker.own.primary
@@ -234,6 +253,7 @@ class CustomDispatcher(Dispatcher):
             return None
         finally:
             self.query_sockets.put_back(socket)
+
         # If the primary worker has changed meanwhile, older code may have given the answer.
         if result is None or self.worker.own.primary is not primary:
             return None

@@ -144,33 +144,36 @@ def find_custom(machine: str | type[Any], config: NodeConfig) -> CustomMachine:
         ConfigError: it is no custom machine, or the configuration is that of another one.
         PluginError: there is no such backend, or the machine cannot be constructed.
     """
-    section, configured = config.state_machine, config.state_machine.backend
+    section = config.state_machine
+    configured = config.state_machine.backend
     name = installed_spelling(Backend, machine) if isinstance(machine, str) else machine.__name__
     conflict = f"state_machine.backend: is {configured!r}, but connect was given {name!r}"
     if section.storage:
         raise ConfigError(f"state_machine.storage: {name!r} has its own storage; remove this")
+
     if isinstance(machine, str):
         if installed_spelling(Backend, configured) not in (_UNSET.backend, name):
             raise ConfigError(conflict)
         section = attrs.evolve(section, backend=name)
     elif section.options and configured == _UNSET.backend:
         raise ConfigError(f"state_machine.options: expected the name of the backend of {name} too")
+
     sample = _sample(machine, section, config)
     if isinstance(machine, type) and not (
         isinstance(sample, machine) or machine in class_of(sample).__mro__
     ):
         raise ConfigError(conflict)
+
     if (traits := traits_of(sample)).kind is MachineKind.APPLICATION:
         raise ConfigError(f"{name!r} is a Machine: give connect its class")
     if not traits.is_versioned_by_node:
         raise ConfigError(f"{name!r} is a key-value store: use a Node or a Client, not connect")
+
     same = tuple(attribute(sample, "same_commands_as") or ())
     declared = attribute(sample, "needs_serve")  # a method of that name is the author's own
     needs_serve = bool(declared) and not callable(declared)
-    format, is_serial = (
-        as_declared(format_of(sample)),
-        has_thread(attribute(sample, "handle_query")),
-    )
+    format = as_declared(format_of(sample))
+    is_serial = has_thread(attribute(sample, "handle_query"))
     return CustomMachine(class_of(sample), section, format, same, needs_serve, is_serial)
 
 

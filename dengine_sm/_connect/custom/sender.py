@@ -41,7 +41,8 @@ class CustomSender(Sender):
         same_commands_as: tuple[str, ...],
     ) -> None:
         super().__init__(client, election)
-        self.format, self._same_commands_as = format, same_commands_as
+        self.format = format
+        self._same_commands_as = same_commands_as
         self._session_request = request_for([format, *same_commands_as])
         self.uses_sessions_here = not (self.worker and self.worker.directory.has_own_log)
 
@@ -83,18 +84,21 @@ class CustomSender(Sender):
             proposals = map(core.propose_envelope, commands)
             results = await asyncio.gather(*proposals, return_exceptions=True)
             return [one if isinstance(one, ApplyResult) else command_error(one) for one in results]
+
         try:
             if are_envelopes and not core.manager.sessions.is_used:
                 await core.require_sessions()
             parts = core.entrance().submit_many(commands)  # type: ignore[union-attr]  # a custom machine has no `Committer`
         except Exception as exc:
             return [command_error(exc)] * len(commands)
+
         outcomes: list[ApplyResult | Exception] = []
         for count, future in parts:
             try:
                 outcomes += await future
             except Exception as exc:
                 outcomes += [command_error(exc)] * count
+
         return outcomes
 
     def _send_over_grpc(self, command: bytes) -> Awaitable[ApplyResult]:

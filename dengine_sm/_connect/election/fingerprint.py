@@ -193,7 +193,8 @@ class CodeFingerprint:
 def fingerprint_of(machine: Description, directory: Directory) -> CodeFingerprint:
     """Return the fingerprint of this process's loaded code and of its configuration."""
     code = loaded_code.digests_of(machine.cls, machine.schema, machine.methods, machine.defined_at)
-    modules, config = code | machine.marks, directory.config
+    modules = code | machine.marks
+    config = directory.config
     # The token and the backup's target are left out of the configuration's repr.
     settings = repr((config, config.server.root_token, config.backup.target)) + machine.options
     has_settings = directory.is_configured or config.backup.target or not config.node.run_tasks

@@ -80,7 +80,8 @@ class Membership:
     def __init__(self, machine: Description, directory: Directory, own: Candidate) -> None:
         code = None if own.is_client else own.code
         self._path = directory.socket.with_name(f"{_PREFIX}{os.getpid()}-{os.urandom(4).hex()}")
-        self._code, self._schedules = [machine.version, machine.schema], machine.schedules
+        self._code = [machine.version, machine.schema]
+        self._schedules = machine.schedules
         self._recency = [machine.version, code.loaded_ns if code else 0]
         self.process = Process(own.code.modules, machine.programs, bool(directory.host))
         """The facts that decide whether this process is the service, as they were at its start."""
@@ -110,6 +111,7 @@ class Membership:
         """Create and lock this connection's file unless it is there. The folder must exist."""
         if self._file is not None and self._path.exists():
             return
+
         self.leave()
         aside = self._path.with_name(f"new-{self._path.name}")
         with storage_errors(self._path, "write"), ExitStack() as stack:
@@ -222,7 +224,8 @@ class Membership:
         kept if another live process may still declare it. A schedule is also kept if a newer live
         process declares it exactly as it is stored.
         """
-        kept, ended = set[str](), stored.keys() - self._schedules.keys()
+        kept = set[str]()
+        ended = stored.keys() - self._schedules.keys()
         for one in self._counting():
             kept |= ended if one.schedules is None else ended & one.schedules.keys()
             if one.schedules and one.recency > self._recency:
@@ -250,6 +253,7 @@ class Membership:
         for path in self._path.parent.glob(f"{_PREFIX}*"):
             if path == but:
                 continue
+
             with suppress(OSError, ValueError), open(path, "rb") as file:
                 try:
                     lock(file.fileno(), is_shared=True)

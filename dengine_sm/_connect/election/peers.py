@@ -42,6 +42,7 @@ class Peers:
                 exc.strerror = f"{exc.strerror} (all workers have to run as one user)"
             with storage_errors(socket, "connect"):
                 raise
+
         reader, writer = await asyncio.open_connection(sock=connection, limit=MOST_BYTES)
         self.connected.add(writer)
         return reader, writer

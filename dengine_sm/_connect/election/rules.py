@@ -248,7 +248,8 @@ def decide(own: Candidate, others: Others, event: Event) -> Decision:
             is_later_version = own.primary is not None and own.code.version > own.primary.version
             return _insist(own) if is_later_version else (own, Action.NOTHING)
         case Happened.PRIMARY_ANSWERS:
-            other, known = own.primary if own.has_other_code else None, own.warned_of
+            other = own.primary if own.has_other_code else None
+            known = own.warned_of
             is_news = other is not None and (known is None or other.is_edit_of(known))
             return attrs.evolve(own, warned_of=other), Action.WARN if is_news else Action.NOTHING
 

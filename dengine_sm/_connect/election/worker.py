@@ -89,7 +89,9 @@ class WorkerState:
     """
 
     def __init__(self, machine: Description, directory: Directory, own: Candidate) -> None:
-        self.machine, self.directory, self.own = machine, directory, own
+        self.machine = machine
+        self.directory = directory
+        self.own = own
         self.clock: Clock = SystemClock()
         """The election's clock. It is not the directory's clock, which stands still in a sandbox.
         """
@@ -123,9 +125,11 @@ class WorkerState:
 
         It is in the future while a worker starts or stops its node, or is about to take over.
         """
-        self.holder, self.gave_way = HolderNote(directory.path), GaveWayNote(directory.path)
+        self.holder = HolderNote(directory.path)
+        self.gave_way = GaveWayNote(directory.path)
         self.forwards_queries = False
-        self.peers, self.membership = Peers(), Membership(machine, directory, own)
+        self.peers = Peers()
+        self.membership = Membership(machine, directory, own)
         self.have_commanded = self.membership.is_commanded
         self.unlisted_until_ms = 0.0
         """Until this time, this process assumes that a live process has another schema.
@@ -264,7 +268,8 @@ class WorkerState:
 
         Return None if this process declares no retention, or may not store it.
         """
-        directory, own = self.directory, self.own
+        directory = self.directory
+        own = self.own
         if directory.history is None or not (directory.is_served or own.code.has_commanded):
             return None
         stored = directory.stored_history()

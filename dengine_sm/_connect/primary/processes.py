@@ -28,13 +28,15 @@ class LiveProcesses:
     """
 
     def __init__(self, worker: WorkerState) -> None:
-        self._worker, self._membership = worker, worker.membership
+        self._worker = worker
+        self._membership = worker.membership
         self._process = self._membership.process
         self.other_processes = self._membership.other_processes
         self.kept_schedules = self._membership.kept_schedules
         self.declarations = self._membership.declarations
         self.keeps_node_until_ms = -math.inf
-        self.is_serving, self.is_closing = worker.directory.is_served, False
+        self.is_serving = worker.directory.is_served
+        self.is_closing = False
         self.follows_same_code = False
         """Whether the last primary worker was this process, or a process with the same code."""
 

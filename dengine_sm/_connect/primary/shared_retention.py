@@ -29,7 +29,8 @@ class SharedRetention:
     """
 
     def __init__(self, directory: Directory, log: ClusterLog) -> None:
-        self._directory, self._log = directory, log
+        self._directory = directory
+        self._log = log
         self._seen = Retention()
         # If the log has no retention, an earlier primary worker has stopped before it could copy
         # the cache's retention there.
@@ -66,7 +67,8 @@ class SharedRetention:
             new = Retention(max(time.time_ns(), self._seen.set_ns + 1), *attrs.astuple(stored))
             with suppress(DEngineError):  # the next round repeats it
                 await self._log.store_retention(new)
-                self._seen, self._known = new, stored
+                self._seen = new
+                self._known = stored
         elif self._log.retention > self._seen:
             self._seen = self._log.retention
             directory.store_history(HistorySection(*self._seen[1:]))

@@ -98,6 +98,7 @@ class StartFailures:
             return
         if isinstance(error, DEngineError) and not is_machines_own(error):
             error.is_lasting = True
+
         since_ms = self.gave_up_ms
         is_due = since_ms is not None and worker.clock.boot_ms() >= since_ms + _AFTER_LASTING_MS
         if is_due and not isinstance(error, UpgradeRequiredError):
@@ -105,6 +106,7 @@ class StartFailures:
         # This code is too old for the data, and another process can take over.
         if isinstance(error, StorageFormatError) and worker.membership.has_higher_version():
             raise ClientError(str(error), code="UNAVAILABLE")
+
         if is_machines_own(error):  # unwrapped, it would seem to come from this call
             raise ClientError(
                 f"the node cannot start, because {worker.machine.cls.__name__} has raised "
@@ -112,6 +114,7 @@ class StartFailures:
                 code="INTERNAL",
                 is_lasting=True,
             ) from error
+
         if not is_known:
             text = f"{type(error).__name__}: {error}"
             raise ClientError(text, code="UNAVAILABLE", is_lasting=True)

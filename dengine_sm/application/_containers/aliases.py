@@ -29,8 +29,10 @@ def check(held: Iterable[tuple[tuple[bytes, Any], Any]]) -> None:
             found.append(tracked.value)
         else:
             _collector(tracked.column.type)(tracked.value, found)
+
     if len({*map(id, found)}) == len(found):
         return
+
     fields: dict[int, str] = {}
     for (key, _), tracked in held:
         _collector(tracked.column.type)(tracked.value, found := [])
@@ -79,6 +81,7 @@ def _of_collection(type_: Collection) -> Collect:
     def collect(value: Any, found: list[Any]) -> None:
         if type_._is_mutable:
             found.append(value)
+
         items = value.values() if type_.cls is dict else value
         if not type_.is_open:
             for part, item in zip(type_.parts, items, strict=True):

@@ -64,12 +64,15 @@ class Assignment:
         identity_map: IdentityMap | None,
     ) -> None:
         old = attributes[name]
-        inner, contents = _inner(old), _contents_for(new, name, value)
-        rows, key = inner._rows, inner._key
+        inner = _inner(old)
+        contents = _contents_for(new, name, value)
+        rows = inner._rows
+        key = inner._key
         if inner._pending:
             raise NotInForceError(inner._pending)
         if inner._values.marked is not None:
             _note_replaced(inner, contents)
+
         with atomically(rows, identity_map):
             own = {one: rows.get(one) for one in (key, layout.last_key_row(key))}
             tracked = identity_map.take_all(key) if identity_map else {}
@@ -80,12 +83,17 @@ class Assignment:
                 new[:] = contents
             else:
                 new.update(contents)
+
         detached = Detached(rows, own | {layout.GENERATION: _OWN_GENERATION})
         inner._move(detached, identity_map and identity_map.detached(key, tracked))
         attributes[name] = new
-        self._attributes, self._name, self._state = attributes, name, (rows, identity_map)
-        self._old, self._inner = ref(old), ref(inner)
-        self._source, self._fingerprint = value, _fingerprint(value)
+        self._attributes = attributes
+        self._name = name
+        self._state = (rows, identity_map)
+        self._old = ref(old)
+        self._inner = ref(inner)
+        self._source = value
+        self._fingerprint = _fingerprint(value)
 
     def undo(self) -> None:
         """Give the field its old container again, after the rows were rolled back."""

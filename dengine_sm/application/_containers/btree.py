@@ -29,7 +29,8 @@ A leaf changes far more often than an inner page, so it is split at a third of t
 """
 _LOADED_BYTES = _PAGE_BYTES * 3 // 4
 _LEAST_ENTRIES = 4
-_COUNT, _ROOT = -1, 0
+_COUNT = -1
+_ROOT = 0
 _number = Struct(">q").pack
 
 GROWS_AS_RELEASED = ContextVar("grows_as_released", default=False)
@@ -44,7 +45,8 @@ _Page: TypeAlias = tuple[list[bytes], list[int]]
 _Step: TypeAlias = tuple[int, list[bytes], list[int], int]
 """One step of a descent: the number, bounds and children of a page, and the child taken."""
 
-_CACHED_PAGES, _LONGEST_CACHED = 4096, 1024
+_CACHED_PAGES = 4096
+_LONGEST_CACHED = 1024
 _pages: dict[bytes, _Page] = {}
 """A cache of decoded pages, by the bytes of their rows. All trees and threads share these pages, so
 no page may be changed in place.
@@ -78,7 +80,10 @@ class Tree:
         changes: dict[bytes, bytes | None],
         fail: Callable[[Exception], Exception],
     ) -> None:
-        self._prefix, self._get, self._changes, self._fail = prefix + b"o", get, changes, fail
+        self._prefix = prefix + b"o"
+        self._get = get
+        self._changes = changes
+        self._fail = fail
 
     def _row(self, number: int) -> bytes | None:
         key = self._prefix + _number(number)
@@ -110,7 +115,8 @@ class Tree:
 
     def _descend(self, entry: bytes) -> tuple[list[_Step], int, bytes, list[bytes]]:
         """Return the path to an entry's leaf, and the leaf's number, row and entries."""
-        path, number = [], _ROOT
+        path = []
+        number = _ROOT
         row, (entries, children) = self._page(number)
         while children:
             at = bisect_right(entries, entry)
@@ -137,7 +143,10 @@ class Tree:
                 return [], []
             _pages.pop(old, None)
             return self._split(number, merged, [], is_appended=entries[-1:] < new)
-        bounds, numbers, stop = entries, children, len(new)
+
+        bounds = entries
+        numbers = children
+        stop = len(new)
         # Go from right to left, so that a split does not shift the children that are still to be
         # visited.
         while stop:
@@ -148,8 +157,10 @@ class Tree:
                 bounds = bounds[:at] + more_bounds + bounds[at:]
                 numbers = numbers[:at] + parts + numbers[at + 1 :]
             stop = start
+
         if numbers is children:
             return [], []
+
         _pages.pop(old, None)
         return self._split(number, bounds, numbers)
 
@@ -165,8 +176,10 @@ class Tree:
         if not (cuts := _cuts(entries, children, is_appended)):
             self._store(number, (entries, children))
             return [], []
+
         # If the root is split, all parts get new numbers, because their new parent is the root.
-        first, kept = self.span()[1], [] if number == _ROOT else [number]
+        first = self.span()[1]
+        kept = [] if number == _ROOT else [number]
         numbers = [*kept, *range(first, first + len(cuts) + 1 - len(kept))]
         self._set(_COUNT, encode(numbers[-1] + 1))
         bounds = []
@@ -177,6 +190,7 @@ class Tree:
                 bounds.append(
                     entries[start - 1] if part else _bound(*entries[start - 1 : start + 1])
                 )
+
         return bounds, numbers
 
     def load(self, entries: Sequence[bytes]) -> None:
@@ -191,6 +205,7 @@ class Tree:
             entries = [entries[run.start] for run in runs]
             children, count = [*range(count, count + len(runs))], count + len(runs)
             self._set(_COUNT, encode(count))
+
         if entries:
             self._set(_ROOT, encode((entries[1:] if children else entries, children)))
 
@@ -271,7 +286,9 @@ class Tree:
 
         Only the leaves at the ends of the skipped part are decoded.
         """
-        passed, step, height = 0, -1 if reverse else 1, len(self._descend(start)[0])
+        passed = 0
+        step = -1 if reverse else 1
+        height = len(self._descend(start)[0])
         for number, is_inside in self._numbers(_ROOT, height, start, stop, step):
             if is_inside and (row := self._row(number)) and passed + (size := _size(row)) <= most:
                 passed += size
@@ -280,6 +297,7 @@ class Tree:
             if passed + len(entries) > most:
                 return most, entries[most - passed]
             passed += len(entries)
+
         return passed, None
 
     def _numbers(
@@ -295,7 +313,8 @@ class Tree:
             yield number, False
             return
         _, (bounds, children) = self._page(number)
-        first, last = bisect_right(bounds, start), bisect_left(bounds, stop)
+        first = bisect_right(bounds, start)
+        last = bisect_left(bounds, stop)
         for at in range(first, last + 1)[::step]:
             if first < at < last:
                 yield from zip(self._all_numbers(children[at], height - 1, step), repeat(True))
@@ -321,8 +340,10 @@ class Additions(list[bytes]):
     __slots__ = ("_compared", "_highest", "_prefix", "_rows")
 
     def __init__(self, rows: Overlay, prefix: bytes) -> None:
-        self._rows, self._prefix = rows, prefix
-        self._highest, self._compared = b"", 0
+        self._rows = rows
+        self._prefix = prefix
+        self._highest = b""
+        self._compared = 0
 
     def highest(self) -> bytes:
         """Return the highest waiting entry; a later call compares only the entries added since."""
@@ -351,7 +372,8 @@ def _runs(entries: Sequence[bytes]) -> Iterator[slice]:
         size += len(entry) + 4
         if size > _LOADED_BYTES and at - start >= _LEAST_ENTRIES // 2:
             yield slice(start, at)
-            start, size = at, len(entry) + 4
+            start = at
+            size = len(entry) + 4
     yield slice(start, len(entries))
 
 
@@ -359,20 +381,25 @@ def _cuts(entries: list[bytes], children: list[int], is_appended: bool) -> list[
     """Return where to split the children of a page or the entries of a leaf, if anywhere."""
     if len(entries) < _LEAST_ENTRIES:
         return []
+
     if GROWS_AS_RELEASED.get():
         is_full = len(encode((entries, children))) > _PAGE_BYTES
         return [len(entries) // 2 + bool(children)] if is_full else []
+
     size = sum(map(len, entries)) + 2 * len(entries) + 3 * len(children)
     limit = _PAGE_BYTES if children else _PAGE_BYTES // 3
     if size <= limit:
         return []
-    count, least = len(children or entries), _LEAST_ENTRIES // 2
+
+    count = len(children or entries)
+    least = _LEAST_ENTRIES // 2
     each = max(count * limit // size, least)
     if is_appended:
         # Ascending entries leave full leaves behind. The last leaf gets at least two, or else
         # entries that descend towards a full leaf would each get a leaf of their own.
         each = min(each, count - least)
         return [*range(each, count - least + 1, each)]
+
     parts = max(min(-(-count // each), count // least), 2)
     return [count * part // parts for part in range(1, parts)]
 

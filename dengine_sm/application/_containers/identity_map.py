@@ -69,7 +69,10 @@ class Tracked:
         save: Callable[[Any, Any], object],
         contents: Any = None,
     ) -> None:
-        self.value, self.row, self.column, self.save = value, row, column, save
+        self.value = value
+        self.row = row
+        self.column = column
+        self.save = save
         self.contents = contents or (column.contents.take(value) if column.contents else None)
         """The objects directly inside the value, such as a record's fields, when tracking began.
 
@@ -103,7 +106,8 @@ class _Call:
 
     def __init__(self) -> None:
         self.reached: dict[Slot, Tracked | None] = {}
-        self.objects, self.arguments = UndoLog(), UndoLog()
+        self.objects = UndoLog()
+        self.arguments = UndoLog()
 
 
 class IdentityMap:
@@ -155,7 +159,9 @@ class IdentityMap:
         tracked = self._note(slot) if self._calls else self._held.get(slot)
         if tracked is not None:
             return tracked.value
-        recent, cache = self.recent, column.contents_cache
+
+        recent = self.recent
+        cache = column.contents_cache
         # A command mostly replaces the rows that it reads, so only queries use the cache.
         if recent is None or cache is None or not cache.is_repeated(row):
             tracked = Tracked(column.unpack(row), row, column, save)
@@ -164,16 +170,19 @@ class IdentityMap:
         else:
             tracked = Tracked(column.unpack(row), row, column, save)
             cache.put((column, row), tracked.contents)
+
         self._held[slot] = tracked
         if recent is not None and tracked.contents is not None:
             if len(recent) == _SWEPT:
                 self._sweep(recent)
             recent.append(slot)
+
         return tracked.value
 
     def _sweep(self, recent: list[Slot]) -> None:
         """Evict the values that a query no longer refers to, so that a scan needs little memory."""
-        held, references = self._held, _FEWEST_REFERENCES
+        held = self._held
+        references = _FEWEST_REFERENCES
         for slot in recent:
             tracked = held.get(slot)
             if tracked and getrefcount(tracked.value) == references and not tracked.has_changed():
@@ -226,6 +235,7 @@ class IdentityMap:
         """
         if self.queries or not (places := self._indexed.get(field)):
             return False
+
         now = self._lookups = self._lookups + 1
         due = [
             place
@@ -235,10 +245,12 @@ class IdentityMap:
         has_saved = False
         for place in due:
             has_saved |= self._save_and_watch(field, place)
+
         if len(places) > _MANY_HELD:
             self._comparisons += len(places)
             if self._comparisons > _MANY_COMPARISONS:
                 warn_once("dengine_sm.application", _QUADRATIC, running_name())
+
         return has_saved
 
     def has_unsaved(self, field: bytes) -> bool:
@@ -252,12 +264,15 @@ class IdentityMap:
 
         If the command still holds a reference to the value, it is watched for further changes.
         """
-        places, tracked = self._indexed[field], self._held.get((field, place))
+        places = self._indexed[field]
+        tracked = self._held.get((field, place))
         # The old watch goes first, because its references would count as the command's.
-        since, places[place] = (places[place] or (None, self._lookups))[1], None
+        since = (places[place] or (None, self._lookups))[1]
+        places[place] = None
         if tracked is None:
             del places[place]
             return False
+
         try:
             if has_changed := tracked.has_changed():
                 row = tracked.column.pack(tracked.value)
@@ -267,6 +282,7 @@ class IdentityMap:
         except (TypeError, ValueError):  # the value may be valid by the end of the command
             warn(WarningKind.INVALID_ROW)
             return False
+
         # An index inherited from an earlier version has no types, and its paths have only stored
         # names, so the whole value is watched.
         orders = self.orders[field].values()
@@ -275,6 +291,7 @@ class IdentityMap:
             places[place] = watch, since
         else:
             del places[place]
+
         return has_changed
 
     def flush(self, *, for_query: bool = False) -> None:
@@ -283,7 +300,8 @@ class IdentityMap:
         `for_query` says that a query uses the map next, so that unused values may be dropped.
         """
         held, self._held, self._indexed = self._held, {}, {}
-        self.recent, self._comparisons = [] if for_query else None, 0
+        self.recent = [] if for_query else None
+        self._comparisons = 0
         try:
             for (_, place), tracked in held.items():
                 try:
@@ -293,12 +311,15 @@ class IdentityMap:
                 except WRONG_VALUE as exc:
                     tracked.save.__self__._name_place(exc, place)  # type: ignore[attr-defined]  # a method
                     raise
+
             if self._has_stored:
                 aliases.check(held.items())
+
             for check in self.checks:
                 check()
         finally:
-            self.checks, self._has_stored = [], False
+            self.checks = []
+            self._has_stored = False
 
     def prepare_query(self) -> None:
         """Save the mutated rows of all indexed tables, before a command calls a query.
@@ -344,6 +365,7 @@ class IdentityMap:
             self._held, self._calls, self._indexed, self.checks = {}, [], {}, []
             self.recent = None
             return
+
         call = self._calls.pop()
         for slot, tracked in call.reached.items():
             self._held.pop(slot, None)
@@ -351,6 +373,7 @@ class IdentityMap:
                 self._held[slot] = tracked
                 if slot[0] in self._indexed:
                     self.note_indexed(*slot)
+
         arguments = call.arguments.changed()
         call.objects.restore(call.objects.changed())
         # The arguments are restored last, because they were recorded first, and so have the oldest
@@ -372,6 +395,7 @@ def atomically(rows: Overlay, identity_map: IdentityMap | None) -> Iterator[None
     savepoint = rows.savepoint()
     if identity_map is not None:
         identity_map.begin(())
+
     try:
         yield
         rows.settle()
@@ -380,6 +404,7 @@ def atomically(rows: Overlay, identity_map: IdentityMap | None) -> Iterator[None
         if identity_map is not None:
             identity_map.rollback(is_outermost=False)
         raise
+
     rows.release(savepoint)
     if identity_map is not None:
         identity_map.release()
@@ -436,7 +461,8 @@ class TrackingList(_Tracking, StateList[V]):
     __slots__ = ("identity_map",)
 
     def _save(self, position: int, value: V) -> None:
-        header, column = self._header(), self._values
+        header = self._header()
+        column = self._values
         at = position - header[1]
         super()._splice(at, at + 1, [column.replacing(column.pack(value), self._row(header, at))])
 
@@ -446,7 +472,8 @@ class TrackingList(_Tracking, StateList[V]):
     def __getitem__(self, place: Any) -> Any:
         if isinstance(place, slice):
             return [self[at] for at in range(len(self))[place]]
-        header, at = self._header(), self._index(place)
+        header = self._header()
+        at = self._index(place)
         slot = self._key, header[1] + at
         return self.identity_map.load(slot, self._row(header, at), self._values, self._save)
 
@@ -460,7 +487,8 @@ class TrackingList(_Tracking, StateList[V]):
         """Replace a range of items, and move the tracked values of the items that shift."""
         length, first, *_ = self._header()
         super()._splice(start, stop, new, also)
-        shift, growth = self._header()[1] - first, len(new) - (stop - start)
+        shift = self._header()[1] - first
+        growth = len(new) - (stop - start)
         for at in range(start, stop):
             self.identity_map.take((self._key, first + at))
         moved = range(start) if shift else range(stop, length if growth else stop)
@@ -471,12 +499,15 @@ class TrackingList(_Tracking, StateList[V]):
     def __setitem__(self, place: Any, value: Any) -> None:
         if not isinstance(place, slice):
             at = self._index(place, "list assignment")
-            place, value = slice(at, at + 1), [value]
+            place = slice(at, at + 1)
+            value = [value]
+
         values = [*value]
         start, stop, step = place.indices(len(self))
         if step != 1:
             start, stop, given, values = 0, len(self), values, [*self]
             values[place] = given
+
         rows = self._packed(values, range(start, stop))
         self._splice(start, max(start, stop), rows)
         for at, (one, row) in enumerate(zip(values, rows, strict=True), self._header()[1] + start):

@@ -168,7 +168,8 @@ class Cache:
         self._seen.add(mark)
         self._seen_bytes += len(row) + _OBJECT_BYTES
         if self._seen_bytes > _CACHE_BYTES // 2:
-            self._seen, self._seen_bytes = set(), 0
+            self._seen = set()
+            self._seen_bytes = 0
         return False
 
     def get(self, key: tuple[Any, bytes], default: Any = None) -> Any:

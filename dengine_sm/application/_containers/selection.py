@@ -116,7 +116,9 @@ class Selection(Rows, Generic[K, V]):
         skip: object = None,  # a released name
     ) -> None:
         """Make a selection of a table; `range` and `find` call this."""
-        self._open, self._reverse, self._renew = walk, reverse, renew
+        self._open = walk
+        self._reverse = reverse
+        self._renew = renew
         self._spans: Spans = ((start, stop),)
 
     def _source(self, *, pins: bool = False) -> tuple[Selection[K, V], Reader]:
@@ -278,7 +280,9 @@ class Selection(Rows, Generic[K, V]):
             raise Rejected(f"expected an offset of at least 0, observed {offset}")
         if limit < 1:
             raise Rejected(f"expected a limit of at least 1, observed {limit}")
-        spans, reverse = self._spans, self._reverse
+
+        spans = self._spans
+        reverse = self._reverse
         if after:
             try:
                 entry = b64decode(after + "=" * (-len(after) % 4), b"-_", validate=True)
@@ -286,9 +290,11 @@ class Selection(Rows, Generic[K, V]):
             except (ValueError, RecursionError):
                 raise Rejected(f"expected the cursor of a page, observed {after!r:.80}") from None
             spans = clipped(spans, b"", entry) if reverse else clipped(spans, entry + b"\0", END)
+
         reader = self._open(False)
         if offset:
             spans = self._skip(reader, spans, offset, reverse)[1]
+
         walk = reader.read([self._entries(reader, spans, reverse)], PAGED)
         rows = [*islice(walk, min(limit + 1, MOST_ROWS))]
         last = rows[limit - 1][0] if len(rows) > limit else None
@@ -322,7 +328,9 @@ class Index(Generic[K, V]):
         skip: object = None,  # a released name
     ) -> None:
         """Make an index of a table; `Table.index` calls this."""
-        self._open, self._order, self._renew = walk, order, renew
+        self._open = walk
+        self._order = order
+        self._renew = renew
 
     def range(
         self,
@@ -350,7 +358,8 @@ class Index(Generic[K, V]):
         if include_none is not None:
             selection._spans = spans_of(low, high, order.is_compound, include_none)
         elif order.is_nullable and (undecided := undecided_in(low, high, order.is_compound)):
-            selection._undecided, selection._order = undecided, order
+            selection._undecided = undecided
+            selection._order = order
         return selection
 
     def find(self, *values: Any, reverse: bool = False) -> Selection[K, V]:

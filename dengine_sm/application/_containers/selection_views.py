@@ -45,7 +45,8 @@ class Rows:
     def _from(self, offset: int, *, is_backwards: bool = False) -> Iterator[Any]:
         """Return an iterator of the rows after an offset."""
         selection, reader = self._source(pins=True)
-        spans, reverse = selection._spans, bool(selection._reverse) != is_backwards
+        spans = selection._spans
+        reverse = bool(selection._reverse) != is_backwards
         if offset:
             spans = selection._skip(reader, spans, offset, reverse)[1]
         return reader.read([selection._entries(reader, spans, reverse)], self._form)
@@ -146,8 +147,10 @@ class _View(Rows, Generic[T]):
         use = self._use
         if use is _LOOP and is_strict():
             self._use = use = _COLLECTION
+
         if use is _NOT_YET or use is _COLLECTION:
-            selection, reader = self._selection, self._reader
+            selection = self._selection
+            reader = self._reader
             entries = selection._entries(reader, selection._spans, selection._reverse)
             self._waiting = waiting = [entries]
             self._loop = reader.read(waiting, self._form)
@@ -156,6 +159,7 @@ class _View(Rows, Generic[T]):
         elif use is _LOOP:
             warn(WarningKind.SECOND_LOOP, self._form)
             self._use = _ITERATOR
+
         loop: Iterator[T] = self._loop
         return loop
 
@@ -207,7 +211,8 @@ class _Iterator(_View[T]):
 
     def close(self) -> None:
         """Skip the remaining rows, as a generator does."""
-        self._loop, self._use = iter(()), _ITERATOR
+        self._loop = iter(())
+        self._use = _ITERATOR
 
     def _rest(self) -> Selected:
         """Return a list of the rows that are left, without using up the view.
@@ -250,7 +255,9 @@ class _SetLike(_View[T]):
     __lt__, __le__, __gt__, __ge__ = map(
         _set_operator, (operator.lt, operator.le, operator.gt, operator.ge)
     )
-    __rand__, __ror__, __rxor__ = __and__, __or__, __xor__
+    __rand__ = __and__
+    __ror__ = __or__
+    __rxor__ = __xor__
     __rsub__ = _set_operator(operator.sub, is_reflected=True)
 
     def isdisjoint(self, other: Iterable[Any]) -> bool:
@@ -286,7 +293,8 @@ class SelectedItems(_SetLike[tuple[K, V]]):
     """The keys and values of a selection."""
 
     __slots__ = ()
-    _form, _first_use = ITEMS, _COLLECTION
+    _form = ITEMS
+    _first_use = _COLLECTION
 
     def __contains__(self, item: object) -> bool:
         is_pair = isinstance(item, tuple) and len(item) == 2

@@ -17,7 +17,8 @@ Spans: TypeAlias = Sequence[tuple[bytes, bytes]]
 
 END = b"\xff"
 """A byte that sorts after every sort key, and after every part of a sort key."""
-_NONE, _AFTER_NONE = sort_key(None), b"\x02"
+_NONE = sort_key(None)
+_AFTER_NONE = b"\x02"
 
 
 def clipped(spans: Spans, start: bytes, stop: bytes) -> Spans:

@@ -39,13 +39,19 @@ class Reader:
     __slots__ = ("_get", "_items", "_name", "_overwritten", "_table", "_tree")
 
     def __init__(self, table: Any, name: str, pins: bool = True) -> None:
-        trees, rows = table._ready_trees(name), table._rows
-        self._table, self._name, self._items = table, name, trees.get("", b"")
+        trees = table._ready_trees(name)
+        rows = table._rows
+        self._table = table
+        self._name = name
+        self._items = trees.get("", b"")
         if pins:
             pinned = rows.pin()
-            self._get, self._overwritten = pinned.get, pinned.overwritten
+            self._get = pinned.get
+            self._overwritten = pinned.overwritten
         else:
-            self._get, self._overwritten = rows.get, ()
+            self._get = rows.get
+            self._overwritten = ()
+
         self._tree = Tree(trees[name], self._get, {}, rows.fail) if name in trees else None
 
     def is_current(self) -> bool:
@@ -79,15 +85,18 @@ class Reader:
         """Skip up to `most` rows; return how many were skipped, and the entry of the next one."""
         if (tree := self._tree) is None:
             return 0, None
+
         if self._overwritten and self.may_lack_rows():
             rows = self.read([self.entries(spans, reverse)], PACKED)
             return sum(1 for _ in islice(rows, most)), next(rows, [None])[0]
+
         passed = 0
         for start, stop in spans[::-1] if reverse else spans:
             count, entry = tree.skip(start, stop, most - passed, reverse)
             passed += count
             if entry is not None:
                 return passed, entry
+
         return passed, None
 
     def read(self, waiting: list[Any], form: Form) -> Iterator[Any]:
@@ -98,10 +107,15 @@ class Reader:
         """
         entries: Iterable[bytes] = waiting[0]
         waiting.clear()
-        table, name, items = self._table, self._name, self._items
-        header, overwritten = table._key, self._overwritten
-        get, prefix = table._rows.get, items + b"k"
-        key_in, value_in = table._keys.unpack, table._value
+        table = self._table
+        name = self._name
+        items = self._items
+        header = table._key
+        overwritten = self._overwritten
+        get = table._rows.get
+        prefix = items + b"k"
+        key_in = table._keys.unpack
+        value_in = table._value
         # This loop runs for every row, so it has `sort_key_in` and `item_key` written out.
         for entry in entries:
             sort = entry[-2 - (entry[-2] << 8 | entry[-1]) : -2] if name else entry
@@ -110,6 +124,7 @@ class Reader:
                 row = get(place)
             elif (row := table._rows.get(place)) is None or table._trees()[0].get("") != items:
                 continue
+
             key, value = item = decode_prefix(row or table._present(row))
             if form is ITEMS:
                 yield key_in(key), value_in(sort, value)
@@ -124,15 +139,18 @@ class Reader:
 
     def entries_of(self, key: object) -> list[bytes]:
         """Return the entries that the row with this key has in the reader's tree."""
-        table, name = self._table, self._name
+        table = self._table
+        name = self._name
         sort, row = table._find(key)
         if row is not None and self._overwritten:
             is_same = table._trees()[0].get("") == self._items
             row = self._get(item_key(self._items, sort)) if is_same else None
+
         if row is None or self._tree is None:
             return []
         if not name:
             return [sort]
+
         found = table._index_keys(decode_prefix(row)[1], [name])[name]
         return [index_entry(fields, sort) for fields in found]
 

@@ -49,6 +49,7 @@ class UndoLog(dict[int, tuple[Any, tuple[Any, ...]]]):
         changed = self.changed()
         if not changed:
             return set()
+
         records = {key for key, (value, _) in self.items() if _slots(type(value))}  # type: ignore[arg-type]  # classes are hashable
         dicts = {id(getattr(self[key][0], "__dict__", None)) for key in records}
         for key, (value, now) in [*changed.items()]:
@@ -61,8 +62,10 @@ class UndoLog(dict[int, tuple[Any, tuple[Any, ...]]]):
                 )
             elif key not in records:
                 continue
+
             if all(old is new or old is _UNSET for old, new in zip(before, now, strict=True)):
                 del changed[key]
+
         return {*changed}
 
     def restore(self, keys: Iterable[int]) -> None:

@@ -46,7 +46,8 @@ class DeployCommit:
 
     async def run(self, target: Target) -> None:
         """Commit a deploy, after checking the rows that have changed since the last check."""
-        changes, shown = self._targets.outline(target).changes, CheckProgress()
+        changes = self._targets.outline(target).changes
+        shown = CheckProgress()
 
         def report(field: str, checked: int, rows: int) -> None:
             shown(field, checked, rows)
@@ -55,7 +56,8 @@ class DeployCommit:
         def switch(evaluation: Evaluation) -> None:
             # The offers are read again, because a node with other code may have started during the
             # check.
-            rows, outline = evaluation.rows, Outline(evaluation.scope.binding, target)
+            rows = evaluation.rows
+            outline = Outline(evaluation.scope.binding, target)
             keeps_indexes = self._targets.indexes_of_peers(rows) <= target.elsewhere
             if keeps_indexes and schema_agreement.allows(rows, self._offer.own.versions, outline):
                 evaluation.deploy(partial(self._node.state().rehearsed, report=report), target)
@@ -65,8 +67,10 @@ class DeployCommit:
             await self._commit_migrations(switch, shown)
         else:
             await self._node.commit(switch)
+
         state = self._node.state()
-        state.rehearsal, state.deploy_error = None, ""
+        state.rehearsal = None
+        state.deploy_error = ""
         state.is_deployed = self._targets.outline(target).is_empty
         if self._node.processes is not None and not state.bind(state.rows).unknown:
             self._node.processes.deploys_on("up_to_date")

@@ -55,7 +55,9 @@ class InferredDeploy:
         peers: Peers,
         schedules: dict[str, str],
     ) -> None:
-        self._deploys_on, self._peers, self._schedules = deploys_on, peers, schedules
+        self._deploys_on = deploys_on
+        self._peers = peers
+        self._schedules = schedules
         self._has_warned = False
         self.is_commanded = deploys_on is None
         """Whether some process with this code has sent a command, which shows that it is not just a
@@ -98,17 +100,20 @@ class InferredDeploy:
             return False
         if self._yields_to_peers():
             return False
+
         self.is_commanded |= (may_lose := self._deploys_on("loss_possible"))
         if not may_lose and (new := self._schedules.keys() - stored.keys()):
             warn_once(logger.name, _NEW_SCHEDULES, ", ".join(sorted(new)))
         if due is None or may_lose or not due.ends_way_back:
             return True
+
         if not self._has_warned:
             self._has_warned = True
             logger.warning(
                 "timers follow the earlier deploy: this one cannot be rolled back, so it waits for "
                 "a command. If this process is the service, call serve() or connect with host=True"
             )
+
         return False
 
     def _yields_to_peers(self) -> bool:

@@ -74,7 +74,10 @@ class Role:
     def __init__(
         self, node: str, machine: MachineClass, schema: str, processes: LocalProcesses | None
     ) -> None:
-        self._node, self._machine, self._schema, self._processes = node, machine, schema, processes
+        self._node = node
+        self._machine = machine
+        self._schema = schema
+        self._processes = processes
         self._own = None if processes is None else processes.process
         self._decoded: tuple[bytes | None, Service] = None, Service()
         self.claimed = Claim(ServiceRank.READER, Service(), has_commanded=False)
@@ -177,7 +180,8 @@ class Role:
 
         A process declares itself the service with `serve()` or `host=True`.
         """
-        earlier, own = self.recorded(row), self.own()
+        earlier = self.recorded(row)
+        own = self.own()
         is_replaced = claim.service.has_code_of(own) and not earlier.has_code_of(own)
         if self._processes and is_replaced and earlier.is_declared and not own.is_declared:
             warn_of_replacing()

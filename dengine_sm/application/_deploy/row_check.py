@@ -47,6 +47,7 @@ class RowCheck:
         """
         if not self._targets.has_check(target):
             return
+
         self._progress = report = CheckProgress()
         self.show_s = time.monotonic() + SHOW_S
         try:

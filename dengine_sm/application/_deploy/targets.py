@@ -63,7 +63,9 @@ class Targets:
         """Return the deploy that the live nodes allow now; None if there is nothing to deploy."""
         state = self._node.state()
         if self.outline(Target(state.newest.version)).is_empty and not self._has_unready():
-            self.settled, state.rehearsal, state.deploy_error = state.schema_row, None, ""
+            self.settled = state.schema_row
+            state.rehearsal = None
+            state.deploy_error = ""
             state.is_deployed = True
             return None
         target = self.for_version(schema_agreement.next_version(state.rows, state.offer))

@@ -45,7 +45,8 @@ def differences(
     name: str, old: Side, new: Side, changes: Mapping[bytes, bytes | None]
 ) -> Iterator[Difference]:
     """Yield the items of a field that some changed rows add, replace or delete."""
-    field, prefixes = new.field or old.field, (prefix_of(old.field), prefix_of(new.field))
+    field = new.field or old.field
+    prefixes = (prefix_of(old.field), prefix_of(new.field))
     assert field is not None
     if field.kind is None:
         key = field_key(name)
@@ -56,6 +57,7 @@ def differences(
         return _of_splices(old, new, prefixes[0], changes) if prefixes[0] else iter(())
     else:
         found = _of_replaced_list(old, new, prefixes)
+
     return (one for one in found if one.before != one.after)
 
 
@@ -93,7 +95,8 @@ def _of_replaced_list(old: Side, new: Side, prefixes: tuple[bytes, bytes]) -> It
             b"" if place is None else prefix + _place(place)
             for prefix, place in zip(prefixes, places, strict=True)
         )
-        before, after = old.rows.get(was) if was else None, new.rows.get(now) if now else None
+        before = old.rows.get(was) if was else None
+        after = new.rows.get(now) if now else None
         yield Difference(_index(at), before, after, (was, now), bool(prefixes[0]))
 
 
@@ -113,6 +116,7 @@ def _of_splices(
     )
     for at in [at for at in was if was[at] == now.get(at)]:
         del was[at], now[at]
+
     if (
         spans[0] != spans[1]
         and (moves := _moves(was, now))
@@ -120,6 +124,7 @@ def _of_splices(
     ):
         for source, target in moves:
             del was[source], now[target]
+
     for at in sorted({*was, *now}):
         index = _index(at - spans[at in now].start)
         yield Difference(index, was.get(at), now.get(at), (prefix + _place(at),))

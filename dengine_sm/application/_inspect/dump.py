@@ -39,7 +39,8 @@ def dump(scope: Scope, prefix: str = "") -> Iterator[bytes]:
 
 
 def _items(scope: Scope, name: str) -> Iterator[Json]:
-    field, show = scope.binding.cls.fields[name], partial(form_of, write=stored_json_of)
+    field = scope.binding.cls.fields[name]
+    show = partial(form_of, write=stored_json_of)
     held: Any = _container(scope, name) if field.container else [scope.read(name)]
     positions = count() if field.container is list else repeat(None)
     for key, value in held.items() if field.has_keys else zip(positions, held, strict=False):

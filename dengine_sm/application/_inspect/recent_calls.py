@@ -53,7 +53,8 @@ class RecentCalls:
             self._kept[1].append((index, notes))
             self._unread_bytes += len(notes)
             if self._unread_bytes > _UNREAD_BYTES or calls.ERASE in notes:
-                self._kept, self._unread_bytes = (self._latest(), []), 0
+                self._kept = (self._latest(), [])
+                self._unread_bytes = 0
 
     def _latest(self) -> list[_Recent]:
         """Return the calls since the last purge, the newest first."""
@@ -69,8 +70,10 @@ class RecentCalls:
                     for one in called:
                         one[2] = [*map(_kept, one[2])]
                 found += [(index, time_ms, one) for one in reversed(called)]
+
             if len(found) >= RECENT_CALLS:
                 break
+
         return (found + earlier)[:RECENT_CALLS]
 
     def shown(self) -> list[Json]:
@@ -92,7 +95,9 @@ class RecentCalls:
             operation = calls.caller_of(self._newest, call.version, call.name)
         except TypeError:  # The call has a version that this program does not have.
             return {}
-        shown, secrets = {}, secret_parameters(operation.function, operation.names)
+
+        shown = {}
+        secrets = secret_parameters(operation.function, operation.names)
         for name, type_, value in zip(
             operation.arguments, operation.types, call.values, strict=False
         ):
@@ -102,6 +107,7 @@ class RecentCalls:
                 shown[name] = value
             except Exception:  # the class was edited; constructors may raise anything
                 shown[name] = "(unknown type)"
+
         return shown
 
 

@@ -26,9 +26,11 @@ def without_excluded(type_: Type, value: Any) -> Any:
         return _of_union(type_, value)
     if isinstance(type_, Collection):
         return _of_collection(type_, value)
+
     assert isinstance(type_, Structure)
     if isinstance(type_, NamedItems):
         return tuple.__new__(type_.cls, map(without_excluded, type_.fields.values(), value))
+
     items = records.values_of(value) if isinstance(type_, Record) else value
     return {
         name: without_excluded(type_.fields[name], item)
@@ -42,7 +44,8 @@ def with_numbers(type_: Type, value: Any) -> Any:
 
     Python takes `True` as a number, but JSON Schema does not.
     """
-    codec, found = call_codec(type_), []
+    codec = call_codec(type_)
+    found = []
 
     def converted(part: Type, data: Any) -> Any:
         if type(data) is bool and part.kind in ("int", "float"):
@@ -71,7 +74,8 @@ def _of_union(type_: OneOf, value: Any) -> Any:
 
 
 def _of_collection(type_: Collection, value: Any) -> Any:
-    first, last = type_.parts[0], type_.parts[-1]
+    first = type_.parts[0]
+    last = type_.parts[-1]
     if type_.cls is dict:
         if not _has_exclusions(first):
             return {key: without_excluded(last, item) for key, item in value.items()}
@@ -80,8 +84,10 @@ def _of_collection(type_: Collection, value: Any) -> Any:
             for key, item in value.items()
         ]
         return object_or_pairs(pairs)
+
     if not type_.is_open:
         return [*map(without_excluded, type_.parts, value)]
+
     items = [without_excluded(first, one) for one in value]
     is_set = type_.cls in (set, frozenset)
     return sorted(items, key=lambda one: dumps(json_of(one))) if is_set else items

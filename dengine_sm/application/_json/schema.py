@@ -68,6 +68,7 @@ def json_schema(
     is_result = is_result and has_rules(type_)
     if not isinstance(type_, Structure) and not _is_alias_cycle(type_):
         return _unnamed(type_, components, is_result)
+
     hint = type_.hint if isinstance(type_, Structure) else type_
     source = hint, is_result
     known = (name for name, one in components.items() if getattr(one, "source", None) == source)
@@ -78,6 +79,7 @@ def json_schema(
         component.update(_unnamed(type_, components, is_result))
         if "title" in component:
             component["title"] = name  # client generators name their classes by the title
+
     return {"$ref": _PREFIX + name}
 
 
@@ -113,16 +115,19 @@ def _is_alias_cycle(type_: Type) -> bool:
 def _unnamed(type_: Type, components: dict[str, Any], is_result: bool) -> Schema:
     if isinstance(type_, Structure):
         return _structure(type_, components, is_result)
+
     parts = [json_schema(part, components, is_result=is_result) for part in _described(type_)]
     if isinstance(type_, Collection):
         return _collection(type_, parts)
     if isinstance(type_, OneOf):
         return {"anyOf": parts}
+
     if isinstance(type_, Choice):
         if type_.kind == "flag":
             return {"type": "string", "description": f"Of {', '.join(type_.members)}, joined by |"}
         choices = [*{repr(one): one for one in choices_of(type_)}.values()]
         return ({"type": "string"} if {*map(type, choices)} == {str} else {}) | {"enum": choices}
+
     if not isinstance(type_, Scalar):
         return {}
     if pydantic_support.is_url(type_.cls):
@@ -158,35 +163,45 @@ def _structure(type_: Structure, components: dict[str, Any], is_result: bool) ->
     rules = rules_of(type_.cls) if is_result else None
     if rules and rules.is_serialized:
         return _Serialized(rules, components).part()
-    keys, properties, required = keys_of(type_), {}, []
+
+    keys = keys_of(type_)
+    properties = {}
+    required = []
     serialized = _Serialized(rules, components) if rules and rules.needs_pydantic else None
     for name, field in type_.fields.items():
         rule = rules.fields.get(name) if rules else None
         omits = type_.exclusions.get(name) if is_result else None
         if omits is records.always or (rule and rule.is_excluded):
             continue
+
         key = rule.key if rule else keys[name]
         if type_.is_required(name) and not (omits or (rule and rule.exclude_if)):
             required.append(key)
+
         if serialized and rule and rule.is_serialized:
             properties[key] = serialized.part("properties", key)
             continue
+
         properties[key] = schema = json_schema(field, components, is_result=is_result)
         if isinstance(type_, Record) and name not in type_.arguments:
             schema["readOnly"] = True
         if isinstance(type_, Model):
             _constrain(schema, type_.cls.__pydantic_fields__[name])
+
     if isinstance(type_, Model) and type_.is_root:
         return properties["root"]
+
     others: Schema | bool = False
     if serialized and serialized.rules.serializes_extras:
         others = serialized.part("additionalProperties")
     elif extra := type_.attributes.get(pydantic_support.EXTRA):
         others = json_schema(extra.parts[1], components, is_result=is_result)
+
     if serialized:
         computed = serialized.rules.computed
         properties |= {key: serialized.part("properties", key) for key in computed}
         required += [key for key in computed if key in serialized.root.get("required", ())]
+
     return {
         "type": "object",
         "title": type_.name,
@@ -204,9 +219,11 @@ class _Serialized:
     """
 
     def __init__(self, rules: Rules, components: dict[str, Any]) -> None:
-        self.rules, self._components = rules, components
+        self.rules = rules
+        self._components = components
         self.root = rules.serialized_schema(ref_template="{model}")
-        self._definitions, self._names = self.root.pop("$defs", {}), dict[str, str]()
+        self._definitions = self.root.pop("$defs", {})
+        self._names = dict[str, str]()
         if [*self.root] == ["$ref"]:  # the class contains itself
             self.root = self._definitions[self.root["$ref"]]
 
@@ -223,6 +240,7 @@ class _Serialized:
             return [*map(self._linked, part)]
         if type(part) is not dict:
             return part
+
         # A discriminator is left out, because its mapping has references that would need renaming
         # too, and `oneOf` says the same without it.
         is_union = "oneOf" in part and "discriminator" in part

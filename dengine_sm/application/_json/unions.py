@@ -88,7 +88,8 @@ def _may_have_fields(type_: Any, other: Any) -> bool:
 
 def _tag_between(first: Any, second: Any) -> str | None:
     for name, key in keys_of(first).items():
-        own, other = first.fields[name], second.fields.get(names_of(second).get(key))
+        own = first.fields[name]
+        other = second.fields.get(names_of(second).get(key))
         are_literals = other and own.kind == other.kind == "literal"
         if are_literals and {*_choices(own)}.isdisjoint(_choices(other)):
             return key
@@ -152,6 +153,7 @@ def is_complete(type_: Type, value: Any, seen: Seen) -> bool:
 def _has_all_parts(type_: Type, value: Any, seen: Seen) -> bool:
     if isinstance(type_, OneOf):
         return any(is_complete(one, value, seen) for one in type_.parts)
+
     if isinstance(type_, Collection):
         if type_.cls is dict:
             pairs = value.items() if type(value) is dict else value
@@ -159,9 +161,12 @@ def _has_all_parts(type_: Type, value: Any, seen: Seen) -> bool:
             return all(is_complete(type_.parts[1], one, seen) for one in items)
         parts = [*type_.parts] * (len(value) if type_.is_open else 1)
         return len(parts) == len(value) and all(map(is_complete, parts, value, [seen] * len(value)))
+
     if not isinstance(type_, Structure):
         return True
-    rules, names = rules_of(type_.cls), names_of(type_)
+
+    rules = rules_of(type_.cls)
+    names = names_of(type_)
     if rules and rules.is_serialized:  # a serializer may write any form
         return True
     if rules and rules.is_root:
@@ -191,20 +196,24 @@ def is_same(first: Any, later: Any) -> bool:
     `str`, `bytes` or `dict` always agrees, because such a member of a union is meant for the values
     that the first member does not take.
     """
-    cls, other = type(first), type(later)
+    cls = type(first)
+    other = type(later)
     if cls in _NUMBERS and other in _NUMBERS:
         return bool(first == later if int in (cls, other) else float(first) == float(later))
     if other in (str, bytes, dict) and cls is not other:
         return True
     if cls is str:
         return bool(isinstance(later, str) and first == later)
+
     if cls is other is dict:
         first, later = [*first.items()], [*later.items()]
     elif other in _ARRAYS and isinstance(first, _ARRAYS):
         if other in _SETS or cls in _SETS:
-            first, later = _as_set(first), _as_set(later) if other in _SETS else later
+            first = _as_set(first)
+            later = _as_set(later) if other in _SETS else later
     else:
         return cls is other and bool(first == later)
+
     return len(first) == len(later) and all(map(is_same, first, later))
 
 

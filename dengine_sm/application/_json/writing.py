@@ -74,10 +74,12 @@ def _declared(value: Any, rules: Rules) -> Any:
     """
     if rules.is_serialized:
         return rules.serialized(value)
+
     extra = getattr(value, "__pydantic_extra__", None) or {}
     plain = {name for name, field in rules.fields.items() if not field.is_serialized}
     if rules.serializes_extras:
         extra = {}
+
     written = rules.serialized(value, {*plain, *extra}) if rules.needs_pydantic else {}
     found = {}
     for name, field in rules.fields.items():
@@ -87,6 +89,7 @@ def _declared(value: Any, rules: Rules) -> Any:
             item = getattr(value, name)
             if not (field.exclude_if and field.exclude_if(item)):
                 found[field.key] = item
+
     return found | {key: item for key, item in extra.items() if key not in found} | written
 
 
@@ -96,10 +99,12 @@ def _form(value: Any, write: Write) -> Any:
         return value
     if cls is float:
         return value if isfinite(value) else json.dumps(value)
+
     if isinstance(value, Enum):
         return (
             "|".join(map(str, flag_names(value) or [0])) if isinstance(value, Flag) else value.name
         )
+
     if records.has_fields(cls):
         return {name: write(item) for name, item in records.values_of(value).items()}
     if isinstance(value, dict):
@@ -110,11 +115,13 @@ def _form(value: Any, write: Write) -> Any:
         return [*map(write, value)]
     if isinstance(value, set | frozenset):
         return sorted(map(write, value), key=_order)
+
     if isinstance(value, bytes):
         try:
             return value.decode()
         except UnicodeDecodeError:
             return {"base64": b64encode(value).decode()}
+
     if isinstance(value, date | time):
         return value.isoformat()
     if isinstance(value, timedelta):

@@ -43,6 +43,7 @@ def _observed(compute: Callable[[], Any], arguments: Sequence[Any]) -> tuple[Any
             names = [_SCOPE, *(own.keys() & machine.fields.keys())]
             hidden.append((own, held := {name: own.pop(name) for name in names}))
             own[_SCOPE] = _Observer(held[_SCOPE], uses)
+
     try:
         value = compute()
         return value, bool(uses) or _reads_later(value, [own for own, _ in hidden])
@@ -102,10 +103,12 @@ def observing(member: Any) -> Any:
     if type(member) in (staticmethod, classmethod):
         inner = observing(member.__func__)
         return member if inner is member.__func__ else type(member)(inner)
+
     if type(member) is property and isinstance(member.fget, _CACHED_FUNCTION):
         return member.getter(observing(member.fget))
     if not isinstance(member, _CACHED_FUNCTION):
         return member
+
     function = member.__wrapped__
 
     def compute(*args: Any, **kwargs: Any) -> Any:
@@ -125,4 +128,5 @@ def observing(member: Any) -> Any:
 
     for name in ("cache_info", "cache_clear", "cache_parameters"):
         setattr(call, name, getattr(cached, name))
+
     return call

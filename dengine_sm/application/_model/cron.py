@@ -49,7 +49,8 @@ def latest_run(expression: str, zone_name: str, time_ms: int) -> datetime:
 
     It searches with `next_run`, so that both agree where the clocks change.
     """
-    after, span_ms = partial(next_run, expression, zone_name), 1000
+    after = partial(next_run, expression, zone_name)
+    span_ms = 1000
     while after(time_ms - span_ms) > time_ms:
         span_ms *= 2
     starts = range(time_ms - span_ms, time_ms, 1000)

@@ -93,14 +93,18 @@ def body_of(cls: type, reserved: frozenset[str], names: Mapping[str, Any]) -> Bo
     Raises:
         TypeError: some fields or methods cannot work; the message lists them all.
     """
-    annotations, members = inspect.get_annotations(cls), {**vars(cls)}
+    annotations = inspect.get_annotations(cls)
+    members = {**vars(cls)}
     taken = sorted({*annotations, *members} & reserved)
     problems = [f"{cls.__name__}: Machine uses the name {name!r} itself" for name in taken]
-    fields, operations, migrations = {}, {}, {}
+    fields = {}
+    operations = {}
+    migrations = {}
     for name, annotation in annotations.items():
         with _collected(problems, f"{cls.__name__}.{name}"):
             if name not in taken and (field := _own_field(cls, name, annotation, names)):
                 fields[name] = field
+
     for name, member in members.items():
         with _collected(problems, f"{cls.__name__}.{name}"):
             # Python's own attributes need no type.
@@ -112,12 +116,14 @@ def body_of(cls: type, reserved: frozenset[str], names: Mapping[str, Any]) -> Bo
                 raise TypeError("expected a type, or ClassVar")
             if is_migration(member):
                 migrations[name] = Migration(name, member, names)
+
             if isinstance(member, Operation):
                 # The member is copied, because it may be another name for an inherited command or
                 # query.
                 operations[name] = new = copy(member)
                 new.name, new.function = name, observing(new.function)
                 new.read_types(names)
+
     _refuse(cls, problems)
     return Body(cls, members, fields, operations, migrations)
 
@@ -154,9 +160,11 @@ def bodies_of(cls: type) -> list[Body]:
                 f"{base.__name__}.{marked[0]}: expected a class that is a Machine or a part of "
                 f"one: write class {base.__name__}(Part)"
             )
+
     for first, second in combinations(bodies, 2):
         if first.cls not in second.cls.__mro__:
             _require_disjoint(cls, first, second, bodies)
+
     return bodies
 
 
@@ -243,21 +251,26 @@ def _field(hint: Any, default: Any, names: Mapping[str, Any]) -> Field:
         default = _NO_DEFAULT  # each container begins empty
     if hint is Table or (isinstance(default, Declared) and container is not Table):
         raise TypeError("expected the type Table[key, value]")
+
     types = tuple(type_of(part, names) for part in (get_args(hint) if container else [hint]))
     if container not in (None, list) and types[0].is_mutable:
         raise TypeError(f"{types[0]} can change: expected an immutable type for keys and in a set")
+
     if container is Table and (default is _NO_DEFAULT or isinstance(default, Declared)):
         declared = Declared({}) if default is _NO_DEFAULT else default
         orders = orders_of(declared, *types)
         return Field(Table, types, None, orders, inherits_indexes=default is _NO_DEFAULT)
+
     if container and default is not _NO_DEFAULT:
         raise TypeError(
             "expected no default, or an empty one: to begin with items, add them in __init__"
         )
+
     if default is _NO_DEFAULT:
         if not container and NoneType not in types[0].classes:
             raise TypeError("expected a default")
         default = None
+
     if not container:
         call_codec(types[0]).encode(default)
     return Field(container, types, default)
@@ -278,15 +291,19 @@ def converters_of(
                         "an earlier version declares it, too: expected a static method "
                         f"convert_{name} that takes an old value and returns a new one"
                     )
+
                 if name in converters:
                     raise TypeError("would be converted twice: expected a version for each step")
+
                 old, new = before[name], body.fields[name]
                 if old.container is not new.container or _key_classes(old) != _key_classes(new):
                     raise TypeError(
                         "only its values are converted: expected the container and the keys of "
                         "the earlier version"
                     )
+
             converters[name] = getattr(body.cls, f"convert_{name}")
+
     return converters
 
 
@@ -305,12 +322,14 @@ def migrations_of(cls: MachineClass, bodies: Sequence[Body]) -> tuple[Migration,
                 raise TypeError("expected @migration, as in its base")
             if one.removed in cls.__dropped__:
                 raise TypeError(f"{one.removed} is migrated: remove it from dropped")
+
             if field := fields.get(one.source):
                 container = field.container.__name__ if field.container else None
                 one.require_removed_from(container, field.types[-1])
             elif cls.version and one.source not in removed:  # A part need not have the field.
                 known = ", ".join(sorted(fields)) or "none"
                 raise TypeError(f"no field is stored as {one.source!r}; the class has {known}")
+
     return (*(found[name] for name in dict.fromkeys(_migration_names(cls))),)
 
 
@@ -337,6 +356,7 @@ def operations_of(cls: MachineClass, bodies: Sequence[Body]) -> dict[str, Operat
                     operations[name] = copy(body.operations[name]).belong_to(cls)
                 if type(old) is Command:
                     _override(old, operations[name])
+
     return operations
 
 

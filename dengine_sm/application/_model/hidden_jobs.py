@@ -30,6 +30,7 @@ def check(cls: type) -> None:
     for _, _, one in members:
         if isinstance(one, Operation) and ("schedule" in vars(one) or one._failed_tasks):
             _expected.pop(_place_of(one), None)
+
     for base, name, member in members:
         hidden = _expected.pop((base.__module__, f"{base.__qualname__}.{name}"), None)
         if hidden is None or (isinstance(member, Operation) and member.function is hidden.function):

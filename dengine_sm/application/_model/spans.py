@@ -78,6 +78,7 @@ def of_task(name: str, id: str, attempt: int, parent: Carrier) -> AbstractContex
     """Return the span of one attempt at a task."""
     if not tracing.is_on():
         return _NO_SPAN
+
     attributes = {
         "messaging.system": _SYSTEM,
         "messaging.operation.name": "process",

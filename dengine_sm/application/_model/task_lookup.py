@@ -71,6 +71,7 @@ def function_of(
         _import_if_present(module)
         for other in () if module in Task._known.get(name, ()) else _imported_for(name, machine):
             _import_if_present(other)
+
     known = Task._known.get(name, {})
     if (found := known.get(module)) is None:
         # A function of the same name that already existed beside the stored task is another task,
@@ -80,6 +81,7 @@ def function_of(
             text = f"this program has no task {name}; it was in the module {module}"
             raise MissingTaskError(text)
         found = known[moved.pop()]
+
     return found, [one.shapes for one in own]
 
 

@@ -5,7 +5,8 @@ from datetime import timedelta
 from dengine_sm.application._model.timers import MILLISECOND
 
 _RETRY_DELAY, _MAX_RETRY_DELAY = timedelta(seconds=1), timedelta(minutes=5)
-_FIRST_QUARANTINE_MS, _LONGEST_QUARANTINE_MS = 30_000, 86_400_000
+_FIRST_QUARANTINE_MS = 30_000
+_LONGEST_QUARANTINE_MS = 86_400_000
 
 
 def backoff_ms(
@@ -28,6 +29,7 @@ def checked_delays(name: str, first: object, longest: object) -> tuple[timedelta
             given[option] = delay
         elif delay is not None:
             raise TypeError(f"{name}: {option}: expected a timedelta, observed {delay!r:.80}")
+
     low = given.get("retry_delay", min([_RETRY_DELAY, *given.values()]))
     high = given.get("max_retry_delay", max(_MAX_RETRY_DELAY, low))
     if high < low:

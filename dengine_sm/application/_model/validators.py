@@ -36,11 +36,13 @@ def judge(code: Code, record: object, error: Exception, *, was_sent: bool) -> No
     """
     if isinstance(error, _REFUSALS) or isinstance(error.__cause__, _REFUSALS):
         raise error
+
     cls = type(record)
     only_checks = attrs.has(cls) and not records.post_init_of(cls)
     if only_checks or (was_sent and not _may_be_of_own_result(record, error)):
         # As a ValueError, the error also refuses the records that contain this record.
         raise ValueError(f"{cls.__name__}: {type(error).__name__}: {error}") from error
+
     frames = [*walk_tb(error.__traceback__)]
     own = [f"{one.f_code.co_filename}:{line}" for one, line in frames if _is_users(one, cls)]
     name = type(error).__name__

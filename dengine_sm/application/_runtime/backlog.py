@@ -96,7 +96,8 @@ class Backlog:
     def reset(self) -> None:
         """Forget everything, so that `read` begins again."""
         with self._rows_lock, self._lock:
-            self._lines, self._uncounted = {}, None
+            self._lines = {}
+            self._uncounted = None
 
     @property
     def is_counted(self) -> bool:
@@ -174,6 +175,7 @@ class Backlog:
         with self._rows_lock, self._reading() as tasks:
             if self._uncounted is None:
                 self._uncounted = {True: ((0, 0), (FAILED, 0)), False: (0, tasks.last_number() + 1)}
+
             for is_retry, (start, stop) in [*self._uncounted.items()]:
                 found, rest = _counting_step(tasks, start, stop)
                 with self._lock:
@@ -183,6 +185,7 @@ class Backlog:
                     del self._uncounted[is_retry]
                 else:
                     self._uncounted[is_retry] = rest
+
             if short := self._short_lane():
                 self._refill(tasks, short)
 
@@ -192,6 +195,7 @@ class Backlog:
             line.refilled = next(self._refills)
             assert line.rest is not None
             start, room = line.rest[0], _KEPT_KEYS - len(line.keys)
+
         found, resume = _step(tasks, start, None, room)
         with self._lock:
             # The rows serve every line that continues among them. Otherwise functions whose tasks
@@ -217,7 +221,8 @@ def _counting_step(
     """
     newest: list[tuple[Lane, Any]] = []
     if type(start) is int:
-        end, stop = stop, max(start, stop - _STEP_ROWS // 2)
+        end = stop
+        stop = max(start, stop - _STEP_ROWS // 2)
         newest = _step(tasks, stop, end, _STEP_ROWS)[0]
     oldest, resume = _step(tasks, start, stop, _STEP_ROWS - len(newest))
     return oldest + newest, None if resume is None else (resume, stop)

@@ -83,11 +83,13 @@ class CallMetrics:
             outcome = FAILED if isinstance(exc, CommandFailed) else REJECTED
             self.add("query", name, outcome, perf_counter() - began_s)
             raise
+
         duration_s = perf_counter() - began_s
         with self._lock:  # This is `add`, inlined because every local query comes here.
             row = self._rows.get(key := ("query", name, OK)) or self._new_row(key)
             row[bisect_left(BOUNDS_S, duration_s)] += 1
             row[-1] += duration_s
+
         return result
 
     def series(self, *, resets: bool = False) -> list[Series]:

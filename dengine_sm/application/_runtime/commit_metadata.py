@@ -56,7 +56,8 @@ class Notes:
         the class and the command's name.
         """
         self._marks = {one for cls in newest.versions.values() for one in marks_of(cls)}
-        self._row, self._checks_marks = self._row_after(None), True
+        self._row = self._row_after(None)
+        self._checks_marks = True
 
     def _row_after(self, stored: bytes | None) -> bytes | None:
         """Return the row `SECRETS` with this program's marks, given the stored row.
@@ -144,13 +145,16 @@ def outcomes_of(
     docstring describes.
     """
     outcomes: list[Any] = [None if succeeded else False for succeeded, _ in answers]
-    timers, number_of = [], None
+    timers = []
+    number_of = None
     if len(runs) > 1 or CONVERTING in changes:
         number_of = dict(zip(changes, range(len(changes)), strict=True)).get
+
     for seed, timer, done in runs:
         outcome = done if type(done) is str else [*map(number_of, done)] if number_of else True  # type: ignore[arg-type]  # keys
         if timer:
             timers.append((seed[1], timer, outcome))
         else:
             outcomes[seed[1]] = outcome
+
     return outcomes, timers

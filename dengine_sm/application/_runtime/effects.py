@@ -58,7 +58,8 @@ MAGIC = b"\xffE2"
 """The prefix of a node's own log entries. No CBOR item begins like this, so no command does."""
 _EFFECT, _WAIT, _END = range(3)
 _FORMS = {_EFFECT: [int, str, bytes, bytes, int, bool, bytes], _WAIT: [int, str], _END: [int, int]}
-_OVERHEAD_BYTES, _FIRST_PART_BYTES = 100, 4096
+_OVERHEAD_BYTES = 100
+_FIRST_PART_BYTES = 4096
 _RESERVATION = b"reserved silence "
 """The prefix of the id in a reservation entry, with which a node asks for more time to renew the
 write lease. That entry has the form of an effect. The prefix is longer than a real effect's id, so
@@ -173,7 +174,8 @@ class Effect:
         first = min(size, _FIRST_PART_BYTES) if node and len(body) > size else size
         cuts = [0, *range(first, len(body), size), len(body)]
         for number, (start, stop) in enumerate(pairwise(cuts)):
-            is_last, part = stop == len(body), body[start:stop]
+            is_last = stop == len(body)
+            part = body[start:stop]
             fields = _EFFECT, node, self.base, self.id, number, is_last, part
             yield MAGIC + encode_large(fields, len(part))
 
@@ -251,7 +253,9 @@ class Applying:
     """Applies the entries of a log that holds effects, and collects the rows to write."""
 
     def __init__(self, rows: Rows, progress: Progress, changes: dict[bytes, bytes | None]) -> None:
-        self._stored, self.progress, self.changes = rows, progress, changes
+        self._stored = rows
+        self.progress = progress
+        self.changes = changes
         self.rejected: set[int] = set()
         """The positions of the rejected entries in their block."""
         self.values: dict[int, bytes] = {}
@@ -283,9 +287,11 @@ class Applying:
             return False
         if fields[0] == _EFFECT:
             return self._apply_effect(*fields[1:])
+
         if fields[0] == _WAIT:
             self._queue(fields[1])
             return True
+
         # An entry that ends a turn is void after a renewal, and after another node has ended that
         # turn. Several waiting nodes time out together, and must not also end the turns of the next
         # holders.
@@ -319,10 +325,12 @@ class Applying:
             # turn.
             self._queue(node)
             return False
+
         if not is_last:
             if not number:
                 # Discard the stored parts of a node that has died or lost its turn.
                 self._take_parts()
+
             # Parts are stored as rows, so that a snapshot between two parts contains the earlier
             # parts.
             self.changes[PART + number.to_bytes(4, "big")] = part
@@ -331,15 +339,18 @@ class Applying:
             # effect.
             self._queue(node)
             return True
+
         earlier = self._take_parts() if progress.parts else []
         try:
             rows, notes = _read_body(b"".join([*earlier, part])) if number else part
         except ValueError:
             return False
+
         if not base:  # the first effect replaces what replaying the old calls has left
             present = Patched(self._stored, self.changes).scan(b"", None)
             self.changes.update({key: None for key, _ in present if key != STATE})
             progress.switched_at = progress.index
+
         self.changes.update(rows)
         self.accepted = Effect(base, id, rows, notes)
         self.notes.append((progress.index, notes))
@@ -363,7 +374,8 @@ def changes_after(
 
     The log must already have switched from calls to effects before these entries.
     """
-    progress, changes = progress.copy(), dict[bytes, bytes | None]()
+    progress = progress.copy()
+    changes = dict[bytes, bytes | None]()
     applying = Applying(rows, progress, changes)
     for block in blocks:
         applying.apply(block, max(0, progress.index + 1 - block.first_index))
@@ -391,6 +403,7 @@ def commits(
         if applying.accepted:
             yield entry, applying.accepted
         write(changes)
+
     write({STATE: progress.pack()})
 
 

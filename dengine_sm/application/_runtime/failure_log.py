@@ -7,7 +7,8 @@ import threading
 import traceback
 from time import monotonic
 
-_BURST, _WINDOW_S = 10, 60.0
+_BURST = 10
+_WINDOW_S = 60.0
 
 logger = logging.getLogger("dengine_sm.application")
 
@@ -39,18 +40,22 @@ class FailureLog:
             is_error: False for an outcome that the application may have intended.
         """
         lines = [(one.f_code.co_filename, at) for one, at in traceback.walk_tb(error.__traceback__)]
-        kind, now_s = (text, name, type(error), frozenset(lines)), monotonic()
+        kind = (text, name, type(error), frozenset(lines))
+        now_s = monotonic()
         with self._lock:
             began_s, count = self._windows.get(kind, (now_s, 0))
             skipped = 0
             if now_s >= began_s + _WINDOW_S:
                 began_s, count, skipped = now_s, 0, count - _BURST
             self._windows[kind] = began_s, (count := count + 1)
+
         if count > _BURST:
             return
+
         if count == _BURST:
             text += " (more failures like this one are not logged for up to a minute)"
         elif skipped > 0:
             text, args = text + " (%d earlier ones like it were not logged)", (*args, skipped)
+
         level = logging.ERROR if is_error else logging.WARNING
         logger.log(level, text, name, *args, exc_info=error if is_error else None)

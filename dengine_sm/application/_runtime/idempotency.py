@@ -111,7 +111,8 @@ class IdempotencyKeys:
         The first digest covers the call's name and the values of its arguments. The second covers
         which union member each value is, such as `int` in `int | str`, and is empty without unions.
         """
-        operation, tags = caller_of(self._newest, call.version, call.name), list[str]()
+        operation = caller_of(self._newest, call.version, call.name)
+        tags = list[str]()
         plain = zip(operation.types, operation.plainest(call.values), strict=False)
         values = [canonical(type_, data, tags) for type_, data in plain]
         return [_digest_of(call.name, values), _digest_of(call.name, tags) if tags else b""]
@@ -143,7 +144,8 @@ class IdempotencyKeys:
 
     def expire(self, now_ms: int) -> None:
         """Delete expired idempotency keys, up to a limit that exceeds the number of new keys."""
-        most, self._added = _SWEPT_KEYS + 2 * self._added, 0
+        most = _SWEPT_KEYS + 2 * self._added
+        self._added = 0
         for key, used in islice(self._used.items(), most):
             if not self._has_expired(used, now_ms):
                 return

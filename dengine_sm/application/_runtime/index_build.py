@@ -74,7 +74,8 @@ class IndexBuild:
         assert self._tree is not None
         for value in sorted(self._suspects):
             rows = map(sort_key_in, () if value in self._exempt else self._walk(value))
-            first, is_repeated = next(rows, b""), False
+            first = next(rows, b"")
+            is_repeated = False
             for other in rows:
                 is_repeated = True
                 yield other, first

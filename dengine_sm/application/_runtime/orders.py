@@ -38,17 +38,20 @@ def execute(scope: Scope, request: bytes) -> tuple[bool, bytes | None]:
 
 def _change_tasks(scope: Scope, action: str, ids: list[str]) -> list[str]:
     tasks = Tasks(scope.rows)
-    keys, problems = tasks.keys_of(ids), []
+    keys = tasks.keys_of(ids)
+    problems = []
     for id in ids:
         if id not in keys:
             problems.append(f"no task {id!r:.80}")
         elif action == "retry" and state_of(keys[id]) == "pending":
             problems.append(f"task {id} has not failed")
+
     for key in () if problems else keys.values():
         if action == "retry":
             tasks.retry(key, scope.elapsed_ms)
         else:
             tasks.delete(key)
+
     return problems
 
 
@@ -59,7 +62,10 @@ def change_timers(
     failed: dict[int, Failure],
     problem_of: Callable[[bytes], str] = lambda id: "",
 ) -> list[str]:
-    timers, schedules, numbers, problems = Timers(rows), periodic.in_force(rows), set(), []
+    timers = Timers(rows)
+    schedules = periodic.in_force(rows)
+    numbers = set()
+    problems = []
     crashed = timers.crashed.by_number
     for id in ids:
         numbers.add(number := int(id) if id.isdecimal() and len(id) < 19 else 0)
@@ -75,6 +81,7 @@ def change_timers(
             problems.append(f"timer {id} is not parked, and has not failed")
         elif action == "cancel" and number in schedules:
             problems.append(f"timer {id} is periodic: remove its schedule from the code")
+
     for number in () if problems else sorted(numbers):
         if action == "cancel" and number in failed:
             failed_timers.dismiss(rows, number)
@@ -87,6 +94,7 @@ def change_timers(
         else:
             # The periodic timer is due at once, and its run sets the next time.
             timers[number] = Scheduled(ELAPSED, 0, timers[number].call)
+
     return problems
 
 

@@ -42,6 +42,7 @@ class Sessions:
             used[0] = elapsed_ms
         if sequence > used[1]:
             used[1:] = sequence, *run()
+
         self.table[session] = used  # A session that was deleted above moves to the end.
         return (False, SEQUENCE_PASSED) if sequence < used[1] else (used[2], used[3])
 

@@ -36,7 +36,8 @@ class Watchdog:
         """Whether the watching thread sleeps. Whoever sets `running` has to read this afterwards,
         and call `wake` if it is true.
         """
-        self._closed, self._woken = threading.Event(), threading.Event()
+        self._closed = threading.Event()
+        self._woken = threading.Event()
         self._thread: threading.Thread | None = None
 
     def start(self) -> None:
@@ -77,10 +78,14 @@ class Watchdog:
             self.running = running[0], running[1]
 
     def _watch(self) -> None:
-        seen, since_s, report_s = None, 0.0, _FIRST_REPORT_S
+        seen = None
+        since_s = 0.0
+        report_s = _FIRST_REPORT_S
         while not self._closed.wait(_POLL_S):
             if self.running is not seen:
-                seen, since_s, report_s = self.running, time.monotonic(), _FIRST_REPORT_S
+                seen = self.running
+                since_s = time.monotonic()
+                report_s = _FIRST_REPORT_S
             elif seen and (took_s := time.monotonic() - since_s) >= report_s:
                 logger.error(
                     "the command %s has run for %.0f s, and all others wait for it. If it never "
@@ -90,6 +95,7 @@ class Watchdog:
                     _stack_of(seen[1]),
                 )
                 report_s *= 4
+
             if seen is None:
                 self._sleep()
 
@@ -122,16 +128,20 @@ class TimerNote:
     """
 
     def __init__(self, path: Path, code: bytes) -> None:
-        self._path, self._fd, self._code = path, -1, code
+        self._path = path
+        self._fd = -1
+        self._code = code
         self.running = 0
         self.slowest = 0.0, 0
         """The duration in seconds and the number of the slowest timer since this was last reset."""
         self._began_s = 0.0
-        self._unfinished, self._attempts = 0, 0
+        self._unfinished = 0
+        self._attempts = 0
         with suppress(OSError, struct.error):
             unfinished, attempts, tried = _NOTE.unpack(path.read_bytes())
             if tried == code:
-                self._unfinished, self._attempts = unfinished, attempts
+                self._unfinished = unfinished
+                self._attempts = attempts
 
     @property
     def hung(self) -> int | None:

@@ -141,7 +141,8 @@ class WriteLease:
         self._context = context
         self._node = context.node
         self._append_untimed = append
-        self._last_id, self._committed_s = b"", -math.inf
+        self._last_id = b""
+        self._committed_s = -math.inf
         self._round_trips_s = deque([0.0], maxlen=_TIMED_APPENDS)
 
     @property

@@ -58,13 +58,15 @@ class Quarantine:
 
         `taken` has the keys of the tasks that run, or whose outcomes are not committed yet.
         """
-        suspects, parked = self._suspects(tasks), {}
+        suspects = self._suspects(tasks)
+        parked = {}
         for key, stored in suspects:
             deaths, code = self.note.deaths[key]
             if deaths >= PARKED_AFTER and key not in taken:
                 error = f"the process died {deaths} times while it ran"
                 parked[key] = Outcome(error, PARKED + code)
                 _report_parked(stored)
+
         self.has_suspects = bool(suspects)
         self.front = (
             {} if taken or parked else {lane_of(key, one): key for key, one in suspects[:1]}
@@ -79,12 +81,14 @@ class Quarantine:
                 note.flush()
             elif deaths >= ALONE_AFTER:
                 found.append((key, stored))
+
         if len(found) > SHARED_SLOTS:
             # So many would take too long one by one. Their last crash is not counted, and they run
             # in a group that is small enough for the next crash to leave few suspects.
             note.load(TaskDeaths(key, 1, one.code) for key, one in note.deaths.items())
             self.most_running = SHARED_SLOTS
             return []
+
         if not note.deaths:
             self.most_running = math.inf
         return found

@@ -21,17 +21,20 @@ def describe_tasks(state: ApplicationState, tasks: Tasks) -> dict[str, Any]:
     )
     if not described:
         return {}
+
     for _ in range(_MOST_STEPS):
         if state.backlog.is_counted:
             return described | {"functions": _by_function(state, tasks)}
         state.backlog.read()
+
     total = described["states"]["pending"] + described["states"]["failing"]
     return described | {"uncounted": total - state.backlog.counts().total()}
 
 
 def _by_function(state: ApplicationState, tasks: Tasks) -> dict[str, dict[str, int | None]]:
     """Return the running and waiting tasks by name; `running` is None if another node runs them."""
-    waiting, taken = state.backlog.counts(), state.taken_tasks()
+    waiting = state.backlog.counts()
+    taken = state.taken_tasks()
     is_elsewhere = taken is None and tasks.runner().until_ms > state.progress.elapsed_ms
     running = Counter(filter(None, (taken or {}).values()))
     for key in taken or ():

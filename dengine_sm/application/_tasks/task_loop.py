@@ -12,7 +12,8 @@ from dengine_sm._base.loop_guard import running_loop
 from dengine_sm._base.loop_thread import SHARED_LOOP, loop_for_user
 from dengine_sm._base.unfrozen_time import unfrozen_s
 
-_CLEANUP_S, _POLL_S = 2.0, 0.005
+_CLEANUP_S = 2.0
+_POLL_S = 0.005
 
 
 class TaskLoop:

@@ -40,6 +40,7 @@ def choose(demands: Sequence[Demand], now_ms: int) -> int | None:
         if one.concurrency is None:
             shared += one.running
             retries += one.running * one.is_retry
+
     candidates = []
     for at, one in enumerate(demands):
         if one.concurrency is None:
@@ -48,6 +49,7 @@ def choose(demands: Sequence[Demand], now_ms: int) -> int | None:
             has_slot = of_function[one.function] < one.concurrency
         if has_slot and one.ready_ms <= now_ms:
             candidates.append((of_function[one.function], one.last_turn, at))
+
     if not candidates:
         return None
     if (limit := demands[best := min(candidates)[-1]].rate_limit) is None:

@@ -57,16 +57,19 @@ def coerced(type_: Type, value: Any) -> Any:
         return _collection(type_, value)
     if isinstance(type_, Structure):
         return _structure(type_, value)
+
     if isinstance(type_, Document):
         if isinstance(value, Mapping):
             return {_base_value(key): coerced(type_, item) for key, item in value.items()}
         is_array = isinstance(value, _STANDS_FOR[list])
         return [coerced(type_, item) for item in value] if is_array else _base_value(value)
+
     if isinstance(type_, OneOf):
         for member in sorted(type_.parts, key=lambda one: type(value) not in one.classes):
             with suppress(TypeError):
                 call_codec(member).encode(converted := coerced(member, value))
                 return converted
+
     return value
 
 
@@ -85,7 +88,8 @@ def _scalar(cls: type, value: Any) -> Any:
 
 
 def _collection(type_: Collection, value: Any) -> Any:
-    cls, parts = type_.cls, type_.parts
+    cls = type_.cls
+    parts = type_.parts
     if cls is dict and isinstance(value, Mapping | ItemsView):
         pairs = value.items() if isinstance(value, Mapping) else value
         return {coerced(parts[0], key): coerced(parts[1], item) for key, item in pairs}
@@ -104,6 +108,7 @@ def _structure(type_: Structure, value: Any) -> Any:
     with suppress(TypeError):
         call_codec(type_).encode(value)
         return value  # a copy would lose the stored fields that only newer code knows
+
     fields = type_.fields
     if isinstance(type_, TypedKeys) and isinstance(value, Mapping):
         return {key: coerced(fields[key], value[key]) if key in fields else None for key in value}
@@ -111,7 +116,9 @@ def _structure(type_: Structure, value: Any) -> Any:
         return value
     if isinstance(type_, NamedItems):
         return value._make(map(coerced, fields.values(), value))
+
     record = copy(value)
     for name, field in fields.items():
         object.__setattr__(record, name, coerced(field, getattr(value, name)))
+
     return record

@@ -251,6 +251,7 @@ class Copies:
                     self._traced.setdefault(trace, set()).add(read.values)
             else:
                 self._built[content] = self._read.get(ids) if ids[1:] else None, traces
+
         self.unindexed.clear()
         return self._built.get(content := content_of(shape, new), (None, {content}))
 
@@ -298,11 +299,15 @@ class Copies:
                 self.note_warning(WarningKind.MAY_BE_DEFAULT, *value[:2])
             else:
                 self._at_stake[value] = "overwrites it with a value that the caller has not sent"
-        now, was = dict(known_in(shape, new)), dict(known_in(shape, old))
+
+        now = dict(known_in(shape, new))
+        was = dict(known_in(shape, old))
         changed = {key for key in now.keys() | was.keys() if now.get(key) != was.get(key)}
         if not changed:
             return
-        own, (original, traces) = _unknown_values(shape, new), self._find(shape, new)
+
+        own = _unknown_values(shape, new)
+        (original, traces) = self._find(shape, new)
         if original is not None:
             self._note_copy(original.values - own)
             if original.values != own:
@@ -311,6 +316,7 @@ class Copies:
                 if original.content == content_of(shape, new):
                     self.error = lost(cls, key, f"overwrites a {cls} with a copy of another")
             return
+
         self._untraced.add(shape.name)
         # Only changed fields count: a value that the overwritten record has too is no evidence that
         # the new record was copied from a third one.
@@ -345,15 +351,18 @@ class Copies:
             can_wait: whether a pending deploy will drop these fields. A possible loss then raises
                 too, because the command can be repeated after the deploy.
         """
-        balance, displaced = self.received.copy(), set[Value]()
+        balance = self.received.copy()
+        displaced = set[Value]()
         for shape, old, new in rows if self.lines else ():
-            was, now = _values_in(shape, old), _values_in(shape, new)
+            was = _values_in(shape, old)
+            now = _values_in(shape, new)
             balance.update(was)
             balance.subtract(now)
             if self.was_inserted(new):  # the original may have moved, and a copy may have its key
                 displaced.update(was - now)
             if self._arguments and was:
                 self._note_resent(shape, old, new)
+
         removed, similar = {*+balance}, set[Value]()
         for trace in self._inserted_traces:
             for values in self._traced.get(trace, ()):
@@ -361,17 +370,21 @@ class Copies:
                 # An id matches, so the inserted record has taken an object from the read record.
                 if type(trace[2]) is int:
                     self._note_copy(values)
+
         for value in sorted(removed | displaced):
             if value in self._at_stake:
                 raise lost(*value[:2], self._at_stake[value])
             if can_wait and value in removed and value[0] in self.lines:
                 raise lost(*value[:2], f"removes such a {value[0]}, and stores another")
+
         if self.error:
             raise self.error
+
         for value in sorted(removed | displaced):
             if value in similar or value in self._resent:
                 kind = WarningKind.MAY_BE_COPY if value in similar else WarningKind.MAY_BE_RESENT
                 self.note_warning(kind, *value[:2], self.lines.get(value[0], ""))
+
         self._note_copies_of_past()
         self._note_moved(balance)
 

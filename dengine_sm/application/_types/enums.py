@@ -62,6 +62,7 @@ def sort_values(types: Iterable[Type]) -> SortValues:
                 of[cls] = {name: [f"{name} {cls.__name__}"] for name in members}
             else:
                 of.setdefault(cls, dict.fromkeys(members))
+
     # Shapes have only the name of a class, which another class may have too.
     values: SortValues = {}
     for name in sorted({cls.__name__ for cls in of}):
@@ -69,6 +70,7 @@ def sort_values(types: Iterable[Type]) -> SortValues:
         merged = dict(sorted(pairs, key=itemgetter(0)))
         if all(merged[member] == value for member, value in pairs):
             values[name] = {member: value for member, value in merged.items() if value is not None}
+
     return {name: known for name, known in values.items() if known}
 
 

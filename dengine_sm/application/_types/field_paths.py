@@ -53,6 +53,7 @@ def values_at(shape: Shape, data: Any, path: Sequence[str]) -> Iterator[tuple[Sh
 
     parts = live_children(shape, data)
     if isinstance(shape, RecordShape):
-        parts, path = [one for one in parts if one[0] == path[0]], path[1:]
+        parts = [one for one in parts if one[0] == path[0]]
+        path = path[1:]
     for _, part, inner in parts:
         yield from values_at(part, inner, path)

@@ -119,6 +119,7 @@ def _function(
     }
     for at, (name, key, convert) in enumerate(fields):
         variables |= {f"n{at}": name, f"k{at}": key, f"f{at}": convert}
+
     # Python specializes code for its globals and classes, so each function gets its own copy.
     code = _compiled(parameters, body)
     attributes = {f"a{at}": intern(str(name)) for at, (name, _, _) in enumerate(fields)}

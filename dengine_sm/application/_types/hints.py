@@ -53,7 +53,8 @@ class StoredAs:
 
 
 def _marks_in(hint: Any, *, is_whole: bool = True) -> Iterable[StoredAs]:
-    origin, parts = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    parts = get_args(hint)
     if isinstance(hint, StoredAs) and not is_whole:
         raise TypeError("StoredAs renames a field: expected Annotated around the whole type")
     is_wrapper = origin in (Union, UnionType) or unqualified(hint)[0] is not hint
@@ -109,12 +110,14 @@ def unaliased(hint: Any, names: Mapping[str, Any] | None = None) -> Any:
             return JSON
         if hint in seen:
             raise TypeError(f"the alias {alias.__name__} stands for itself")
+
         seen.append(hint)
         holder = type("Alias", (), {"__annotations__": {"value": alias.__value__}})
         module = getattr(sys.modules.get(alias.__module__), "__dict__", {})
         scope = {**(names or {}), **module, **_own_names(alias)}
         value = get_type_hints(holder, {}, scope)["value"]
         hint = substituted(value, _bound(alias.__type_params__, get_args(hint)))
+
     return hint
 
 
@@ -142,11 +145,13 @@ def hints_of(
     cls = get_origin(hint) or hint
     if "<locals>" not in cls.__qualname__:  # the names of its own module come first
         names = {**names, **vars(sys.modules[cls.__module__])}
+
     hints = get_type_hints(cls, None, {**_own_names(cls), **names}, include_extras)
     bound = _bindings(hint)
     anywhere = {name: one for known in reversed(bound.values()) for name, one in known.items()}
     if not anywhere:
         return hints
+
     owners = {name: base for base in cls.__mro__[::-1] for name in inspect.get_annotations(base)}
     # A TypedDict has the annotations of its bases as its own.
     return {

@@ -79,7 +79,8 @@ class Choice(Type):
 
     def __init__(self, kind: str, name: str, members: Mapping[str, Any], *classes: type) -> None:
         super().__init__(name, *classes)
-        self.kind, self.members = kind, members
+        self.kind = kind
+        self.members = members
 
     def _described(self, seen: Graph) -> Shape:
         return ChoiceShape(self.kind, self.name, sorted(self.members))
@@ -101,6 +102,7 @@ class Choice(Type):
 
         if self.kind == "literal":
             return self._literal_codec(in_force)
+
         names: Any = flag_names if self.kind == "flag" else lambda value: value.name
 
         def encode(value: Any) -> Any:
@@ -170,7 +172,9 @@ class Collection(Type):
         super().__init__(cls.__name__, cls)
         self.abstract = abstract
         self._check = abstract_checker(abstract) if abstract else checker(cls)
-        self.cls, self.parts, self.is_open = cls, parts, is_open
+        self.cls = cls
+        self.parts = parts
+        self.is_open = is_open
         self.kind = f"{self.name} of {'any' if is_open else len(parts)}"
         self._is_mutable = cls not in (tuple, frozenset)
         self._is_exact = cls is tuple  # a copy of a frozenset may have another order
@@ -199,6 +203,7 @@ class Collection(Type):
         is_other_tuple = stored.kind != self.kind and self.name == stored.name == "tuple"
         if not is_other_tuple or not isinstance(stored, CollectionShape):
             return super()._merged(stored, place, merge)
+
         parts, length = [*map(serialize_shape, stored.parts)], 0
         if self.is_open and parts and all(one == parts[0] for one in parts):
             merge.changes.append(Change("widen", place, f"widens {stored} to {self}"))
@@ -207,6 +212,7 @@ class Collection(Type):
             merge.lacks(self._mismatch(stored, place))
         else:
             return super()._merged(stored, place, merge)
+
         shape = CollectionShape(self.kind, self.name, [stored.parts[0]] * len(self.parts), length)
         return self._extended(shape, place, merge)
 
@@ -256,7 +262,8 @@ class Collection(Type):
             return items
 
         def encode(given: Any) -> Any:
-            items, encode_item = [], parts[0].encode
+            items = []
+            encode_item = parts[0].encode
             for item in check(given):
                 try:
                     items.append(encode_item(item))
@@ -286,7 +293,9 @@ class Collection(Type):
         if is_open:
             takes_sets = is_ordered and self.also_takes(set)
             return Codec(encode_any if takes_sets else encode, decode, identify)
-        encoders, decoders = [one.encode for one in parts], [one.decode for one in parts]
+
+        encoders = [one.encode for one in parts]
+        decoders = [one.decode for one in parts]
         return Codec(
             tuple_converter(encoders, tuple, list, lambda bad: counted(check(bad))),
             tuple_converter(decoders, list, tuple, lambda bad: counted(array(bad))),
@@ -326,10 +335,12 @@ def copied_json(value: Any, levels: int = MAX_NESTING) -> Any:
         return _text(value)
     if value is None or cls is int or cls is bool or (cls is float and isfinite(value)):
         return value
+
     if cls is not dict and cls is not list:
         raise TypeError(
             f"expected a JSON value, observed {value if cls is float else cls.__name__}"
         )
+
     if not levels:
         raise TypeError(TOO_DEEP)
     if cls is list:
@@ -348,7 +359,8 @@ class OneOf(Type):
 
     def __init__(self, annotations: Sequence[Any], parts: Sequence[Type]) -> None:
         super().__init__("union", *(cls for part in parts for cls in part.classes))
-        self.annotations, self.parts = annotations, parts
+        self.annotations = annotations
+        self.parts = parts
         counts = Counter(part.name for part in parts)
         self.members = {
             part.name if counts[part.name] == 1 else concrete_repr(annotation): part
@@ -375,18 +387,24 @@ class OneOf(Type):
     def _merged(self, stored: Shape, place: str, merge: Merge) -> Shape:
         """Merge with a stored shape, which may be from before the type became a union."""
         if isinstance(stored, UnionShape):
-            old, bare = stored.members, stored.bare
+            old = stored.members
+            bare = stored.bare
         else:
-            old, bare = {stored.name: stored}, None if stored.name == NONE else stored.name
+            old = {stored.name: stored}
+            bare = None if stored.name == NONE else stored.name
+
         # The class of the member that is stored without a tag may have been renamed, or its type
         # widened.
         is_same = old.keys() <= {bare, NONE} or (merge.is_pending and self.only not in old)
         if self.only and bare and is_same:
-            old, bare = {self.only if name == bare else name: old[name] for name in old}, self.only
+            old = {self.only if name == bare else name: old[name] for name in old}
+            bare = self.only
+
         pending = added(old, self.members, "union member", place, merge)
         members = dict(zip(sorted(self.members), self.graph({}).inner(), strict=True))
         for name in old.keys() & self.members.keys():
             members[name] = self.members[name].merged_graph(old[name], place, merge)
+
         return UnionShape(self.kind, self.name, members, bare, pending)
 
     def _codec(self, shape: UnionShape, made: Codecs) -> Codec:
@@ -413,6 +431,7 @@ class OneOf(Type):
                     raise
                 except TypeError:
                     continue
+
             if not last:
                 raise TypeError(f"expected {self}, observed {with_class(value)}")
             return last, codecs[last].encode(value)

@@ -86,9 +86,11 @@ def sent_by_task(types: Sequence[Type], args: Sequence[Any]) -> list[Any]:
         values = _encoded(types, args)
     finally:
         ORIGINS.reset(token)
+
     for cls, key, _ in sorted(origins.copies.received):
         if cls in origins.copies.lines:
             raise lost(cls, key, f"gets a {cls} from a task, whose call cannot carry that field")
+
     return values
 
 

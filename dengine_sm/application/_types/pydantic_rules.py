@@ -47,7 +47,8 @@ class Rules:
     """What one pydantic class declares about its JSON; each model within it has its own `Rules`."""
 
     def __init__(self, cls: Any) -> None:
-        self.cls, schema = cls, cls.__pydantic_core_schema__
+        self.cls = cls
+        schema = cls.__pydantic_core_schema__
         self._definitions = {one["ref"]: one for one in schema.get("definitions", ())}
         config = getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", {})
         self._formatted = {one for name in config.keys() & _FORMATS for one in _FORMATS[name]}
@@ -114,18 +115,23 @@ class Rules:
             return False
         if type(schema.get("type")) is not str:  # fields by name, or the members of a union
             return self._declares([*schema.values()], seen)
-        cls, serializer = schema.get("cls"), schema.get("serialization")
+
+        cls = schema.get("cls")
+        serializer = schema.get("serialization")
         if cls and is_pydantic(cls):
             own = [one.func for one in cls.__pydantic_decorators__.model_serializers.values()]
             return _is_declared(serializer) and schema["serialization"].get("function") not in own
+
         if _is_declared(serializer) or schema["type"] in self._formatted:
             return True
         if any(map(schema.get, _DECLARATIONS)):
             return True
+
         parts = [one for key, one in schema.items() if key not in _NO_SCHEMAS]
         if (ref := schema.get("schema_ref")) and ref not in seen:
             seen.add(ref)
             parts.append(self._definitions.get(ref))
+
         return self._declares([*parts, serializer and serializer.get("schema")], seen)
 
     def keyed(self, values: Mapping[str, Any], named: Collection[str] = ()) -> dict[str, Any]:

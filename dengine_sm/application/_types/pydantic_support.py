@@ -55,8 +55,10 @@ def text_codec(cls: Any) -> Codec | None:
         read: Callable[[Any], str] = str if is_url(cls) else cls.get_secret_value
         codec = converted(cls, lambda one: text.encode(read(one)), lambda d: cls(text.decode(d)))
         return Codec(codec.encode, codec.decode, lambda one: {"p": codec.encode(one)})
+
     if not issubclass(cls, str) or not hasattr(cls, "__get_pydantic_core_schema__"):
         return None
+
     check = checker(cls, str)  # the class's validator may return an instance or a plain `str`
 
     def encode(value: Any) -> Any:
@@ -138,7 +140,8 @@ def key_of(cls: Any, name: str) -> str:
 
 def attributes_of(model: Any) -> dict[str, Any]:
     """Return the fields, private attributes and extra fields that a model has."""
-    own, cls = vars(model), type(model)
+    own = vars(model)
+    cls = type(model)
     values = {name: own[name] for name in cls.__pydantic_fields__ if name in own}
     if private := model.__pydantic_private__:
         values.update(private)
@@ -161,9 +164,12 @@ def builder_of(cls: Any) -> Callable[[dict[str, Any], Sequence[str]], Any]:
     private_names, is_root = [*cls.__private_attributes__], cls.__pydantic_root_model__
 
     def build(values: dict[str, Any], unset: Sequence[str]) -> Any:
-        model, extra, private = new(cls), values.pop(EXTRA, None), None
+        model = new(cls)
+        extra = values.pop(EXTRA, None)
+        private = None
         if private_names:
             private = {name: values.pop(name) for name in private_names if name in values}
+
         is_set = {*values, *extra} if extra else {*values}
         assign(model, "__dict__", values)
         assign(model, "__pydantic_fields_set__", is_set.difference(unset) if unset else is_set)
@@ -245,7 +251,8 @@ def validate_again(model: Any, values: Mapping[str, Any]) -> None:
 
     As in the constructor, a field that is not set and has its default is not validated.
     """
-    given, fields = {**values.get(EXTRA, {})}, type(model).__pydantic_fields__
+    given = {**values.get(EXTRA, {})}
+    fields = type(model).__pydantic_fields__
     if given and (shadowed := given.keys() & fields.keys()):
         text = f"{type(model).__name__}.{min(shadowed)}: is a field and an extra field"
         raise TypeError(text) from ValueError(text)  # the cause marks a refusal, as pydantic's does

@@ -86,10 +86,14 @@ def arguments_in(
     finally:
         INCOMPLETE.reset(tokens[0])
         _CARRIERS.reset(tokens[1])
+
     if found or carriers or resembled:
         args = OlderArguments(args)
         args.resembled = resembled
-        args.source, args.incomplete, args.carriers = (decode, values), found, carriers
+        args.source = (decode, values)
+        args.incomplete = found
+        args.carriers = carriers
+
     return args
 
 
@@ -113,7 +117,8 @@ class Origins:
         """Each decoded record by its id, with its position in `_data` and its shape. Holding a
         record here keeps its id from being reused.
         """
-        self._incomplete, self.must_rerun = incomplete, False
+        self._incomplete = incomplete
+        self.must_rerun = False
         self._unstored: dict[int, Codec | None] = dict.fromkeys(incomplete)
         """The ids of the arguments that an older caller has sent without some fields, until the
         command stores them. The value is None at first. Once the argument is encoded for a row, it
@@ -135,6 +140,7 @@ class Origins:
         """
         for carrier in carriers:
             self.note(*carrier)
+
         self.receive(carriers)
         self._carriers = len(self._data)
         """The number of items at the start of `_data` that came from the call's arguments, such as
@@ -204,18 +210,21 @@ class Origins:
         A record that moves between such places gets no number, as if the command had constructed
         it.
         """
-        data, found = codec.encode(record), self._records.get(id(record))
+        data = codec.encode(record)
+        found = self._records.get(id(record))
         if shape.unknown is PASSED_ON:
             self.copies.note_stored(shape.name)
             if found and found[1] >= 0:
                 if found[1] < self._carriers:
                     self.copies.received.subtract(newer_values(found[2], self._data[found[1]]))
                 return self._carrying(shape.name, data, self._data[found[1]], found[2])
+
             self.copies.unindexed.append((shape, data, False))
             self.copies.insert(shape, data, is_argument=id(record) in self.arguments)
             return {  # what the caller has omitted stays omitted
                 k: v for k, v in data.items() if (type(record), k, encode(v)) not in self._defaults
             }
+
         if id(record) in self._incomplete:
             if id(record) in self._unstored:
                 self._unstored[id(record)] = codec
@@ -229,6 +238,7 @@ class Origins:
             self.copies.unindexed.append((shape, data, False))
             if id(record) in self.arguments:
                 data[ORIGIN] = -id(record)
+
         return data
 
     def _fits(self, number: int, origin: RecordShape, place: RecordShape) -> bool:
@@ -299,7 +309,8 @@ def traced(codec: Codec, shape: RecordShape) -> Codec:
 
     def decode(data: Any) -> Any:
         if (origins := ORIGINS.get()) is None or type(data) is not dict:
-            record, carriers = codec.decode(data), _CARRIERS.get()
+            record = codec.decode(data)
+            carriers = _CARRIERS.get()
             if carriers is not None and not data.keys().isdisjoint(shape.unknown):
                 carriers.append((record, data, shape))
             return record

@@ -73,12 +73,14 @@ def exclusions_of(cls: Any, hints: Mapping[str, Any]) -> dict[str, Callable[[Any
         while hint is not unqualified(hint)[0]:
             hint, *metadata = get_args(hint)
             marks += metadata
+
         for mark in marks:
             if type(mark).__module__ == "pydantic.fields":
                 if getattr(mark, "exclude", None):
                     found[name] = always
                 elif condition := getattr(mark, "exclude_if", None):
                     found.setdefault(name, condition)
+
     return found
 
 
@@ -92,7 +94,8 @@ def _argument(cls: Any, field: Any) -> str | None:
 
 def fields_of(hint: Any, names: Mapping[str, Any]) -> list[tuple[str, str | None, Any]]:
     """Return each field's name, the name of its argument in the constructor, and its annotation."""
-    cls, hints = get_origin(hint) or hint, hints_of(hint, names)
+    cls = get_origin(hint) or hint
+    hints = hints_of(hint, names)
     if any(isinstance(one, dataclasses.InitVar) for one in hints.values()):
         raise TypeError(f"{cls.__name__} cannot be stored: its InitVar is no part of the value")
     if missing := [one.name for one in _fields(cls) if one.name not in hints]:
@@ -130,6 +133,7 @@ def default_of(cls: Any, name: str) -> Any:
         return field.default
     elif field.default_factory is not dataclasses.MISSING:
         return field.default_factory()
+
     raise TypeError(f"{cls.__name__}.{name} has no default that stands by itself")
 
 
@@ -232,6 +236,7 @@ def _record_validator(cls: type) -> Callable[[Any, _Excuse | None], None]:
         values = {name: getattr(record, name) for name in names}
         if not _LEAVES.issuperset(map(type, values.values())):
             _validate_items(values.values(), excuse)
+
         if has_converter:
             # The constructor is not called, because converters need not accept their own results.
             attrs.validate(record)

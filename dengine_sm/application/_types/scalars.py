@@ -20,7 +20,8 @@ from dengine_sm.application._types.zones import FIXED, in_zone, name_of
 
 EPOCH = plain_class(datetime).fromtimestamp(0, UTC)
 _MICROSECOND = timedelta(microseconds=1)
-_ZONE_AT, _LONGEST_PLAIN = len("2030-01-31T20:00:00.000000"), 32
+_ZONE_AT = len("2030-01-31T20:00:00.000000")
+_LONGEST_PLAIN = 32
 _ZONE = re.compile(r"(?:\d{3}){1,100}")
 _INTEGER_DIGITS = 20
 _INTEGER_LIMIT = 10**_INTEGER_DIGITS
@@ -28,7 +29,8 @@ _INTEGER_LIMIT = 10**_INTEGER_DIGITS
 
 def with_class(value: Any) -> str:
     """Show a refused value, and name its class unless the `repr` makes that plain."""
-    text, cls = f"{value!r:.80}", type(value)
+    text = f"{value!r:.80}"
+    cls = type(value)
     if cls.__module__ == "builtins" or IS_REPLAYING.get():
         return text
     is_named = re.match(rf"[\w.<>]*\b{re.escape(cls.__name__)}\b", text)
@@ -43,10 +45,12 @@ def identity(value: Any) -> Any:
     """
     if isinstance(value, int) and -_INTEGER_LIMIT < value < _INTEGER_LIMIT:
         return int(value)
+
     if isinstance(value, str):
         return (
             str.__str__(value) if value.isascii() else {"s": value.encode(errors="surrogatepass")}
         )
+
     if isinstance(value, int | float | Decimal):
         return _number(Decimal.from_float(value) if isinstance(value, float) else Decimal(value))
     if value is None or isinstance(value, bytes):
@@ -57,6 +61,7 @@ def identity(value: Any) -> Any:
         return {"d": value // _MICROSECOND}
     if isinstance(value, UUID):
         return {"u": value.bytes}
+
     raise TypeError(f"expected a number, text, bytes or a time, observed {with_class(value)}")
 
 

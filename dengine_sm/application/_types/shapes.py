@@ -225,7 +225,8 @@ class RecordShape(Shape):
 
 def closure(start: Any, parts_of: Callable[[Any], Iterable[Any]]) -> list[Any]:
     """Return a node and all that can be reached from it, each once, breadth first."""
-    found, known = [start], {start}
+    found = [start]
+    known = {start}
     for one in found:
         new = [part for part in dict.fromkeys(parts_of(one)) if part not in known]
         found += new
@@ -291,17 +292,22 @@ def parse_shape(stored: StoredShape) -> Shape:
     def parse(data: StoredShape) -> Shape:
         if targets and data["kind"] == "reference":
             return targets[int(data["number"])]
-        cls, known, other = _class_for(data), {}, {}
+
+        cls = _class_for(data)
+        known = {}
+        other = {}
         names = attrs.fields_dict(cls).keys() - {"other"}
         for key, value in data.items():
             if key in names:
                 known[key] = _converted(cls, key, value, parse)
             else:
                 other[key] = value
+
         return cls(**known, other=other)
 
     for target, data in zip(targets, definitions, strict=True):
         target.become(parse(data))
+
     return parse(stored["root"] if targets else stored)
 
 
@@ -334,7 +340,8 @@ def serialize_shape(root: Shape) -> StoredShape:
     def write(shape: Shape, *, is_definition: bool = False) -> StoredShape:
         if shape in numbers and not is_definition:
             return {"kind": "reference", "name": shape.name, "number": numbers[shape]}
-        stored, required = {}, _REQUIRED | {"order"} if shape.kind == "named tuple" else _REQUIRED
+        stored = {}
+        required = _REQUIRED | {"order"} if shape.kind == "named tuple" else _REQUIRED
         for key, value in vars(shape).items():
             if key in required or (value and key != "other"):
                 stored[key] = _converted(type(shape), key, value, write)
@@ -342,5 +349,6 @@ def serialize_shape(root: Shape) -> StoredShape:
 
     if not numbers:
         return write(root)
+
     definitions = [write(shape, is_definition=True) for shape in numbers]
     return {"kind": "recursive", "name": root.name, "root": write(root), "definitions": definitions}

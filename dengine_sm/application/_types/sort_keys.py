@@ -75,6 +75,7 @@ def sort_key(value: Any) -> bytes:
     if type(value) is int and 0 < value < _SHORT_INTEGER:
         digits = b"%d" % value
         return _SHORT_STARTS[len(digits)] + digits.rstrip(b"0") + b"\0"
+
     if type(value) is tuple:
         return b"%b%b\0" % (TUPLE, b"".join(map(sort_key, value)))
     if type(value) is date or type(value) is datetime:
@@ -119,17 +120,20 @@ def plain_tuple_key(parts: Iterable[int | str]) -> bytes:
 def parse(keys: bytes, at: int = 0) -> tuple[Parsed, int]:
     """Return the sort key that begins at an offset, and where it ends; or raise ValueError."""
     if keys[at : at + 1] == TUPLE:
-        items, at = list[Parsed](), at + 1
+        items = list[Parsed]()
+        at = at + 1
         while keys[at : at + 1] != b"\0":
             item, at = parse(keys, at)
             items.append(item)
         return items, at + 1
+
     if at < len(keys) and keys[at] in _WRAPPERS:
         end = parse(keys, at + 1)[1]
     elif found := _LEAF.match(keys, at):
         end = found.end()
     else:
         raise ValueError("not a sort key")
+
     return keys[at:end], end
 
 
@@ -176,14 +180,18 @@ def _time(value: Any) -> bytes:
         if value.utcoffset() is None:
             raise TypeError(f"expected a datetime with a time zone, observed {value!r}")
         return b"\x30" + sort_key((value - EPOCH) // _MICROSECOND)
+
     if isinstance(value, date):
         return b"\x31" + sort_key(value.toordinal())
+
     if isinstance(value, time):
         offset = value.utcoffset()
         since = timedelta(0, value.second, value.microsecond, 0, value.minute, value.hour)
         return b"\x32" + sort_key(((since - (offset or timedelta())), offset is not None))
+
     if isinstance(value, timedelta):
         return b"\x33" + sort_key(value // _MICROSECOND)
+
     raise TypeError(
         f"expected a number, text, bytes, a time, an enum or a tuple, observed {with_class(value)}"
     )

@@ -56,15 +56,19 @@ def sortable_at(shape: Shape, data: Any, path: Sequence[str] = ()) -> Any:
         for name in path:
             data = data.get(name) if type(data) is dict else None
         return data
+
     if not path:
         return None if data is None else _sortable(shape, data)
+
     if isinstance(shape, RecordShape) and path[0] in shape.fields:
         found = data[path[0]] if path[0] in data else shape.fills.get(path[0])
         return None if found is None else sortable_at(shape.fields[path[0]], found, path[1:])
+
     if isinstance(shape, CollectionShape) and shape.kind == "dict of any":
         for key, found in data:
             if key == path[0]:
                 return sortable_at(shape.parts[1], found, path[1:])
+
     return None
 
 
@@ -74,16 +78,21 @@ def _sortable(shape: Shape, data: Any) -> Any:
         return _SCALARS[kind].decode(widened(kind, data))
     if kind == "enum":
         return Member(data, shape.name)
+
     if kind == "flag":
         names = [one for one in data if type(one) is str]
         return Member((sum(data[len(names) :]), *names), shape.name)
+
     if kind == "literal":
         return Member(*data["e"].split(".", 1)[::-1]) if type(data) is dict else data
+
     if kind in SEVERAL or kind.startswith("tuple of"):
         items = [sortable_at(part, item) for _, part, item in shape.children(data)]
         return items if kind in SEVERAL else tuple(items)
+
     if isinstance(shape, RecordShape) and kind == "named tuple":
         return tuple(sortable_at(shape, data, [name]) for name in shape.order)
+
     # A subclass of `str` stores its text in a list.
     is_text = isinstance(shape, ScalarShape) and not shape.other and type(data) is list
     return data[0] if is_text else data
@@ -126,11 +135,13 @@ class Tuples:
         for shape in shapes if depth < _DEEPEST else ():
             names, fills, inner = tuple[str, ...](), {}, [*shape.inner()]
             if isinstance(shape, RecordShape):
-                names, inner = tuple(shape.order), [shape.fields[name] for name in shape.order]
+                names = tuple(shape.order)
+                inner = [shape.fields[name] for name in shape.order]
                 fills = _fills_of(shape, values) if names else {}
             if inner:
                 parts = tuple(cls._among([*shapes_at(one, ())], values, depth + 1) for one in inner)
                 found.append(cls(parts, names, shape.kind == "tuple of any", fills, shape.name))
+
         if not any(one.names or any(one.parts) for one in found):
             return None
         return found[0] if len({*found}) == 1 else cls(tuple(found), is_ambiguous=True)
@@ -147,9 +158,11 @@ class Tuples:
         """
         if isinstance(key, bytes) or self.is_ambiguous or (source and source.is_ambiguous):
             return key
+
         names = self.names[: len(key)] if source is None else source.names
         if not self.names or len(key) != len(names):  # a bound may have only the first items
             return [self._part(at, at, item, source) for at, item in enumerate(key)]
+
         items = {**self.fills}
         for at, (name, item) in enumerate(zip(names, key, strict=True)):
             if name in self.names:
@@ -157,11 +170,13 @@ class Tuples:
             # The field is not deployed yet, so this value must match no stored key.
             elif source and item != source.fills.get(name):
                 items[name] = item
+
         ordered = [items.pop(name) for name in self.names if name in items]
         return [*ordered, *items.values()]
 
     def _part(self, at: int, source_at: int, item: Parsed, source: Tuples | None) -> Parsed:
-        own, other = self._item(at), source and source._item(source_at)
+        own = self._item(at)
+        other = source and source._item(source_at)
         return own.refit(item, other) if own and (other or source is None) else item
 
     def _item(self, at: int) -> Tuples | None:

@@ -38,43 +38,54 @@ def kept(shape: Shape, new: Any, old: Any) -> Any:
     """
     if new is None:
         return None
+
     if isinstance(shape, UnionShape):
         (name, data), (old_name, old_data) = member_in(new, shape.bare), member_in(old, shape.bare)
         merged = kept(shape.members[name or ""], data, old_data if name == old_name else None)
         return merged if data is new else {f"|{name}": merged}
+
     if isinstance(shape, RecordShape):
         return _record(shape, new, old)
     if not isinstance(shape, CollectionShape):
         return new
+
     if shape.kind == "dict of any":
         before = {encode(key): value for key, value in old or ()}
         values = [kept(shape.parts[1], one, before.get(encode(key))) for key, one in new]
         keys = kept_items(shape.parts[0], [one[0] for one in new], [one[0] for one in old or ()])
         return [*map(list, zip(keys, values, strict=True))]
+
     is_unchanged = old and "set" not in shape.kind and known_in(shape, new) == known_in(shape, old)
     if shape.is_open and not is_unchanged:
         return kept_items(shape.parts[0], new, old or [], is_ordered="set" not in shape.kind)
+
     olds = old if old and len(old) == len(new) else [None] * len(new)
     return [kept(part, one, olds[at]) for at, (_, part, one) in enumerate(shape.children(new))]
 
 
 def _record(shape: RecordShape, new: dict[str, Any], old: dict[str, Any] | None) -> dict[str, Any]:
-    origins, number = ORIGINS.get(), new.get(ORIGIN, -1)
+    origins = ORIGINS.get()
+    number = new.get(ORIGIN, -1)
     if origins and number >= 0:
         old = origins.data_of(number, old)
-    before, fields = {} if old is None else {**shape.fills, **old}, shape.fields
+
+    before = {} if old is None else {**shape.fills, **old}
+    fields = shape.fields
     new = {key: one for key, one in new.items() if key != ORIGIN}
     data = new | {key: kept(fields[key], new[key], before.get(key)) for key in fields if key in new}
     unknown = [key for key in shape.unknown if key not in fields]
     data |= {key: before[key] for key in unknown if key in (old or ())}
     if unset := [key for key in before.get(UNSET, ()) if key in unknown]:
         data[UNSET] = sorted({*data.get(UNSET, ()), *unset})
+
     for key, _ in data.get(EXTRA, ()):
         if key in unknown and key in data and key not in unset:
             raise lost(shape.name, key, "stores an extra key of that name")
+
     for key in shape.needed:
         if key not in data:
             raise NotInForceError(f"{shape.name} without the field {key}")
+
     if origins and shape.unknown and number < 0:
         origins.complete(number, old)
         copies = origins.copies
@@ -83,6 +94,7 @@ def _record(shape: RecordShape, new: dict[str, Any], old: dict[str, Any] | None)
             copies.insert(shape, data, is_argument=number < -1)
         else:
             copies.overwrite(shape, data, old, has_read_old=origins.has_read(old))
+
     return data
 
 

@@ -116,8 +116,10 @@ def type_of(annotation: Any, names: Mapping[str, Any]) -> Type:
                 reader.later.popleft()()
     except RecursionError:
         raise TypeError(f"{annotation} cannot be stored: it stands for itself") from None
+
     if reader.problems:
         raise TypeError("; ".join(dict.fromkeys(reader.problems)))
+
     _require_hashable_keys(type_)
     return type_
 
@@ -166,7 +168,8 @@ class _Reader:
 
     def read(self, hint: Any) -> Type:
         hint = pydantic_support.dereferenced(unqualified(hint)[0], self._model)
-        origin, parts = get_origin(hint) or hint or NoneType, get_args(hint)
+        origin = get_origin(hint) or hint or NoneType
+        parts = get_args(hint)
         if is_alias(hint):
             return self._once(hint, lambda: self.read(unaliased(hint, self.names)))
         if supertype := getattr(hint, "__supertype__", None):  # a NewType
@@ -179,6 +182,7 @@ class _Reader:
             return _literal(parts)
         if origin is tuple and parts:
             return self._collection(tuple, parts, is_open=... in parts)
+
         cls = CONCRETE.get(origin, origin) if isinstance(origin, type) else None
         if origin is Iterable and self._model:
             raise TypeError("pydantic makes an iterator of an Iterable: expected Sequence")
@@ -190,6 +194,7 @@ class _Reader:
             return found
         if isinstance(hint, TypeVar):
             raise TypeError(f"{hint} cannot be stored: expected arguments for its generic class")
+
         raise TypeError(
             f"{hint.__name__ if isinstance(hint, type) else hint} cannot be stored: expected "
             "numbers, text, bytes, times, enums, JSON, or built-in containers, dataclasses, attrs "
@@ -200,12 +205,14 @@ class _Reader:
         cls = plain_class(pydantic_support.stand_in(cls) or cls)
         if cls in SCALARS:
             return Scalar(cls, SCALARS[cls])
+
         if issubclass(cls, Enum):
             members = {name: one for name, one in cls.__members__.items() if one.name == name}
             if self._model and self._model.model_config.get("use_enum_values"):
                 # Pydantic replaces members by their values, but leaves a default as a member.
                 return _literal([*(one.value for one in members.values()), *members.values()])
             return Choice("flag" if issubclass(cls, Flag) else "enum", cls.__name__, members, cls)
+
         if kind := structure_for(cls):
             return self._once(hint, lambda: self._structure(kind(hint, self.names)))
         if codec := pydantic_support.text_codec(cls):
@@ -217,6 +224,7 @@ class _Reader:
         for known, type_ in self._known:
             if known == hint:
                 return type_
+
         origin = (
             pydantic_support.origin_of(hint)
             if pydantic_support.is_model(hint)
@@ -225,6 +233,7 @@ class _Reader:
         self._variants[origin] += 1
         if self._variants[origin] > _MOST_VARIANTS:
             raise TypeError(f"{origin.__name__} cannot be stored: its definition has no end")
+
         type_ = make()
         self._known.append((hint, type_))
         return type_
@@ -247,6 +256,7 @@ class _Reader:
         hints = [hint for hint in hints if hint is not ...]
         if is_open and len(hints) != (2 if cls is dict else 1):
             raise TypeError(f"{origin.__name__} cannot be stored with {len(hints)} type arguments")
+
         type_ = Collection(cls, [Document()] * len(hints), is_open=is_open, abstract=abstract)
         context = self.place, self._model
 
@@ -265,6 +275,7 @@ class _Reader:
             if isinstance(part, OneOf) and not is_new_type:  # an alias of a union
                 found = [*zip(part.annotations, part.parts, strict=True)]
             members += [one for one in found if all(one[0] != known for known, _ in members)]
+
         if any(isinstance(part, Document) for _, part in members):  # JSON includes None
             members = [(hint, part) for hint, part in members if hint is not NoneType]
         if len(members) == 1:

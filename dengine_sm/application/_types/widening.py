@@ -50,17 +50,20 @@ def widened(kind: str, data: Any) -> Any:
 
 def narrowed(shape: Shape, value: Any) -> Any:
     """Return the value of the narrower `shape` that equals `value`, or raise TypeError."""
-    kind, candidates = shape.value_kind, list[Any]()
+    kind = shape.value_kind
+    candidates = list[Any]()
     if isinstance(shape, ChoiceShape) and kind == "literal":
         candidates = _choices(shape)
     elif kind == "bool":
         candidates = [False, True]
+
     with suppress(ValueError, ArithmeticError, TypeError):  # NaN, or no number
         if kind == "int" and (type(value) is not Decimal or value.adjusted() < _LONGEST_DIGITS):
             candidates = [int(value)]
         for one in candidates:
             if one == value:
                 return one
+
     raise TypeError(f"expected {shape.name}, observed {with_class(value)}")
 
 

@@ -24,13 +24,16 @@ def _mapped(type_: Type, data: Any, change: Callable[[Type, Any], Any]) -> Any:
             return data
         changed = change(type_.members[name], inner)
         return changed if inner is data else {f"|{name}": changed}
+
     if isinstance(type_, Structure) and type(data) is dict:
         parts = _parts_of(type_)
         return {key: change(parts[key], one) if key in parts else one for key, one in data.items()}
+
     if not isinstance(type_, Collection) or type(data) is not list:
         return data
     if type_.cls is dict:
         return [[*map(change, type_.parts, pair)] for pair in data]
+
     types = [*type_.parts] * len(data) if type_.is_open else type_.parts
     return [*map(change, types, data)] if len(types) == len(data) else data
 
@@ -73,7 +76,8 @@ def without_defaults(type_: Type, data: Any) -> Any:
     if isinstance(type_, Scalar):
         return without_zone(data) if type_.kind == "datetime" else data
     if isinstance(type_, Structure) and type(data) is dict:
-        defaults, keys = _defaults_of(type_), type_.keys.values()
+        defaults = _defaults_of(type_)
+        keys = type_.keys.values()
         data = {
             key: one for key, one in data.items() if key in keys and one != defaults.get(key, data)
         }

@@ -34,10 +34,12 @@ def name_of(value: datetime, offset: timedelta) -> str:
     key = (zone.key or "") if isinstance(zone, ZoneInfo) else ""
     if (key and _zone_named(key)) or IS_REPLAYING.get():
         return key
+
     library = type(zone).__module__.partition(".")[0]
     if type(zone).__name__ in _FIXED_NAMES.get(library, ()):
         FIXED.add(type(zone))
         return ""
+
     named = _zone_named(_claimed_name(zone, library))
     if named and any(same.utcoffset() == offset for same in in_zone(value, named)):
         return named.key

@@ -36,7 +36,9 @@ class TargetAgent(Agent):
     facts = ObjectExistsError, ObjectMissingError
 
     def __init__(self, open_backup: Open, name: str, hide: Callable[[str], str]) -> None:
-        self._open, self._name, self.hidden = open_backup, name, hide
+        self._open = open_backup
+        self._name = name
+        self.hidden = hide
 
     def build(self, directory: Path) -> Node:
         SUPPLIED.set({URL: lambda: Retrying(self._open(self._name))})
@@ -90,6 +92,7 @@ class TargetAgent(Agent):
         # A limit on open files also affects a native driver, whose I/O Python cannot see.
         if errno.EMFILE in codes:
             resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+
         self._tripwire.cut_off(codes[0], codes[1], duration_s)
         try:
             return await self.once(*call)

@@ -48,7 +48,8 @@ _OUTAGES = (
 """The outages to simulate. Each has the errno for file operations, the errno for socket operations,
 and the methods of the target to call during it.
 """
-_EXISTS, _MISSING = "ObjectExistsError", "ObjectMissingError"
+_EXISTS = "ObjectExistsError"
+_MISSING = "ObjectMissingError"
 _ALIKE = ("a_b", "a-b", "a.b", "a/b", "1", "01", "1.0")
 """Object names that a target would confuse if it used them as patterns, flattened their folders, or
 parsed them as numbers.
@@ -73,7 +74,9 @@ class TargetLife(Life):
         self, trial: BaseTrial, open_backup: Open, hide: Callable[[str], str], note: Note
     ) -> None:
         super().__init__(trial, Retrying.timeout_s, note)
-        self._open, self._hide, self._name = open_backup, hide, f"shop{random_name()[-6:]}"
+        self._open = open_backup
+        self._hide = hide
+        self._name = f"shop{random_name()[-6:]}"
         self._neighbour = f"{self._name}2"
         self._objects: dict[str, str] = {}
 
@@ -166,7 +169,8 @@ class TargetLife(Life):
         self._objects.pop(name, None)
 
     async def _expect_read(self, host: Host, name: str) -> None:
-        expected, observed = self._objects.get(name, _MISSING), await host.ask("call", "read", name)
+        expected = self._objects.get(name, _MISSING)
+        observed = await host.ask("call", "read", name)
         expect("what read returns", f"{name}: {expected}", f"{name}: {observed}")
 
     async def _expect_list(self, host: Host, prefix: str) -> None:
@@ -209,6 +213,7 @@ class TargetLife(Life):
         await self.connect(reader := await self.host())
         for name in names[0], *self.rng.sample(names, 10), names[-1]:
             await self._expect_read(reader, name)
+
         await self._expect_create(reader, names[-1], b"another")
         await self._expect_delete(reader, names[-2])
         for prefix in "", "log/", names[-1][:-2]:
@@ -222,9 +227,11 @@ class TargetLife(Life):
                 await self._call_in_outage(codes, method)
 
     async def _call_in_outage(self, codes: list[int], method: str) -> None:
-        name, host = f"outage{next(self.numbers)}", await self.victim()
+        name = f"outage{next(self.numbers)}"
+        host = await self.victim()
         if method != "create":
             await self._expect_create(self.witness, name, b"x")
+
         # The target connects and sees the backup before the outage.
         await self._expect_list(host, "")
         errors = " or ".join(errno.errorcode[code] for code in codes)
@@ -247,6 +254,7 @@ class TargetLife(Life):
             self.trial.partly_tested(what, "use the profile standard")
         else:
             require(what, answer in (None, true), "TargetUnavailableError", observed)
+
         await self._expect_delete(self.witness, name)
 
     async def disturb(self, scenario: str, fault: str) -> None:
@@ -292,10 +300,12 @@ class TargetLife(Life):
             require("the file of a new object", is_tolerated, "an fsync", attempt.operations)
             what = "durability: create syncs no file, so a power failure can lose objects"
             self.trial.partly_tested(what, "use the profile standard")
+
         # If the rival began only after the call, `ObjectExistsError` means that the target's own
         # retry has found the object of its first attempt. So the name is taken.
         if attempt.has_returned or (attempt.outcome == _EXISTS and not attempt.has_raced):
             expect("a rival's create of a name that is taken", _EXISTS, attempt.rival)
+
         self._objects[name] = digest(theirs if attempt.rival == "done" else ours)
 
     async def _create_beside(self, disturbed: Disturbed, name: str, other: str) -> None:

@@ -45,7 +45,8 @@ class Retrying:
             self.delete_many = partial(self._repeat, bulk.delete_many)
 
     def _repeat(self, call: Callable[..., Any], *arguments: Any) -> Any:
-        deadline_s, pause_s = time.monotonic() + self.timeout_s, 0.002
+        deadline_s = time.monotonic() + self.timeout_s
+        pause_s = 0.002
         while True:
             try:
                 return call(*arguments)
@@ -97,6 +98,7 @@ def probe(url: str) -> list[str]:
             f"the kit writes to the backups that it tests: expected {PLACEHOLDER} in the URL, as "
             f"in --backup 's3://bucket/{PLACEHOLDER}'. It stands for a new name"
         )
+
     check_url(url.replace(PLACEHOLDER, name := random_name()))
     with closing(Retrying(open_scratch(url, name))) as target:
         target.timeout_s = 3
@@ -106,4 +108,5 @@ def probe(url: str) -> list[str]:
             problem = "a new scratch name selects a backup with objects; the kit wrote nothing"
         except (StorageError, OSError) as exc:
             problem = without_secrets(str(exc), url)
+
     raise ConfigError(f"cannot test this backup target: {problem}")

@@ -139,7 +139,8 @@ class BackupTargetTests(_LifeTests):
 
     def test_objects_outlive_their_writer(self, opened: Open) -> None:
         """Create an empty object and the largest one, and read them through other targets."""
-        writer, reader = opened("shop"), opened("shop")
+        writer = opened("shop")
+        reader = opened("shop")
         _expect("a new backup is empty", [], list(reader.list("")))
         objects = {"empty": b"", "a/b.c/largest": random.Random(0).randbytes(MAX_OBJECT_BYTES)}  # noqa: S311
         for name, data in objects.items():
@@ -150,7 +151,8 @@ class BackupTargetTests(_LifeTests):
 
     def test_create_overwrites_nothing(self, opened: Open) -> None:
         """Create a name again, through the same target and through another."""
-        first, second = opened("shop"), opened("shop")
+        first = opened("shop")
+        second = opened("shop")
         first.create("log/1", b"first")
         for target in first, second:
             with pytest.raises(ObjectExistsError):
@@ -159,7 +161,8 @@ class BackupTargetTests(_LifeTests):
 
     def test_one_of_several_writers_wins(self, opened: Open) -> None:
         """Let several threads create one name at once."""
-        shared, start = opened("shop"), threading.Barrier(_WRITERS)
+        shared = opened("shop")
+        start = threading.Barrier(_WRITERS)
 
         def race(target: BackupTarget, name: str, number: int) -> bytes | None:
             start.wait()
@@ -179,9 +182,11 @@ class BackupTargetTests(_LifeTests):
 
     def test_list_returns_the_sorted_names_with_a_prefix(self, opened: Open) -> None:
         """List names that share prefixes, and compare the result with a sorted list."""
-        target, names = opened("shop"), ["log/2", "log/10", "logs", "log-a", "log/1/x", "a"]
+        target = opened("shop")
+        names = ["log/2", "log/10", "logs", "log-a", "log/1/x", "a"]
         for name in names:
             target.create(name, b"x")
+
         for prefix in "", "log", "log/", "log/1", "log/2", "log/3", "none/", "og":
             expected = sorted(name for name in names if name.startswith(prefix))
             _expect(f"list({prefix!r})", expected, list(target.list(prefix)))
@@ -193,7 +198,8 @@ class BackupTargetTests(_LifeTests):
 
     def test_a_backup_does_not_reach_its_neighbour(self, opened: Open) -> None:
         """Use two backups in one store, where the name of one is a prefix of the other's."""
-        target, neighbour = opened("shop"), opened("shop2")
+        target = opened("shop")
+        neighbour = opened("shop2")
         neighbour.create("a", b"theirs")
         _expect("shop lists nothing of shop2", [], list(target.list("")))
         for name in "a", "2a", "2/a":
@@ -206,10 +212,12 @@ class BackupTargetTests(_LifeTests):
         target = opened("shop")
         for name in "log/1", "log/10":
             target.create(name, b"x")
+
         for name in "log/1", "log/1", "never/there":
             target.delete(name)
             with pytest.raises(ObjectMissingError):
                 target.read(name)
+
         _expect("only the deleted object is gone", ["log/10"], list(target.list("")))
         target.create("log/1", b"again")
         if (bulk := optional(target, SupportsBulkDelete)) is not None:
@@ -235,6 +243,7 @@ class BackupTargetTests(_LifeTests):
                 traceback.print_exc()
             finally:
                 os._exit(1)
+
         code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
         _expect(f"the child exits with 0 ({-signal.SIGALRM} means that it hung)", 0, code)
         _expect("the parent goes on", ["before", "inherited", "new"], list(target.list("")))

@@ -45,8 +45,10 @@ class ApplyChecks:
             for seen in observe(case):
                 if seen.error:
                     continue  # READ-1 reports a read that raises
+
                 for last in {seen.before, seen.after} - case.end_ids:
                     case.expect("last_applied() in another thread", "the end of a chunk", str(last))
+
                 matching = matching_ends(case, seen)
                 is_between = any(seen.before.index <= end <= seen.after.index for end in matching)
                 if matching and not is_between:
@@ -73,6 +75,7 @@ class ApplyChecks:
                     case.expect("last_applied()", last, last_after or last)
                     for name, value in state_after.items():
                         case.expect_agreement(name, state[name], value)
+
         if not has_failed:
             not_injected("apply_chunk() does not fail when no file can grow", OWN_TEST)
 
@@ -153,20 +156,24 @@ class ApplyChecks:
             driver = case.open()
             now = (-1, -1)
             for entry in case.log:
-                before, times = driver.state(), (entry.time_ms, entry.elapsed_ms)
+                before = driver.state()
+                times = (entry.time_ms, entry.elapsed_ms)
                 is_still = now == times and not driver.is_due(entry.elapsed_ms)
                 (result,) = driver.apply([entry])
                 if trial.workload.model:
                     case.expect_results([entry], [result])
+
                 case.expect("last_applied()", entry.index, driver.last_applied().index)
                 if is_still and (not entry.data or result.outcome is Outcome.REJECTED):
                     what = f"state after {'a rejected' if entry.data else 'an empty'} entry"
                     case.expect_same(what, before, driver.state())
+
                 now = times
 
         trial.explore(run, commands | damaged | damaged | st.just(b""))
         if trial.is_only_an_engine:  # an engine parses no commands, and READ-3 tests its keys
             return
+
         if trial.is_key_value or trial.logs_effects:
             hostile_commands.attack_at_once(trial)
         else:

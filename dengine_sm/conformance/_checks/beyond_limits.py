@@ -152,6 +152,7 @@ def _grow(trial: Trial, growth: Growth, size: int, lengths: _Lengths) -> int:
     if size:
         history = at_once([*growth.earlier, b""])  # later entries take the time of the last one
         run_on_replicas(trial, history, run_within_capacity, _item_reads(trial, growth, size))
+
     return size
 
 

@@ -61,7 +61,8 @@ class Delay:
     """
 
     def __init__(self, stalled_s: float) -> None:
-        self._stalled_s, self._released = stalled_s, threading.Event()
+        self._stalled_s = stalled_s
+        self._released = threading.Event()
         self.chunks = 0
         """The number of chunks that have been applied during the snapshot."""
         self.has_overlapped = False
@@ -106,7 +107,9 @@ class Delay:
         self, machine: Any, directory: Path, meanwhile: Sequence[Sequence[Entry]], flushes: bool
     ) -> tuple[SnapshotMetadata, list[ApplyResult]]:
         """Write a snapshot while chunks are applied; return its metadata, and their results."""
-        last, context, results = machine.last_applied(), copy_context(), []
+        last = machine.last_applied()
+        context = copy_context()
+        results = []
         context.run(_IS_SNAPSHOT.set, True)
         method = "generate_snapshot_data"
         with self._delaying():
@@ -117,9 +120,12 @@ class Delay:
             for chunk in meanwhile:
                 results += results_of(machine, chunk, await machine.apply_chunk(chunk))
                 self.chunks += 1
+
             if flushes:
                 await machine.flush_async()
+
             self.has_overlapped = not (writing.done() or self._released.is_set())
+
         checksum = returned(machine, method, await writing)
         return SnapshotMetadata(last, checksum, getattr(machine, "snapshot_format", "")), results
 
@@ -141,6 +147,7 @@ def snapshot_under_load(trial: Trial) -> None:
     for size in (40,) if is_spared else (40, 4000):
         commands = [growth.command(n, noise(size)) for n in range(count + 200)] if growth else []
         meanwhile += in_chunks_of(100, commands)
+
     reads = key_reads(keys_in(growth.commands(count + 200)[::7]) if growth else ())
 
     def run(case: Case) -> None:
@@ -157,7 +164,8 @@ def overtake(
 
     With `is_heavy`, the snapshot is more patient, and also waits for a flush.
     """
-    before, directory = driver.state(reads), case.trial.directory()
+    before = driver.state(reads)
+    directory = case.trial.directory()
     delay = Delay(_STALLED_S * (5 if is_heavy else 1))
     driver.note(f"generate_snapshot_data(at {driver.last_applied()}) begins")
     driver.note("  its remaining work waits for the next chunk" + "s and a flush" * is_heavy)
@@ -169,6 +177,7 @@ def overtake(
         if delay.chunks == len(chunks):  # a finding is named after the last call of its history
             driver.note("generate_snapshot_data(continued)")
         raise
+
     other = case.open(is_noted=False)
     driver.note("apply_snapshot_from_file(in another machine)")
     other.install(metadata, directory)
@@ -178,6 +187,7 @@ def overtake(
         # The results may show a part of the state that no read shows.
         what = "a result of a chunk, applied again to the snapshot that it has overtaken"
         case.expect_same_results(what, chunks[0], results, other.apply(chunks[0]))
+
     blame_the_snapshot(case, metadata.last_included.index, reads)
     case.close(other)
     return delay.has_overlapped

@@ -48,10 +48,12 @@ def lost_answers(*runs: Sequence[Answers]) -> Iterator[tuple[int, str]]:
         [{name: {(): repr(one[name]), **_parts(one[name])} for name in one} for one in run]
         for run in runs
     )
-    columns, by_pattern = _columns(replayed), defaultdict(list)
+    columns = _columns(replayed)
+    by_pattern = defaultdict(list)
     for place, column in columns.items():
         if place[1]:  # a whole answer may hold new information beside the old
             by_pattern[_pattern(column)].append(place)
+
     for place, column in _columns(old).items():
         counts = sorted(Counter(one for one in column if one is not None).values())
         is_varied = sum(counts) >= 2 * _EVIDENCE and len({*column}) > 1
@@ -60,6 +62,7 @@ def lost_answers(*runs: Sequence[Answers]) -> Iterator[tuple[int, str]]:
             counterparts = [place]
         elif sum(count - 1 for count in counts[:-1]) < _EVIDENCE:  # too few values recur
             counterparts = [one for one in counterparts if is_varied and columns[one] == column]
+
         losses = [
             [
                 (at, name)
@@ -104,6 +107,7 @@ def _parts(value: Any) -> _Parts:
                     parts |= {("with", key, *path): row[path] for path in row}
         case _:
             return {("value",): str(value)}
+
     return parts | {(key, *path): row[path] for key, row in rows.items() for path in row}
 
 

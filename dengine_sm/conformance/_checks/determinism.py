@@ -86,7 +86,8 @@ class DeterminismChecks:
             return
 
         def run(case: Case) -> None:
-            driver, model = case.open(), KeyValueModel()
+            driver = case.open()
+            model = KeyValueModel()
             for chunk in case.chunks:
                 case.apply(driver, chunk)
                 case.expect_state("the state", driver, chunk.last_id)

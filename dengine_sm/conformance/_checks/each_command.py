@@ -62,7 +62,8 @@ class _Search:
     """Chooses the commands that get a snapshot, and runs the histories."""
 
     def __init__(self, trial: Trial) -> None:
-        self._trial, self.stalls = trial, 0
+        self._trial = trial
+        self.stalls = 0
         self._examples = WRITES if trial.is_key_value else trial.given_examples
         self._kinds: dict[bytes, int | bytes] = {
             one: number for number, kind in enumerate(trial.kinds) for one in kind
@@ -85,6 +86,7 @@ class _Search:
         repeated = [one for one in examples for _ in range(3)]
         for commands in [*examples * 2, *_EXPIRIES], repeated, [*examples, *examples[::-1]]:
             yield self._one_by_one(commands)
+
         yield _in_groups(repeated)
         for number in range(trial.if_fast(trial.effort(8, 100, 1000))):
             start = examples[: number % (len(examples) + 1)]
@@ -92,12 +94,14 @@ class _Search:
             yield self._one_by_one(commands)
             if number % 8 == 0:
                 yield _in_groups(commands)
+
         shared = [*long_texts(trial)]
         if growth := trial.growth:
             items = trial.affordable(trial.if_fast(trial.effort(1100, 2600, 12_000)))
             own = [*dict(examples)]
             later = [*own, *own[::-1], *changes(trial, trial.rng, items, trial.effort(5, 60, 500))]
             shared.append(([*growth.earlier, *growth.commands(items)], later))
+
         for earlier, later in shared:
             first = [_Step(chunk, False) for chunk in in_chunks_of(500, earlier)]
             yield first + [_Step(chunk, True) for chunk in in_chunks_of(1, later)]
@@ -108,7 +112,8 @@ class _Search:
         Effects differ by the kind of command, by whether a read shows them, and by whether they add
         or remove items. Each example is a kind of its own.
         """
-        trial, steps = self._trial, list[_Step]()
+        trial = self._trial
+        steps = list[_Step]()
         # An exception ends the history at that command, and `run` meets it again.
         with Case(trial, trial.with_settings([commands])) as case:
             driver = case.open(applied=case.chunks[:-1])
@@ -123,15 +128,19 @@ class _Search:
                 if (is_shown or result.succeeded) and self._chosen[effect] < most:
                     self._chosen[effect] += 1
                     steps[-1] = _Step([command], True)
+
         while steps and not (steps[-1].has_snapshot or case.findings):
             steps.pop()
+
         return steps
 
     def run(self, steps: list[_Step]) -> list[Finding]:
         """Run a history up to its first finding, and remove the steps after that."""
-        trial, commands = self._trial, [one for step in steps for one in step.commands]
+        trial = self._trial
+        commands = [one for step in steps for one in step.commands]
         if not commands:
             return []
+
         with Case(trial, trial.with_settings([commands])) as case:
             driver, entries = case.open(applied=case.chunks[:-1]), iter(case.chunks[-1])
             for done, step in enumerate(steps, 1):
@@ -144,6 +153,7 @@ class _Search:
                 if case.findings:
                     del steps[done:]
                     break
+
         trial.discard()
         return case.findings[:1]
 
@@ -157,7 +167,8 @@ class _Search:
 
         plain = [_Step([one], False) for step in earlier for one in step.commands]
         if same := [one for one in run(plain) if one.what == finding.what]:
-            finding, earlier = same[0], plain
+            finding = same[0]
+            earlier = plain
         return shrunk(finding, earlier, run, self._trial.shrinking_steps)
 
 

@@ -40,9 +40,11 @@ def attack_each_field(trial: Trial) -> None:
     if len(examples) > (most := trial.effort(200, 1000, 100_000)):
         what = f"hostile values in {len(examples) - most} of {len(examples)} fields"
         trial.partly_tested(what, "use a longer profile")
+
     for one in filter(has_more_fields, trial.given_examples):
         what = f"hostile values in the last or deepest fields of {trial.describe(one)}"
         trial.partly_tested(what, "give examples with extreme values there")
+
     examples = examples[:most]
     # Raw fields are all taken, because each has only a few mutants.
     examples += [one for one in trial.examples if one.field.form == "raw"]
@@ -78,21 +80,26 @@ def _attack(original: bytes, mutants: deque[bytes], case: Case, replicas: Replic
     """
     for chunk in case.chunks:
         replicas.apply(chunk)
+
     following = case.trial.rng.choices(case.trial.commands, k=_FOLLOWING)
     state = replicas.state()
     while mutants and not case.findings:
-        mutant, is_still = mutants.popleft(), replicas.is_still()
+        mutant = mutants.popleft()
+        is_still = replicas.is_still()
         (result,) = replicas.propose(mutant)
-        before, state = state, replicas.state()
+        before = state
+        state = replicas.state()
         if result.succeeded:
             replicas.propose(mutant)  # a sum may overflow only when the value is added twice
             following.append(original)
             break
+
         if is_still:
             case.expect_same("state after a rejected entry", before, state)
     else:
         # The original command is the most likely to reveal what its rejected mutants have left.
         following.insert(0, original)
+
     replicas.renew()
     for wait_ms, commands in ((1, following[:1]), (0, following[1:8]), (DAY_MS, following[8:])):
         if wait_ms:
@@ -108,13 +115,15 @@ def attack_within_chunks(trial: Trial) -> None:
     """
     if trial.findings:
         return
+
     examples = trial.examples[:100]
     mutants = [mutant for one in examples for mutant in mutants_of(one.field)] or FIXED
     count = trial.if_fast(trial.effort(150, 1500, 30_000))
     drawn = [trial.rng.choices(one, k=count) for one in (trial.commands, mutants) * 2]
 
     def run(case: Case) -> None:
-        whole, single = case.open(), case.open(name="a machine that gets single entries")
+        whole = case.open()
+        single = case.open(name="a machine that gets single entries")
         for chunk in case.chunks:
             due = [result for entry in chunk for result in single.apply([entry])]
             observed = whole.apply(chunk)
@@ -132,7 +141,8 @@ def attack_at_once(trial: Trial) -> None:
     This is cheaper than attacking each field separately. It is used for machines whose commands
     this library parses, such as a `Machine`.
     """
-    rng, count = trial.rng, trial.if_fast(trial.effort(150, 3000, 30_000))
+    rng = trial.rng
+    count = trial.if_fast(trial.effort(150, 3000, 30_000))
     originals = rng.choices(trial.commands, k=count // 10)
     mutants = [*chain.from_iterable(map(truncations, originals))]
     if not trial.logs_effects:  # the arguments of a `Machine` come only from its strategies

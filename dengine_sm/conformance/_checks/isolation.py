@@ -70,16 +70,20 @@ def _beside_machines(case: Case, directory: Path, *others: Path) -> None:
         driver.apply_all(case.chunks[: case.half])
         case.restart_if_durable(driver)
         before[driver] = _look(driver)
+
     running = [*before]
     while trial.subject.is_durable and len(running) > 2:
         running.pop().stop()
+
     driver = case.open(directory)
     expect("a new state beside another", empty, driver)
     for deed in _live_and_die(case, driver, directory):
         for neighbour in running:
             expect(f"a state after another {deed}", before[neighbour], neighbour)
+
     for neighbour in running:
         neighbour.flush()
+
     for driver, state in before.items():
         case.restart_if_durable(driver)
         expect("a restarted state after another was reset and destroyed", state, driver)
@@ -99,11 +103,13 @@ def _live_and_die(case: Case, driver: Driver, directory: Path) -> Iterator[str]:
         yield "was reset"
         driver.install(*snapshot)
         yield "was rebuilt from a snapshot"
+
     driver.stop()
     for one in directory, case.trial.state_directory():  # no machine has ever started on the second
         if destroy := destroy_method(case.trial.subject.create(one)):
             case.history.append("destroy_state()")
             destroy()
+
     yield "was stopped and destroyed"
 
 
@@ -132,6 +138,7 @@ def engines(trial: Trial) -> None:
         for number, place in enumerate(others[2:] if trial.subject.is_durable else ()):
             stopped.append(opened(place, f"stopped neighbour {number}", 5))
             stopped[-1].close()
+
         view = running[0].view()
         engine = opened(directory, "another engine", _ROWS)
         _destroy(engine, directory, keys)
@@ -140,6 +147,7 @@ def engines(trial: Trial) -> None:
             one.reopen()
             one.compare(keys[:3])
             one.close()
+
         for one in running:
             one.compare(keys[:3])
             one.write({keys[0]: b"later"})
@@ -154,6 +162,7 @@ def _destroy(engine: ModelledEngine, directory: Path, keys: list[bytes]) -> None
     if destroy := destroy_method(engine.engine):
         engine.note("Engine.destroy_state()")
         destroy()
+
     identity = directory / IDENTITY_FILE
     known = identity.read_bytes() if identity.exists() else None
     shutil.rmtree(directory)
@@ -161,8 +170,10 @@ def _destroy(engine: ModelledEngine, directory: Path, keys: list[bytes]) -> None
     # With its old identity, the engine shows any rows that are left on the server.
     if destroy and known:
         identity.write_bytes(known)
+
     engine.rows = {}
     with suppress(StorageError):  # a server may refuse to use the old identity again
         engine.open()
         engine.compare(keys[:3])
+
     engine.close()

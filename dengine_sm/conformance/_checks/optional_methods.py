@@ -37,6 +37,7 @@ def reproducible_snapshots(trial: Trial) -> None:
         if trial.subject.is_durable:
             other.stop()
             other = case.open(home, name="another machine")
+
         other.apply_all(case.chunks[half:])
         expect_checksum("after other chunks, an earlier snapshot and any restart", other)
         installed = case.open(name="a third machine")
@@ -48,6 +49,7 @@ def reproducible_snapshots(trial: Trial) -> None:
     trial.attempt(run, chunks := trial.sample(trial.effort(400, 2000, 20_000)))
     if trial.findings:
         return
+
     with trial.case(chunks) as case:
         first = case.open(applied=case.chunks)
         expected = case.snapshot(first)
@@ -79,7 +81,8 @@ class _Asked:
     """A proxy for a machine, which notes the keys that are passed to `get` and `get_many`."""
 
     def __init__(self, machine: Any) -> None:
-        self._machine, self.keys = machine, dict[bytes, None]()
+        self._machine = machine
+        self.keys = dict[bytes, None]()
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._machine, name)
@@ -130,6 +133,7 @@ def several_keys(trial: Trial) -> None:
             states.append([*map(driver.machine.get, keys)])
             values = [*read(driver.machine, "get_many", keys)]
             case.expect_agreement("get_many(), compared with get()", states[-1], values)
+
         for seen in observe(case, {"get_many()": lambda machine: [*machine.get_many(keys)]}):
             if seen.error or seen.value not in states:
                 expected = "the values at the end of one chunk"

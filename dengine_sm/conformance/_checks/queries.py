@@ -22,7 +22,8 @@ from dengine_sm.conformance._subject.trial import Trial
 
 def change_nothing(case: Case) -> None:
     """Compare a machine that gets queries before each chunk with one that gets them at the end."""
-    asked, quiet = case.open(), case.open(name="a machine that gets no queries")
+    asked = case.open()
+    quiet = case.open(name="a machine that gets no queries")
     for chunk in case.chunks:
         case.history.append("handle_query(each query)")
         asked.state()
@@ -65,7 +66,8 @@ def attack(trial: Trial, kind: str) -> None:
     hostile = (query_reads if kind == "query" else key_reads)(_hostile(trial, originals))
 
     def run(case: Case) -> None:
-        driver, half = case.open(applied=case.chunks[: case.half]), case.half
+        driver = case.open(applied=case.chunks[: case.half])
+        half = case.half
         before = driver.state()
         for name, read in hostile.items():
             case.history = [f"entries 1 to {case.ends[half]} are applied", shown(name)]
@@ -73,11 +75,14 @@ def attack(trial: Trial, kind: str) -> None:
                 answer = read(driver.machine)
             except Exception as exc:
                 answer = describe_error(exc)
+
             if not (isinstance(answer, bytes | type) or (kind == "key" and answer is None)):
                 case.expect(f"a hostile {kind}", "an answer, or QueryError", answer)
+
             case.expect_same(f"the state after a hostile {kind}", before, driver.state())
             if case.findings:
                 return
+
         case.history = [f"{len(hostile)} hostile reads are made"]
         case.apply(driver, *case.chunks[half:])
         case.expect_state("the state after hostile reads", driver, case.last_id)

@@ -61,16 +61,19 @@ class ReadChecks:
         run_on_engine(trial, operations.ranges)
         if trial.findings:
             return
+
         with trial.case(log_to_observe(trial)) as case:
             driver = case.open()
             machine = driver.machine
             has_get_many = Capabilities.of(machine, "").get_many == getattr(machine, "get_many", 0)
             if has_get_many and not trial.is_only_an_engine:
                 optional_methods.several_keys(trial)
+
             if not driver.has_scan:
                 if has_get_many:
                     return
                 not_bound("the machine has neither scan_prefix nor get_many")
+
             for seen in observe(case, {_SCAN: lambda machine: machine.scan_prefix(b"")}):
                 case.expect("error of a scan in another thread", "", seen.error)
                 if not seen.error:
@@ -121,6 +124,7 @@ class ReadChecks:
         run_on_engine(trial, operations.edges)
         if trial.findings:
             return
+
         if not trial.is_key_value:
             if not trial.logs_effects:
                 optional_methods.expect_bytes(trial, "get")
@@ -128,6 +132,7 @@ class ReadChecks:
             elif not trial.has_engine:
                 not_bound("the machine is not key-value")
             return
+
         most_key, most_value = trial.limits.max_key_bytes, trial.limits.max_value_bytes
         rows = {bytes([number]) * 3: bytes([number]) for number in range(256)}
         rows |= dict.fromkeys(KEYS, b"")

@@ -49,6 +49,7 @@ def reload_and_probe(trial: Trial) -> None:
                 chunks = in_chunks_of(size, pool.commands(4 * size))
                 run = partial(_reload_each, chunks, defaultdict(list))
                 run_on_replicas(trial, chunks, run, query_reads(pool.queries))
+
     # States without a difference get some probes too, since native objects cannot be compared.
     count = trial.effort(12, 100, 2000) * (8 if any(states) else 1)
     for alike in islice(cycle(states.values()), trial.if_fast(count)):
@@ -76,7 +77,8 @@ def _probe(changing: set[int], case: Case, replicas: Replicas) -> None:
     indexes into `trial.kinds`. The other kinds run first, while the state is still as it was
     loaded.
     """
-    rng, kinds = case.trial.rng, case.trial.kinds
+    rng = case.trial.rng
+    kinds = case.trial.kinds
     replicas.apply(EntryBlock.of(case.log))
     replicas.renew()
     # Commands that change nothing come first, so that they all run on the very state that was
@@ -88,6 +90,7 @@ def _probe(changing: set[int], case: Case, replicas: Replicas) -> None:
             if objects_of(replicas.steady.machine) != before:
                 changing.add(at)
                 break
+
     for chunk in case.trial.mixed(1, 3, 8, 24):
         if wait_ms := chunk[0][1]:
             replicas.wait(wait_ms)

@@ -32,13 +32,15 @@ def expect_bookkeeping(case: Case) -> None:
                 with suppress(Exception):  # the machine may refuse the id, or ignore it
                     getattr(machine, name)(other)
                 case.expect(f"last_applied() after {name}()", last, driver.last_applied())
+
     for name in driver.FLUSHES:
         driver.flush(name)
         case.expect_state(f"the state after {name}()", driver, case.last_id)
 
 
 def _expect_summary(case: Case, driver: Driver) -> None:
-    machine, last = driver.machine, driver.last_applied().index
+    machine = driver.machine
+    last = driver.last_applied().index
     case.expect("is_running() after start()", True, machine.is_running())
     case.expect("is_empty(), compared with len()", machine.len() == 0, machine.is_empty())
     for index in {1, last // 2, last - 1, last, last + 1} - {0, -1}:

@@ -68,6 +68,7 @@ class SnapshotChecks:
         run_on_engine(trial, past.each_write_beside_a_view, operations.old_views)
         if trial.findings:
             return
+
         trial.attempt(small_methods.expect_snapshot_metadata, trial.sample(50))
 
         def run(case: Case) -> None:
@@ -86,6 +87,7 @@ class SnapshotChecks:
         is_ours = trial.is_only_an_engine or trial.logs_effects
         if not (trial.findings or is_ours or isinstance(trial.unstarted, Adapter)):
             each_command.snapshot_before_each_command(trial)
+
         # The views of an engine have been tested on larger states already.
         count = trial.effort(200 if trial.is_only_an_engine else 1000, 3000, 50_000)
         large = trial.large_sample(trial.affordable(count))
@@ -171,7 +173,8 @@ class SnapshotChecks:
             return
 
         def run(case: Case) -> None:
-            driver, installed = case.open(applied=case.chunks), case.open(name="another machine")
+            driver = case.open(applied=case.chunks)
+            installed = case.open(name="another machine")
             reference = Driver(KeyValueStateMachine(trial.directory(), MemoryEngine(Path())), {})
             reference.start()
             reference.apply_all(case.chunks)
@@ -197,11 +200,13 @@ class SnapshotChecks:
         """
         if not trial.subject.is_durable:
             not_bound("the state is in memory anyway; a machine on disk declares what it survives")
+
         if (items := _large_items(trial)) is None:
             what = "the memory for a snapshot of a large state"
             trial.partly_tested(what, _LONG_TEXT if trial.growth else REMEDY)
             engine_faults.scan_in_bounded_memory(trial)
             return
+
         growth, item_bytes = items
         size = trial.effort(24, 64, 512) << 20
         count = size // item_bytes
@@ -210,6 +215,7 @@ class SnapshotChecks:
             what = f"the memory for a snapshot of {count:,} items, which take too long to add"
             trial.partly_tested(what, "let Workload.grow store a longer text, or speed up commands")
             return
+
         with trial.case() as case:
             directory = trial.directory()
             first = Case(trial, trial.with_settings(at_once(growth.earlier))).chunks
@@ -221,6 +227,7 @@ class SnapshotChecks:
             process = trial.spawn(_copy, directory, trial.directory())
             if next(process) > size // 2:
                 not_bound("after a start, over half of the state is in memory anyway")
+
             # A page of these large rows may be most of the state; small rows test the engine below.
             page = next(process)
             most += 2 * page
@@ -229,12 +236,14 @@ class SnapshotChecks:
                 if used > most:
                     expected = f"at most {most >> 20} MiB for a state of {size >> 20} MiB"
                     case.expect(f"memory for {call}()", expected, f"{used >> 20} MiB")
+
             # The allowance for buffers could hide a copy of the state, so Python objects are
             # measured too. Two pages are allowed, because the background check after a start reads
             # a page of its own.
             if (peak := next(process)) > size * 2 // 3 + 2 * page:
                 expected = f"well below the state's {size >> 20} MiB"
                 case.expect("Python objects to read all rows", expected, f"{peak >> 20} MiB")
+
         engine_faults.scan_in_bounded_memory(trial)
 
     @check("SNAP-5")
@@ -251,6 +260,7 @@ class SnapshotChecks:
                 case.expect("error of a cancelled snapshot", "", error)
                 case.expect("files open after a cancelled snapshot", [], open_files(directory))
                 shutil.rmtree(directory)
+
             driver.note("generate_snapshot_data(into a missing directory)")
             writing = driver.machine.generate_snapshot_data(directory, last)
             case.expect("a snapshot into a missing directory", "an error", _error(driver, writing))
@@ -258,6 +268,7 @@ class SnapshotChecks:
             metadata = driver.snapshot(directory)
             for path in directory.iterdir():
                 path.write_bytes(b"nonsense")
+
             other = case.open(name="another machine")
             installing = other.machine.apply_snapshot_from_file(metadata, directory)
             case.expect("installing a damaged snapshot", "an error", _error(other, installing))
@@ -282,7 +293,8 @@ def _install_and_go_on(case: Case) -> None:
 
     No machine may change the snapshot's files, or need them after the install.
     """
-    before, after = case.chunks[: case.half], case.chunks[case.half :]
+    before = case.chunks[: case.half]
+    after = case.chunks[case.half :]
     source, first, second = (case.open(name=name) for name in ("the source", "one", "another"))
     source.apply_all(before)
     metadata, directory = case.snapshot(source)
@@ -295,11 +307,13 @@ def _install_and_go_on(case: Case) -> None:
         case.close(driver)
         is_same = checksum_of(directory) == files
         require("the files of a finished snapshot", is_same, "no change", "they have changed")
+
     second.install(metadata, directory)
     case.history.append("the snapshot is deleted")
     shutil.rmtree(directory)
     if len(case.log) % 2:
         case.restart_if_durable(second)
+
     case.expect_state("the state without its snapshot", second, metadata.last_included)
     case.apply(second, *after)
     case.restart_if_durable(second)
@@ -364,12 +378,14 @@ def _fill(
     assert command is not None
     driver = subject.open(directory)
     driver.apply_all(first)
-    times, step = first[-1].times[-1] if first else (1, 1), (1 << 20) // item_bytes
+    times = first[-1].times[-1] if first else (1, 1)
+    step = (1 << 20) // item_bytes
     yield anonymous_memory(os.getpid())
     for at in range(0, count, step):
         commands = [command(at + number, noise(item_bytes)) for number in range(step)]
         last = driver.last_applied()
         driver.apply(EntryBlock(last.index + 1, last.term or 1, [times] * step, commands))
+
     driver.stop()
     yield 0
 

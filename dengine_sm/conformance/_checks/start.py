@@ -27,7 +27,9 @@ from dengine_sm.contract import Entry, SnapshotMetadata, Survives
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import NotRunningError, StorageError
 
-_ROUNDS, _MOST_ROUNDS, _INTERVAL = 50, 150, 20
+_ROUNDS = 50
+_MOST_ROUNDS = 150
+_INTERVAL = 20
 _MOST_LEAKED = 300
 """START-2 ends early once the process holds this many more resources of one kind, so that it does
 not run out of descriptors.
@@ -40,12 +42,14 @@ class StartChecks(HoldingFixtures):
     @check("START-1")
     def test_start_1_construction_touches_no_file(self, trial: Trial) -> None:
         """Construct machines on a new directory and on a used one."""
-        declared, tested = declared_survives(type(trial.unstarted)), trial.subject.survives
+        declared = declared_survives(type(trial.unstarted))
+        tested = trial.subject.survives
         if [*Survives].index(declared) > [*Survives].index(tested):
             trial.warn(
                 f"the class declares that its state survives {declared.value}, which is not tested",
                 f"set survives = Survives.{declared.name} in its Backend or test class too",
             )
+
         used = trial.directory()
         with trial.case(trial.sample(20)) as case:
             case.open(used, applied=case.chunks).stop()
@@ -81,11 +85,13 @@ class StartChecks(HoldingFixtures):
                     refusal = observed
                 else:
                     case.expect(call, expected, observed)
+
             if refusal:
                 trial.warn(
                     f"if its directory cannot be opened, start raises {refusal}",
                     "raise StorageError, as dengine_sm.files.storage_errors does",
                 )
+
             for kind in _rising(held):
                 more, what = held[-1][kind] - held[-2][kind], f"{_INTERVAL} more starts and stops"
                 if more >= _INTERVAL * 0.8:  # other threads may end meanwhile
@@ -95,8 +101,10 @@ class StartChecks(HoldingFixtures):
                         f"the process holds {more} more {kind} after {what}",
                         "release them in stop, unless they belong to a pool that has a limit",
                     )
+
         if not trial.is_only_an_engine:
             isolation.machines(trial)
+
         if trial.has_engine:
             isolation.engines(trial)
             engine_faults.leak_views(trial)
@@ -134,12 +142,14 @@ def _live(
     """
     tempfile.tempdir = str(directory.parent)
     driver = subject.open(directory, start=False)
-    machine, reader = driver.machine, ThreadPoolExecutor(1)
+    machine = driver.machine
+    reader = ThreadPoolExecutor(1)
     held: list[Counter[str]] = []
     for number in range(1, _MOST_ROUNDS + 1):
         # In the additional rounds, a leak in each failed start becomes a leak in each round.
         if number % 5 == 1 or number > _ROUNDS:
             yield "refused", None, _fail_to_start(driver, directory)
+
         driver.start()
         applied = driver.last_applied()
         # Each round writes, because a machine may start a thread only at its first write.
@@ -196,6 +206,7 @@ def _use_while_stopped(
             driver.start()
             driver.apply(chunk)
             driver.stop()
+
         for name, call in _calls(driver.machine, directory.parent, chunk).items():
             yield f"{name}() {when}", ""
             try:

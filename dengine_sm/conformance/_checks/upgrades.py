@@ -34,7 +34,9 @@ from dengine_sm.snapshots import PublishedSnapshot, describe
 
 Create = Callable[[Path], StateMachine]
 
-_REPLAYED, _INSTALLED, _OPENED = "a replay of its log", "its snapshot", "its state on disk"
+_REPLAYED = "a replay of its log"
+_INSTALLED = "its snapshot"
+_OPENED = "its state on disk"
 _GIVE = "give its class or a snapshot of it in earlier_versions, or with --earlier"
 _FAR_MS = 1 << 42
 _MOST_NAMED = 5
@@ -53,6 +55,7 @@ def check_readable_formats(trial: Trial) -> None:
                 format = getattr(earlier(trial.directory()), "snapshot_format", "")
             else:
                 format = as_declared((snapshot := _newest_in(Path(earlier))).metadata.format)
+
             given.add(format)
             if format not in readable:
                 case.expect("readable_formats", f"that it lists {format!r}", readable[1:])
@@ -60,6 +63,7 @@ def check_readable_formats(trial: Trial) -> None:
                 _upgrade_from(trial, earlier, format)
             else:
                 _install_stored(case, snapshot, format)
+
     # The library has its own tests for the formats of the key-value store and of a `Machine`.
     if readable[1:] and traits_of(trial.unstarted).is_versioned_by_node:
         for format in (one for one in readable if one not in given):
@@ -79,15 +83,19 @@ def _install_stored(case: Case, snapshot: PublishedSnapshot, format: str) -> Non
     There are no old answers to compare with. So the test finds only an exception, an empty state,
     or a state that changes when it is saved and loaded again.
     """
-    trial, copy = case.trial, case.trial.directory()
+    trial = case.trial
+    copy = case.trial.directory()
     for path in snapshot.files():  # a faulty machine must not change the author's files
         shutil.copyfile(path, copy / path.name)
-    empty, upgraded = case.open(name="an empty machine"), case.open()
+
+    empty = case.open(name="an empty machine")
+    upgraded = case.open()
     upgraded.install(snapshot.metadata, copy)
     case.expect("last_applied()", snapshot.metadata.last_included, upgraded.last_applied())
     checksums = {case.snapshot(one)[0].checksum for one in (empty, upgraded)}
     if empty.state() == upgraded.state() and len(checksums) == 1:
         case.add(f"the state after an upgrade from {format!r}", "the snapshot's", "it is empty")
+
     last = snapshot.metadata.last_included
     # A snapshot does not record its time, so the later commands get a time far in the future.
     _go_on(case, upgraded, Entry(last.index, last.term, _FAR_MS, _FAR_MS, b""))
@@ -177,6 +185,7 @@ def _upgrade_from(trial: Trial, earlier: Create, format: str) -> None:
         if known:
             histories.append((known, following))
         trial.discard()
+
     _warn_of_added(trial, format, added)
     samples: list[_Sample] = []
     # The shortest histories run first, so that the first finding is short.
@@ -188,9 +197,11 @@ def _upgrade_from(trial: Trial, earlier: Create, format: str) -> None:
         trial.discard()
         if case.findings:
             return
+
     if not samples:
         remedy = "give commands that this version accepts, and a class that can save and load them"
         trial.partly_tested(f"the upgrade from {format!r}", remedy)
+
     for route in dict.fromkeys(route for one in samples for route in one.new if route != _REPLAYED):
         _judge(trial, [one for one in samples if route in one.new], route, format)
 
@@ -295,8 +306,11 @@ def _sample(case: Case, earlier: Create, format: str, later: Sequence[bytes]) ->
     The ways are a replay of the log, the old snapshot, and the old directory. Return one sample
     with all answers, or no sample if the earlier version raises.
     """
-    trial, log, last = case.trial, _logged(case, format), case.log[-1]
-    home, directory = trial.directory(), trial.directory() / "snapshot"
+    trial = case.trial
+    log = _logged(case, format)
+    last = case.log[-1]
+    home = trial.directory()
+    directory = trial.directory() / "snapshot"
     try:
         with closing(_open(case, earlier, home)) as old:
             results, metadata = old.apply(log), old.snapshot(directory)
@@ -308,6 +322,7 @@ def _sample(case: Case, earlier: Create, format: str, later: Sequence[bytes]) ->
             due = _answers(trial, old, last, later)
     except Exception:  # no fault of the new version
         return []
+
     history = [f"{format!r} applies {case.describe(entry.data)}" for entry in log if entry.data]
     case.history = [*history]
     again = (replayed := case.open(name=_REPLAYED)).apply(log)
@@ -318,6 +333,7 @@ def _sample(case: Case, earlier: Create, format: str, later: Sequence[bytes]) ->
         own = getattr(trial.unstarted, "snapshot_format", "")
         as_own = case.open(name=f"with Entry.format {own!r}").apply(_logged(case, own))
         case.expect_same_results(what, log, *map(_without_reasons, (results, as_own)))
+
     new = {_REPLAYED: _answers(trial, replayed, last, later)}
     case.history = [*history]
     (installed := case.open()).install(metadata, directory)
@@ -327,15 +343,18 @@ def _sample(case: Case, earlier: Create, format: str, later: Sequence[bytes]) ->
         case.history = [*history]
         (installed := case.open()).install(metadata, directory)
         _go_on(case, installed, last)
+
     if trial.subject.is_durable:
         with suppress(StorageError):  # the node rebuilds a state that does not open
             if (opened := case.open(home, name=_OPENED)).last_applied() == log.last_id:
                 new[_OPENED] = _answers(trial, opened, last, later)
+
     pairs = zip(results, again, strict=True)
     if any(one.succeeded and not other.succeeded for one, other in pairs):
         kept = {name: due[name] for name in old.reads if due[name] == new[_INSTALLED].get(name)}
         case.history = [*history, "the new code replays these, and rejects one; test Entry.format"]
         case.expect_same(f"the state after a replay of {format!r}", kept, new[_REPLAYED])
+
     return [_Sample(history, later[:-1], due, new)]
 
 
@@ -366,6 +385,7 @@ def _judge(trial: Trial, samples: Sequence[_Sample], route: str, format: str) ->
     ]
     if not differing:
         return
+
     is_all_lost = all(one == upgraded[0] for one in upgraded) and any(one != old[0] for one in old)
     if lost := differing if is_all_lost else sorted(lost_answers(old, replayed, upgraded)):
         at, name = lost[0]

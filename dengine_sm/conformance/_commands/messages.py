@@ -26,7 +26,8 @@ _MOST_ANSWER_BYTES = 4096
 _MOST_VALUES = 24
 _MOST_DEPTH = 10
 _MOST_PIECES = 10_000
-MOST_FIELDS, MOST_OFFSET = 200, 24
+MOST_FIELDS = 200
+MOST_OFFSET = 24
 _MARK = "\1field\1"
 """A placeholder for a field's value, at which the encoded message is split."""
 _FIRST_KEY = ...
@@ -227,9 +228,11 @@ def readings(data: bytes) -> Iterator[Message]:
     if document := _document(data, text, is_text):
         yield document
         return
+
     if not is_text:
         pieces = [bytes([one]) for one in data[:_MOST_PIECES]] + [data[_MOST_PIECES:]]
         yield Message("raw", [[], [*filter(None, pieces)]])
+
     splits = []
     for reading, words in enumerate(_WORDS if is_text else _WORDS[:1]):
         if (pairs := _pairs(text, words)) not in splits:
@@ -244,6 +247,7 @@ def fields_of(data: bytes) -> list[Field]:
         sizes = product((8, 4, 2, 1), range(MOST_OFFSET))
         windows = [first.window(at, size) for size, at in sizes if at + size <= len(data)]
         return others[0].fields[:8] + windows
+
     fields = first.fields if first.form == "words" else first.places
     # The keys of a nested object are often the caller's data.
     nested = [one for one in fields if one.path[1:] and one.value and isinstance(one.value, dict)]
@@ -253,6 +257,7 @@ def fields_of(data: bytes) -> list[Field]:
     distinct: dict[object, Field] = {}
     for one in (sorted(fields + keys, key=lambda one: len(one.path)) + numbers)[:MOST_FIELDS]:
         distinct.setdefault(one.spliced(b"\0") if numbers else one, one)
+
     return [*distinct.values()]
 
 
@@ -278,12 +283,14 @@ def values_of(answer: bytes) -> list[tuple[object, Any]]:
                     found.append((None, part))
             found += [(None, int.from_bytes(answer[-8:], one)) for one in ("big", "little")]
             break
+
         own = [(one.name, one.value) for one in message.fields]
         own += [
             (None, key) for one in message.places if type(one.value) is dict for key in one.value
         ]
         known = [value for _, value in found]
         found += [one for one in own if one[1] not in known]
+
     return [one for one in found if type(one[1]) in (int, float, str, bytes)][:_MOST_VALUES]
 
 

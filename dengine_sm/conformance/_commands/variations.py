@@ -55,6 +55,7 @@ def similar_to(text: str) -> list[str]:
     else:
         letters = "abcdefghijkl".upper() if text[:1].isupper() else "abcdefghijkl"
         others = [*_NAMES[:4], text.swapcase(), *(one + text[1:] for one in letters), *_NAMES[4:]]
+
     return [one for one in dict.fromkeys(others) if one != text]
 
 

@@ -12,7 +12,8 @@ from dengine_sm.conformance._faults.file_changes import effect_on, files_in, sho
 from dengine_sm.conformance._harness.findings import MOST_LINES
 from dengine_sm.storage._model import WriteCall, brief
 
-_MOST_WRITES, _MOST_REMARKS = 2, 4
+_MOST_WRITES = 2
+_MOST_REMARKS = 4
 _MOST_UPKEEP = 3
 _COUNTED = "write", "flush", "open", "view"
 _REMARK = re.compile(r" |[^(]*($|\([a-z]+ )")
@@ -54,6 +55,7 @@ def calls_about(key: bytes | None, opening: str | None, calls: Sequence[str]) ->
     """
     if len(calls) <= MOST_LINES:
         return [*calls]
+
     writes = [at for at, call in enumerate(calls) if _writes(call, key)]
     viewed = next((at for at, call in enumerate(calls) if call is opening), len(calls))
     earlier = sum(at < viewed for at in writes)
@@ -65,15 +67,19 @@ def calls_about(key: bytes | None, opening: str | None, calls: Sequence[str]) ->
         kept.add(latest["flush"])
     if restart := latest.get("open"):
         kept |= {restart - 1 - isinstance(calls[restart - 1], Upkeep), restart - 1, restart}
+
     for at in _suspect_upkeep(calls, max(writes, default=0)):
         kept |= {at - 1, at}
+
     lines: list[str] = []
     for is_kept, run in groupby(range(len(calls)), kept.__contains__):
         part = [calls[at] for at in run]
         lines += (_with_key(one, key) for one in part) if is_kept else [_left_out(part)]
+
     if key is not None:
         shown = "its nearest writes are shown" if writes else "no write has it"
         lines.insert(1, f"  (the wrong row has the key {brief(key)}; {shown})")
+
     return lines
 
 

@@ -24,7 +24,8 @@ from dengine_sm.conformance._subject.trial import LOAD_REMEDY, Trial
 from dengine_sm.kv import MemoryEngine
 from dengine_sm.storage._model import ModelledEngine
 
-_ROWS, _TICK_S = 2500, 0.25
+_ROWS = 2500
+_TICK_S = 0.25
 _GRACE_S = 5
 """The most seconds for which the test keeps its views open beyond the planned time, so that a slow
 engine can finish the planned number of writes.
@@ -43,7 +44,8 @@ def hold(engine: ModelledEngine, seconds: float, writes: int) -> Iterator[None]:
     rng = Random(0)  # noqa: S311 - no secret
     keys = [b"row %04d" % number for number in range(_ROWS)]
     engine.write({key: rng.randbytes(8) for key in keys})
-    unread, scanned = engine.view(), engine.view()
+    unread = engine.view()
+    scanned = engine.view()
     compare_next = scanned.begin_scan()
     compare_next(10)
     changed, done = [*keys[:: _ROWS // 20], keys[-1], b"new"], 0
@@ -58,6 +60,7 @@ def hold(engine: ModelledEngine, seconds: float, writes: int) -> Iterator[None]:
                 break
         time.sleep(max(now_s + _TICK_S - time.monotonic(), 0))
         yield
+
     engine.flush()
     engine.compare(changed)
     engine.note(f"View.scan(continued after {seconds:g} s and {done} writes)")

@@ -128,7 +128,8 @@ def _attempt(
     A failed scenario is repeated with `suspects`, which has the key of a wrong row, if any. That
     slower run shows which calls have replaced a file, and whether a restart has changed the answer.
     """
-    random_state, key = trial.rng.getstate(), None
+    random_state = trial.rng.getstate()
+    key = None
     directory = trial.directory()
     with Case(trial) as case:
         engine = case.open_engine(directory)
@@ -212,11 +213,13 @@ def _beside(engine: ModelledEngine, calls: str, *reads: Callable[[], object]) ->
         with in_threads(*loops, switch_interval_s=1e-4 if len(loops) > 1 else None) as running:
             yield running
         return
+
     with engine.view() as view:
         for read in reads:
             read()
         yield ()
         view.scan()
+
     for read in reads:
         read()
 
@@ -236,7 +239,8 @@ def _compare_twice(trial: Trial, engine: ModelledEngine, keys: Sequence[bytes]) 
 
 def many_writes(trial: Trial, engine: ModelledEngine) -> None:
     """Put, overwrite and delete rows of every size many times, between flushes and restarts."""
-    rng, keys = trial.rng, FEW_KEYS
+    rng = trial.rng
+    keys = FEW_KEYS
     for number, changes in enumerate(chain(small_writes(trial), writes_of_every_size(trial)), 1):
         key = next(iter(changes))
         engine.get([key])  # a cache must forget this answer
@@ -246,9 +250,11 @@ def many_writes(trial: Trial, engine: ModelledEngine) -> None:
             engine.compare(keys)
         if number % 500 == 0:
             engine.flush()
+
     for _ in range(trial.effort(3, 12, 100)):
         _compare_twice(trial, engine, keys)
         engine.write(random_changes(rng, keys, 10))
+
     engine.write({})  # installing a snapshot may make an empty write
     engine.write(dict.fromkeys([*keys, *engine.rows]))
     _compare_twice(trial, engine, keys[:5])
@@ -271,7 +277,8 @@ def large_writes(trial: Trial, engine: ModelledEngine) -> None:
         engine.compare(some)
     else:
         _compare_twice(trial, engine, some)
-    kept, old = keys[::50], engine.view()
+    kept = keys[::50]
+    old = engine.view()
     _write_watched(engine, dict.fromkeys(keys) | {key: rng.randbytes(8) for key in kept})
     old.get(some)  # an engine may keep too few old versions
     old.close()
@@ -313,7 +320,8 @@ def _write_watched(engine: ModelledEngine, rows: Changes) -> None:
 
 def edges(trial: Trial, engine: ModelledEngine) -> None:
     """Store keys that are easily confused, and incompressible keys and values of every size."""
-    rng, longest = trial.rng, _longest_key(trial, engine.engine)
+    rng = trial.rng
+    longest = _longest_key(trial, engine.engine)
     sizes = [2**power + more for power in range(5, 17) for more in (-1, 0, 1)]
     stem = b"k" + rng.randbytes(longest - 1)
     keys = [*_ALIKE, *(stem[:size] for size in sizes), stem, b"\xff" * longest]
@@ -356,12 +364,15 @@ def ranges(trial: Trial, engine: ModelledEngine) -> None:
     with engine.view() as view:
         for start in keys[: len(tails)]:
             view.scan(start, None)
+
         for _ in range(trial.if_fast(trial.effort(60, 400, 4000))):
             at = rng.randrange(len(keys) - 300)
             view.scan(keys[at], keys[at + rng.choice([0, 1, 2, 10, 64, 100, 256])])
             view.scan(*sorted(rng.sample(_ALIKE[:23], 2)))
+
         for start, stop in [(b"b", b"a"), (b"", b""), (b"", b"\1"), (b"\xff" * 10, None)]:
             view.scan(start, stop)
+
         view.scan(keys[2500], keys[3800])
         compare_next = view.begin_scan()
         for _ in range(0, len(engine.rows) + 700, 700):
@@ -369,12 +380,14 @@ def ranges(trial: Trial, engine: ModelledEngine) -> None:
             compare_next(700)
             view.get([rng.choice(keys)])
             view.scan(b"a", b"b")
+
     held_views(trial, engine)
 
 
 def old_views(trial: Trial, engine: ModelledEngine) -> None:
     """Keep views of several ages open, one of them in a scan, while all rows change."""
-    rng, views = trial.rng, []
+    rng = trial.rng
+    views = []
     empty = engine.view()
     engine.write(numbered(rng, 2500))
     keys = [*engine.rows, *(b"new %d" % number for number in range(500))]
@@ -389,8 +402,10 @@ def old_views(trial: Trial, engine: ModelledEngine) -> None:
         twin.close()
         for _ in range(trial.if_fast(trial.effort(50, 100, 5000))):
             engine.write(random_changes(rng, keys[:20], 2))
+
     for rows in writes_of_every_size(trial):
         engine.write(rows)
+
     engine.flush()
     engine.compare(keys[:20])
     engine.note("View.scan(continued after later writes)")
@@ -400,11 +415,13 @@ def old_views(trial: Trial, engine: ModelledEngine) -> None:
         view.scan()
         view.close()
         engine.write(random_changes(rng, keys, 50))
+
     # A node's limited scan ends early, and its thread may hold the closed view during a write.
     with engine.view() as view:
         compare_next = view.begin_scan()
         compare_next(1)
         engine.note("View.scan(left unfinished; its iterator outlives the view)")
+
     engine.write(random_changes(rng, keys[:20], 20))
     engine.compare(keys[:20])
     del compare_next  # a native iterator must not outlive its database
@@ -414,7 +431,8 @@ def old_views(trial: Trial, engine: ModelledEngine) -> None:
 def other_threads(trial: Trial, engine: ModelledEngine) -> None:
     """Make every call from another thread, and hold a view in many threads at once."""
     rows = numbered(trial.rng, 20)
-    keys, barrier = list(rows), threading.Barrier(_READERS)
+    keys = list(rows)
+    barrier = threading.Barrier(_READERS)
 
     def hold_a_view(_: int) -> None:
         with closing(engine.engine.view()) as view:
@@ -436,6 +454,7 @@ def other_threads(trial: Trial, engine: ModelledEngine) -> None:
         engine.note(f"Engine.view(in {_READERS} threads at once)")
         with ThreadPoolExecutor(_READERS) as readers:
             list(readers.map(hold_a_view, range(_READERS)))
+
         other.submit(engine.close).result()
 
 
@@ -475,7 +494,8 @@ def latest_generation(source: Engine | SharedReader, count: int, least: int, wha
 
 def concurrent_writes(trial: Trial, engine: ModelledEngine) -> None:
     """Read and flush in threads while large writes change every row."""
-    count, raw = 2500, engine.engine
+    count = 2500
+    raw = engine.engine
     ends = (b"row %05d" % 2, b"row %05d" % (count - 1))
     scan = partial(latest_generation, raw, count, 0, "a scan during a write")
 
@@ -493,4 +513,5 @@ def concurrent_writes(trial: Trial, engine: ModelledEngine) -> None:
             if any(read.done() for read in reads):
                 break  # a reader has failed
             engine.write(generation(number, count))
+
     _compare_twice(trial, engine, ends)

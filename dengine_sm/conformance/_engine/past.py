@@ -70,13 +70,15 @@ def above_an_old_state(
     old = {key: trial.rng.randbytes(_ROW_BYTES) for key in keys}
     engine.write(old)
     _settle(trial, engine)
-    plan, changed = _plan(old), _Changed(engine)
+    plan = _plan(old)
+    changed = _Changed(engine)
     others = cycle([key + b"+" for first in range(0, 24, 3) for key in keys[first::24]])
     count = max(rows // _ROUNDS // writes, 1)
     for number in range(_ROUNDS):
         changed.write(plan[number])
         for _ in range(writes):
             engine.write({key: trial.rng.randbytes(_ROW_BYTES) for key in islice(others, count)})
+
         if restarts:
             _settle(trial, engine)
         elif number == 5:  # an open view may prevent a merge, so only some rounds have one
@@ -85,8 +87,10 @@ def above_an_old_state(
             view.get([*changed.watched])
             view.scan()
             view.close()
+
         if restarts or number in (7, _ROUNDS - 1):
             changed.compare()
+
     # Each flush or restart may make another small file, however large the engine's buffer is.
     for number in range(_ROUNDS, len(plan)):
         changed.write(plan[number])
@@ -181,6 +185,7 @@ def _plan(old: dict[bytes, bytes]) -> dict[int, list[dict[bytes, bytes | None]]]
                 length = next(lengths)
                 value = old[key] if length is None else (b"%d" % at).ljust(length, b".")[:length]
                 plan[number + at * gap][2][key] = None if is_deleted else value
+
     return plan
 
 
@@ -245,10 +250,12 @@ def each_write_beside_a_view(trial: Trial, engine: ModelledEngine) -> None:
     old = {key: past for key, (is_old, past, *_) in cases.items() if is_old}
     for at in range(2):
         engine.write({key: past[at] for key, past in old.items() if past[at:]})
+
     _settle(trial, engine)
     for key, (is_old, past, change, is_scanning) in cases.items():
         for value in () if is_old else past:
             engine.write({key: value})
+
         with engine.view() as view:
             if compare_next := view.begin_scan() if is_scanning else None:
                 compare_next(1)
@@ -259,7 +266,9 @@ def each_write_beside_a_view(trial: Trial, engine: ModelledEngine) -> None:
                 compare_next(None)
             view.get([key])
             view.scan(key, key + b"\0")
+
         engine.get([key])
+
     for number, rows in enumerate(writes_of_every_size(trial), 1):
         with engine.view() as view:
             engine.write(rows)

@@ -57,8 +57,10 @@ def paused_reads(trial: Trial, engine: ModelledEngine) -> None:
     ]
     for (_, (old, _)), of_race in zip(races, pairs, strict=True):
         engine.write({key: old for keys in of_race for key in keys if old})
+
     if trial.subject.is_durable:
         engine.reopen()  # a write may fill a cache too
+
     with ThreadPoolExecutor(1) as thread:
         for (read, (_, new)), of_race in zip(races, pairs, strict=True):
             attempt = partial(_race, engine, thread, read)
@@ -74,7 +76,8 @@ def paused_writes(trial: Trial, engine: ModelledEngine) -> None:
 
     The later writes are large enough to make an engine move its buffer into a file, or merge files.
     """
-    keys, rng = [b"a 1", b"a 2"], trial.rng
+    keys = [b"a 1", b"a 2"]
+    rng = trial.rng
     large = [trial.if_fast(count) for count in (300, 1200, 5000) for _ in range(6)]
     counts = [0, 0, 0, *large[: trial.effort(1, len(large), len(large))]]
     with ThreadPoolExecutor(1) as thread:
@@ -88,9 +91,13 @@ def paused_flushes(trial: Trial, engine: ModelledEngine) -> None:
     """Overlap flushes with reads, and with writes that are large enough to begin a new file."""
     if getattr(engine.engine.flush, "__func__", None) is Engine.flush:
         return
-    keys, flush, value = [b"a 1", b"a 2"], engine.flush, trial.rng.randbytes(longest_value(trial))
+
+    keys = [b"a 1", b"a 2"]
+    flush = engine.flush
+    value = trial.rng.randbytes(longest_value(trial))
     writes = map(engine.write, [{b"large": value}] * trial.if_fast(12))
-    read, write = partial(engine.compare, keys), partial(next, writes, None)
+    read = partial(engine.compare, keys)
+    write = partial(next, writes, None)
     races: list[Any] = [(read, step, flush) for step in range(2, trial.effort(8, 60, 300))]
     with ThreadPoolExecutor(1) as thread:
         for paused, step, meanwhile in [*races, (flush, None, read), (flush, None, write)]:
@@ -131,5 +138,6 @@ def _race(
     else:
         engine.note(Meanwhile(f"the next write overtakes a read of {keys[0]!r} with {names[read]}"))
         steps = overlap(thread, reading, step, partial(engine.write, rows))
+
     engine.get(keys)
     return steps

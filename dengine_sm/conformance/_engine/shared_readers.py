@@ -23,7 +23,9 @@ from dengine_sm.storage._model import MismatchError
 from dengine_sm.storage._store import directory_bytes
 from dengine_sm.storage.engine import Engine, SharedReader, View, shared_reader_method
 
-_ROWS, _THREADS, _STOPS = 200, 3, 3
+_ROWS = 200
+_THREADS = 3
+_STOPS = 3
 _BLOCKED_S = 2.0
 _OVERWRITES, _VALUE_BYTES = 96, 128 << 10
 
@@ -74,11 +76,13 @@ def _in_one_process(case: Case, directory: Path) -> None:
     The engine and these shared readers are opened and closed in varying order, also while a view is
     open. No file may stay open at the end.
     """
-    subject, note = case.trial.subject, case.history.append
+    subject = case.trial.subject
+    note = case.history.append
     note("open_shared_reader(beside a writer in this process)")
     with _writer(subject, directory) as writer:
         writer.write(generation(1, _ROWS))
         opening = _reader(subject, directory)
+
     with opening as reader:
         for number in (2, 3):
             note("Engine.open(beside a shared reader in this process)")
@@ -89,8 +93,10 @@ def _in_one_process(case: Case, directory: Path) -> None:
                     _latest(other, number)
                 _latest(reader, number)
                 note("Engine.close(while a shared view is open)")
+
             with closing(held):
                 case.expect("the write that a held shared view shows", number - 1, _shown_by(held))
+
         note("Engine.open(after it was closed beside a shared view)")
         with _writer(subject, directory) as writer:
             late = reader.view()
@@ -100,6 +106,7 @@ def _in_one_process(case: Case, directory: Path) -> None:
                 late.get(b"absent")
             del late
             writer.write(generation(_latest(writer, 3, "the writer's state") + 1, _ROWS))
+
     case.expect("files that are open after everything was closed", [], open_files(directory))
 
 
@@ -113,7 +120,8 @@ def _write_for_ever(subject: Subject, directory: Path, least: int) -> Iterator[i
 
 def _beside_killed_writers(case: Case, directory: Path) -> None:
     """Read from threads while another process writes, and is stopped, killed and restarted."""
-    trial, note = case.trial, case.history.append
+    trial = case.trial
+    note = case.history.append
     writer = trial.spawn(_write_for_ever, directory, 0)
     seen = next(writer)
     note("open_shared_reader(beside a writer in another process)")
@@ -130,16 +138,19 @@ def _beside_killed_writers(case: Case, directory: Path) -> None:
                 seen = max([seen, *writer.kill()])
                 trial.kill(writer)
                 case.expect("the write that a held shared view shows", first, _shown_by(held))
+
             try:
                 seen = _latest(reader, seen, "a shared view after the writer was killed")
             except MismatchError:
                 raise
             except Exception:
                 note("  a shared view raises, as it may while no writer runs")
+
             if kills_left:
                 note("Engine.open(in a new process, beside the shared reader)")
                 writer = trial.spawn(_write_for_ever, directory, seen)
                 seen = next(writer)
+
     note("Engine.open(after the writer was killed, and then the shared reader closed)")
     with _writer(trial.subject, directory) as engine:
         _latest(engine, seen, "the state after a shared reader has closed")
@@ -164,11 +175,14 @@ def _read_beside_stops(
             is_blocked = not wait([reading := pool.submit(read)], _BLOCKED_S).done
         finally:
             os.kill(writer.pid, signal.SIGCONT)
+
         if (blocked := blocked + is_blocked) > 1:
             writer.kill()
             raise MismatchError("a shared view beside a stopped writer", "no wait", "it waits")
+
         if not is_blocked:
             reading.result()
+
         wait([reading])
 
 
@@ -185,7 +199,8 @@ def _lost_views(case: Case, directory: Path) -> None:
 
     The growth during overwrites is compared with the growth before there was any view.
     """
-    trial, note = case.trial, case.history.append
+    trial = case.trial
+    note = case.history.append
     values = [trial.rng.randbytes(_VALUE_BYTES) for _ in range(2)]
 
     def growth_bytes() -> int:

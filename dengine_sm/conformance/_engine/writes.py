@@ -35,7 +35,8 @@ def writes_of_every_size(trial: Trial) -> Iterator[Changes]:
 
     Some also copy that value, or change hundreds of other rows. They have over 8 MiB in `quick`.
     """
-    rng, keys = trial.rng, [b"row %d" % number for number in range(1000)]
+    rng = trial.rng
+    keys = [b"row %d" % number for number in range(1000)]
     sizes = (None, 8, 5000, 70_000, longest_value(trial))
     for _ in range(trial.if_fast(trial.effort(1, 3, 20))):
         for one, other in combinations_with_replacement(sizes, 2):

@@ -44,7 +44,10 @@ _CatchUp = Callable[[Any, Sequence[Call]], Call]
 _RESTARTS = {"stop", "start", "reopen"}
 _PURE = re.compile("builtins|zlib|binascii|re|time|select|_(struct|json|heapq|thread|asyncio)")
 """The modules of native functions that change no file, and that are called too often to look."""
-_MOST_FILES, _MOST_LOOKS, _MOST_REPEATS, _LONG = 300, 500, 3, 100
+_MOST_FILES = 300
+_MOST_LOOKS = 500
+_MOST_REPEATS = 3
+_LONG = 100
 
 
 @attrs.frozen
@@ -194,7 +197,9 @@ def _survey(
     These are the first, the third and the last call with each effect. Effects that destroy
     something come first, except those of a restart, whose many steps would use up the kills.
     """
-    owner, files, spent_s = opener(subject, directory), files_in(directory), 0.0
+    owner = opener(subject, directory)
+    files = files_in(directory)
+    spent_s = 0.0
     by_effect: dict[Effect, list[_Aim]] = defaultdict(list)
     for at, call in enumerate(calls):
         began_s = work_s()
@@ -204,6 +209,7 @@ def _survey(
             by_effect[effect].append(_Aim(at, spent_s, upkeep_in(effect)))
         if spent_s > most_s or len(files) > _MOST_FILES:
             break
+
     ranked = [
         (turn + (not losses_in(effect)) + 2 * (calls[aim.at][0] in _RESTARTS), aim.at, aim)
         for effect, same in by_effect.items()
@@ -243,6 +249,7 @@ def _die(
     owner = opener(subject, directory)
     for call in calls[:-1]:
         make(owner, directory, *call)
+
     sys.addaudithook(watch_its_thread)
     files = files_in(directory)  # from here on, this thread is watched
     make(owner, directory, *calls[-1])

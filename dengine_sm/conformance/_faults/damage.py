@@ -34,17 +34,21 @@ def _damages(
     """
     paths = [one for one in sorted(directory.rglob("*")) if one.is_file() and one.stat().st_size]
     for path in paths:
-        name, content = path.relative_to(directory), path.read_bytes()
+        name = path.relative_to(directory)
+        content = path.read_bytes()
         if bits and path == paths[0]:
             yield "no file is damaged yet", name, content
+
         for size in [len(content) * 3 // 10, len(content) * 9 // 10, len(content) - 1][: 2 + bits]:
             yield f"{name} is cut from {len(content)} to {size} bytes", name, content[:size]
+
         for value in values:
             # The lowest bit leaves a digit a digit, so that the file still parses.
             flipped = value[:-1] + bytes([value[-1] ^ (1 if value.isalnum() else 64)])
             if value in content:
                 event = f"a bit in {name} is flipped: {value!r} becomes {flipped!r}"
                 yield event, name, content.replace(value, flipped)
+
         used = [match.start() for match in re.finditer(rb"[^\0]", content)] if bits else []
         for at in rng.sample(used, min(bits // len(paths) + 1, len(used))):
             flipped = content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :]
@@ -53,7 +57,9 @@ def _damages(
 
 def damage_files(trial: Trial) -> None:
     """Start on damaged copies of a stopped machine's files; each read is right or raises."""
-    rng, growth, sound = trial.rng, trial.growth, trial.directory()
+    rng = trial.rng
+    growth = trial.growth
+    sound = trial.directory()
     if trial.is_key_value:
         # An engine may skip a whole damaged block, so there must be sound blocks after it. The
         # values are random, so that they are not compressed, and can be found in the files.
@@ -66,6 +72,7 @@ def damage_files(trial: Trial) -> None:
         values = [rng.randbytes(8).hex().encode()]
         items = [*growth.earlier, *growth.commands(12, values[0].decode())] if growth else []
         history, keys = [*trial.sample(50), *in_chunks_of(1, items)], keys_in(items[-12:])
+
     with trial.case(history) as case:
         driver, states = case.open(sound), {}
         for chunk in ((), *case.chunks):
@@ -75,6 +82,7 @@ def damage_files(trial: Trial) -> None:
                 # Flush a few chunks before the end. If that compacts a journal, the journal still
                 # has several records when it is damaged.
                 driver.flush()
+
         driver.stop()
         # An engine gets no random flips. The library adds checksums to its rows, and the rest of
         # its pages is up to the engine's vendor.
@@ -97,7 +105,8 @@ def break_descriptors(directory: Path, inherited: set[int]) -> None:
 
     The descriptors in `inherited` are left alone. Other processes are not affected.
     """
-    unusable, real = os.open(directory, os.O_RDONLY), directory.resolve()
+    unusable = os.open(directory, os.O_RDONLY)
+    real = directory.resolve()
     has_connections = False
     for fd, path in open_paths().items():
         with suppress(OSError):  # the listing has a descriptor of its own
@@ -108,6 +117,7 @@ def break_descriptors(directory: Path, inherited: set[int]) -> None:
                 has_connections = True
                 with socket.socket(fileno=os.dup(fd)) as connection:
                     connection.shutdown(socket.SHUT_RDWR)
+
     # Also forbid opening files again, unless a connection pool would then wait for a new
     # connection.
     if not has_connections:

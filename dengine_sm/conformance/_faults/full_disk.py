@@ -107,7 +107,8 @@ def fill_disk(
 
 
 def _fail(driver: Driver, chunks: Sequence[EntryBlock]) -> FullDiskOutcome:
-    before, durable = driver.look(), driver.last_applied()
+    before = driver.look()
+    durable = driver.last_applied()
     for chunk in chunks:
         for call in ("apply_chunk", "flush"):
             try:
@@ -122,6 +123,9 @@ def _fail(driver: Driver, chunks: Sequence[EntryBlock]) -> FullDiskOutcome:
                     before=before,
                     after=driver.look(),
                 )
+
             before = driver.look()
+
         durable = driver.last_applied()
+
     return FullDiskOutcome(durable, "", "", True, before, before)

@@ -135,7 +135,8 @@ class NondeterminismDetector:
         places = directory, directory.resolve(), os.devnull, *zoneinfo.TZPATH, *target_packages()
         self._allowed = tuple(os.path.join(str(one), "") for one in places)
         self._unseeded: dict[int, random.Random] = {}
-        self._is_armed, self._sees_sql = False, sees_sql
+        self._is_armed = False
+        self._sees_sql = sees_sql
         _add_audit_hook()
         # A profile function is not told the arguments, so these functions are wrapped meanwhile.
         self._conversions = [
@@ -171,6 +172,7 @@ class NondeterminismDetector:
     def _profile(self, frame: FrameType, event: str, function: Any) -> None:
         if not self._is_armed:
             return
+
         # The owner may be any object: `hash`, `==` and `isinstance` would run its code.
         owner: Any = getattr(function, "__self__", None) if event in _CALL_EVENTS else None
         if issubclass(type(owner), _SQLITE) and (place := _blamed(frame, _MAY_TIME)):
@@ -196,7 +198,8 @@ class NondeterminismDetector:
         self._notice(f"SQLite's {call}", _blamed(sys._getframe(2), _MAY_TIME))
 
     def _called_builtin(self, function: Any, owner: Any, caller: FrameType) -> None:
-        name, what = function.__name__, _FUNCTIONS.get(function)
+        name = function.__name__
+        what = _FUNCTIONS.get(function)
         if what:
             # The last digit of a `math` function depends on the platform, but `random.sample` and
             # other callers in the standard library need no exact digits.
@@ -212,6 +215,7 @@ class NondeterminismDetector:
                 what = f"{owner.__name__}.{name}()"
         elif _is_traffic(type(owner), name, caller) and (place := _blamed(caller, _TELEMETRY)):
             self.traffic.add(place)
+
         if what:
             self._notice(what, _blamed(caller, _MAY_TIME))
 
@@ -259,11 +263,14 @@ def _blamed(frame: FrameType | None, excused: set[str], line: int = 0) -> str | 
             return None
         stack.append(frame)
         frame = frame.f_back
+
     if (author := _authors_frame(stack)) is None:
         return None
+
     called = stack[: stack.index(author)]
     if not excused.isdisjoint(map(_package, called)):
         return None
+
     number = line if line and not called else author.f_lineno
     return f"{author.f_code.co_filename}:{number} in {author.f_code.co_qualname}"
 
@@ -344,4 +351,5 @@ def apply_watched(
                 # In an index or a CHECK, SQLite's own function refuses a command's text "now".
                 if "SQLite" in what and not (has_now and "'now'" in what and plain.sql.get(place)):
                     plain.found.setdefault(what, place)
+
     yield plain.found, plain.traffic

@@ -35,7 +35,9 @@ class BaseTrial:
     """
 
     def __init__(self, profile: str, root: Path, seed: int | str = 0) -> None:
-        self.profile, self.root, self.seed = profile, root, seed
+        self.profile = profile
+        self.root = root
+        self.seed = seed
         self.rng = random.Random(seed)  # noqa: S311 - no secret
         self.findings: dict[str, Finding] = {}
         """The first finding for each `Finding.what`."""
@@ -115,6 +117,7 @@ class BaseTrial:
     def _reproduce(self) -> str:
         if not self._tests:
             return ""
+
         if self._plugin:
             command = ["dengine-sm", "conformance", *self._plugin, f"--profile={self.profile}"]
             command += ["--", "-k", " or ".join(test.name for test in self._tests)]
@@ -124,6 +127,7 @@ class BaseTrial:
                 for one in self._tests
             )
             command = ["pytest", *tests, f"--dengine-sm-profile={self.profile}"]
+
         return shlex.join(command + [f"--hypothesis-seed={self.seed}"] * bool(self.seed))
 
     def _watch(self, request: Any, clause: str, limit_s: float, ended: threading.Event) -> None:
@@ -131,8 +135,11 @@ class BaseTrial:
 
         This runs in a thread of its own. Before it exits, it reports the check as failed.
         """
-        watchdog, config, item = Watchdog(), request.config, request.node
-        terminal, plugins = config.stash[TERMINAL], config.pluginmanager
+        watchdog = Watchdog()
+        config = request.config
+        item = request.node
+        terminal = config.stash[TERMINAL]
+        plugins = config.pluginmanager
         while not (call := watchdog.sample()):
             # faulthandler has only one timer, so it is left to pytest if pytest uses it.
             if not float(config.getini("faulthandler_timeout")):
@@ -143,6 +150,7 @@ class BaseTrial:
                 return faulthandler.cancel_dump_traceback_later()
             name = item.stash.get(ACTIVITY, item.name)
             os.write(terminal, f"\n  {name} is still running ... ".encode())
+
         call, _, frames = call.partition("\n")
         hang = Finding(call, f"that it returns within {limit_s:g} s", f"it hangs\n{frames}".strip())
         self.keep([finding := self._with_history(hang)])
@@ -153,6 +161,7 @@ class BaseTrial:
         failure = pytest.CallInfo.from_call(lambda: self._judge(clause), "call")
         if capture := plugins.getplugin("capturemanager"):
             capture.suspend_global_capture()
+
         report = pytest.TestReport.from_item_and_call(item, failure)
         config.hook.pytest_runtest_logreport(report=report)
         if not hasattr(config, "workerinput"):  # pytest-xdist replaces a worker that ends
@@ -161,6 +170,7 @@ class BaseTrial:
             runner = plugins.getplugin("runner")
             finish = plugins.subset_hook_caller("pytest_sessionfinish", [runner])
             finish(session=item.session, exitstatus=1)
+
         shutil.rmtree(self.root, ignore_errors=True)
         sys.stdout.flush()
         os._exit(1)
@@ -181,6 +191,7 @@ class BaseTrial:
     def _judge(self, clause: str) -> None:
         if not self.findings:
             return
+
         clause = self.clause or clause
         findings = [self._located(one, clause) for one in self.findings.values()]
         self.properties += [("broken", clause), ("findings", [one.as_json() for one in findings])]
@@ -191,6 +202,7 @@ class BaseTrial:
             with open(descriptor, "w", encoding="utf-8", errors="backslashreplace") as file:
                 print(*("\n".join(one.history) for one in long), sep="\n\n", file=file)
             text = text.replace("\nreproduce: ", f"\nthe whole history: {path}\nreproduce: ")
+
         pytest.fail(text, pytrace=False)
 
     def _with_history(self, hang: Finding) -> Finding:

@@ -53,7 +53,8 @@ class Process:
     """A generator function that runs in another process. Iterating gives what it yields."""
 
     def __init__(self, connection: Connection, timeout_s: float) -> None:
-        self.connection, self._timeout_s = connection, timeout_s
+        self.connection = connection
+        self._timeout_s = timeout_s
         self._has_ended = False
         try:
             self.pid: int = connection.recv()
@@ -74,15 +75,19 @@ class Process:
         except (EOFError, ConnectionError):
             self.connection.close()
             raise ProcessDiedError("the process died") from None
+
         if kind == "yielded":
             return value
+
         self._has_ended = True
         if waits:
             with self.connection, suppress(EOFError, ConnectionError):
                 while self.connection.recv():  # raises when the process has ended
                     pass
+
         if kind == "raised":
             raise ProcessFailedError(*value)
+
         raise StopIteration
 
     def _receive(self) -> tuple[str, Any]:
@@ -92,10 +97,12 @@ class Process:
                 # If the process has just ended, its last message can still be read below.
                 with suppress(ConnectionError):
                     self.connection.send("sample")
+
             is_alive = self.connection.poll(max(self._timeout_s, _TIMEOUT_S))
             kind, value = self.connection.recv() if is_alive else ("sampled", "the process")
             if kind != "sampled":
                 return kind, value
+
             if value:
                 self.kill()
                 call, *frames = value.splitlines()

@@ -51,7 +51,8 @@ def shortest_failure(live: Live, history: Sequence[Step], attempts: float) -> li
 
     `attempts` is the most shorter histories that are tried.
     """
-    run, budget = partial(_attempt, live), attempts * STEPS_OF_AN_ATTEMPT
+    run = partial(_attempt, live)
+    budget = attempts * STEPS_OF_AN_ATTEMPT
     return [shrunk(one, history, run, budget, lambda _: 0) for one in run(history)]
 
 
@@ -60,7 +61,8 @@ def _attempt(live: Live, history: Sequence[Step]) -> list[Finding]:
     try:
         live(history, lines.append)
     except Exception as error:
-        what, expected = "the last step of the history fails", "no exception"
+        what = "the last step of the history fails"
+        expected = "no exception"
         observed, name = described(error)
         if isinstance(error, MismatchError):
             what, expected, observed = shown(error.args[0]), *shown_apart(*error.args[1:])

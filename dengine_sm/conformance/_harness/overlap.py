@@ -58,12 +58,14 @@ def overlap(
         is_plumbing = _PLUMBING.match(module_of(frame)) and _PLUMBING.match(module_of(caller))
         if is_plumbing or passes[place].bit_count() > 1:
             return
+
         if step in (steps := steps + 1, None) and is_idle.is_set():
             is_idle.clear()
             stops.put(True)
             has_begun.acquire()
         elif event != "c_return" or getattr(function, "__name__", "") not in _UNLOCKS:
             return
+
         any(is_idle.wait(_WAIT_S) for _ in range(_WAITS))
 
     def watched(call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -30,20 +30,24 @@ def shortened(
     removing a third of the steps. `size_of` returns the number of steps that an attempt counts.
     """
     best, size = [*steps], max(len(steps) // 2, 1)
-    goal, left = math.inf, 0.0
+    goal = math.inf
+    left = 0.0
     while True:
         before = len(best)
         # Start at the end, because the steps after the failure are the easiest to remove.
         for end in range(before, 0, -size):
             if (length := size_of(best)) < goal:
-                goal, left = length * 2 / 3, budget * (1 + length // _LONG)
+                goal = length * 2 / 3
+                left = budget * (1 + length // _LONG)
             if left <= 0:
                 return best
             fewer = best[: max(end - size, 0)] + best[end:]
             left -= STEPS_OF_AN_ATTEMPT + size_of(fewer)
             best = fewer if fails(fewer) else best
+
         if size == 1 and len(best) == before:
             return best
+
         size = max(min(size, len(best)) // 2, 1)
 
 

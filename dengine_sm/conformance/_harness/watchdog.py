@@ -78,15 +78,18 @@ def _waits(tops: dict[int, FrameType]) -> Iterator[tuple[object, list[list[Frame
             of_kit += [call] * (kit < len(stack))
         if thread == threading.main_thread().ident:
             main = stack[: kit + 1]
+
     for loop in (frame.f_locals["self"] for frame in main if frame.f_code is _RUN_LOOP):
         for task in asyncio.all_tasks(loop):
             call = [*filter(_is_plugin, _awaiting(task.get_coro()))]
             calls += [call] if call and all(call[0] not in one for one in calls) else []
+
     # The threads of the plugin and of pytest-xdist come last, because they may only be idle.
     calls.sort(key=lambda at: module_of(at[0].f_back or at[0]).startswith(("threading", "execnet")))
     yield from ((call[0], [call, *calls]) for call in of_kit)
     if main[1:] and module_of(main[-2]).startswith(_OWN_WAITS):
         return
+
     # The check may wait for threads or tasks. The key includes their calls of the plugin, so that
     # each call that begins or ends there counts as progress.
     yield (*main[-2:], frozenset(call[0] for call in calls)), calls or [main[-1:]]
@@ -109,7 +112,8 @@ def _is_plugin(frame: FrameType) -> bool:
 def _describe(call: list[FrameType]) -> str:
     """Return a line for each frame of a call, and for the entry or bytes that it works on."""
     frames = (f"{at.f_code.co_qualname}() ({at.f_code.co_filename}:{at.f_lineno})" for at in call)
-    text, code = "\nin ".join(dict.fromkeys(frames)), call[0].f_code
+    text = "\nin ".join(dict.fromkeys(frames))
+    code = call[0].f_code
     for name, value in [*call[0].f_locals.items()]:
         # Other values could hold secrets, such as the password of a log's server.
         if type(value) is Entry or (type(value) is bytes and name in code.co_varnames[1:2]):

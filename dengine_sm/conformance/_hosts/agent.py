@@ -159,6 +159,7 @@ class Agent:
         resource.setrlimit(resource.RLIMIT_FSIZE, room)
         if call.cancelled():
             return ["in doubt", None, operations]
+
         try:
             return ["returned", call.result(), operations]
         except MismatchError:  # the call hangs

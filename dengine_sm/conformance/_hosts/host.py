@@ -44,7 +44,8 @@ class Host:
     """
 
     def __init__(self, agent: Agent, timeout_s: float) -> None:
-        self._agent, self._timeout_s = agent, timeout_s
+        self._agent = agent
+        self._timeout_s = timeout_s
         self._numbers = itertools.count(1)
         self._answers: dict[int, asyncio.Future[Any]] = {}
         self._pid = 0
@@ -173,7 +174,8 @@ def _serve(agent: Agent, peer: socket.socket) -> None:
     threading.Thread(target=loop.run_forever, daemon=True).start()
     send(_STARTED, None)
 
-    stream, running = peer.makefile("rb"), set()
+    stream = peer.makefile("rb")
+    running = set()
     while size := int.from_bytes(stream.read(4)):
         number, request = decode_any(stream.read(size))
         if number == _PAUSE:

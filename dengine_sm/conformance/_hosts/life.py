@@ -95,7 +95,9 @@ class Life:
     """
 
     def __init__(self, trial: BaseTrial, timeout_s: float, note: Note) -> None:
-        self.trial, self.note, self._timeout_s = trial, note, timeout_s
+        self.trial = trial
+        self.note = note
+        self._timeout_s = timeout_s
         self._request_s = 3 * timeout_s
         """The time limit for a request, which may make several calls of the plugin."""
         self.rng = Step("begin").rng()
@@ -106,7 +108,8 @@ class Life:
         replica gets such a command once a node shows its key.
         """
         self._victim: Host | None = None
-        self._rival_s, self._is_opaque = 0.0, False
+        self._rival_s = 0.0
+        self._is_opaque = False
         self.steps: list[Step] = []
         """The steps of the history that have begun so far."""
 
@@ -205,6 +208,7 @@ class Life:
             if not operations:
                 self._is_opaque = is_opaque
                 await scenario(partial(self._attempt, fault, -1, operations))
+
         points = points_for(fault, operations)
         if fault == "fail" and WALK in operations and self.trial.profile == "quick":
             # A plugin that hides such errors passed in release 0.4.0, so the default profile does
@@ -213,6 +217,7 @@ class Life:
             self.trial.partly_tested(
                 "errors that a glob or os.walk hides", "use the profile standard"
             )
+
         is_costly |= self._is_opaque or any(
             one.startswith((*NETWORK, "select.")) for one in operations
         )
@@ -220,8 +225,10 @@ class Life:
         if len(points) > most:
             offset = self.rng.random()
             points = [points[int((at + offset) * len(points) / most)] for at in range(most)]
+
         for point in points:
             await scenario(partial(self._attempt, fault, point, operations))
+
         if fault in ("cancel", "fail", "fill"):  # a node keeps its connection after these faults
             await scenario(partial(self._attempt, fault, -1, operations))
             await (await self.victim()).ask("carry_on")
@@ -245,12 +252,14 @@ class Life:
         may_raise: str = "",
         in_a_race: str = "",
     ) -> Attempt:
-        victim, what = await self.victim(), f"{call[0]}()"
+        victim = await self.victim()
+        what = f"{call[0]}()"
         if point < 0:
             self.note(f"{what} runs undisturbed, and then a rival")
         else:
             where = [*operations, "after the last"][point]
             self.note(f"{what} reaches I/O operation {point + 1} ({where}); {_FAULTS[fault]}")
+
         other = victim if fault in ("cancel", "overlap") else self.witness
         paused = victim.next_pause()
         tasks = [asyncio.create_task(self._faulty_call(fault, point, call))]
@@ -264,13 +273,16 @@ class Life:
             attempt, result = await asyncio.gather(*tasks)
         finally:
             await cancel_all(tasks)
+
         if point < 0:
             operations[:], self._rival_s = attempt.operations, time.monotonic() - began_s
+
         allowed = ["returned", *_REPEATED, may_raise]
         allowed += [in_a_race] * paused.done()
         is_local = not "".join(attempt.operations[point:]).startswith(NETWORK)
         if fault == "fill" or (fault == "fail" and is_local):
             allowed.append("broke")  # a failing disk may stop a node; a lost connection may not
+
         expected = "a true answer, or an error that asks for a retry"
         require(f"the outcome of {what}", attempt.outcome in allowed, expected, attempt.value)
         return attrs.evolve(attempt, rival=result, has_raced=paused.done())
@@ -287,12 +299,14 @@ class Life:
             if fault != "kill":
                 raise
             first = last = Attempt("in doubt")
+
         if fault == "fail" and first.outcome == "in doubt":
             retries = Backoff(0.02, timeout_s=self._timeout_s)
             while (last := await attempt(-1)).outcome in _REPEATED and retries.left_s() > 0:
                 await retries.pause()
             has_ended = last.outcome not in (*_REPEATED, "broke")
             require(f"retries of {call[0]}() after one error", has_ended, "an answer", last.value)
+
         has_failed_disk = fault in ("fail", "fill") and first.outcome == "broke"
         if (fault == "kill" and point >= 0) or has_failed_disk:
             await victim.kill()
@@ -319,4 +333,5 @@ async def run_life(trial: BaseTrial, new: Callable[[Note], Life], history: Seque
         # A run takes seconds, and most failures need only the step that shows them.
         attempts = trial.effort(6, 30, 120)
         found = await search(steps[-1:], 0) or await search(steps, attempts) or found
+
     trial.keep(found)

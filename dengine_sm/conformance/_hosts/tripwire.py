@@ -96,7 +96,9 @@ class Tripwire:
         counted instead.
         """
         self._name_of = _plugin_step if is_opaque else _io_operation
-        self._operations, self._point, self._action = [], point, action
+        self._operations = []
+        self._point = point
+        self._action = action
         sys.setprofile(self._observe)
 
     def cut_off(self, file_code: int, network_code: int, duration_s: float) -> None:
@@ -143,6 +145,7 @@ def _io_operation(
 ) -> str:
     if event != "c_call" or function.__name__ not in _NAMES:
         return ""
+
     owner = function.__self__
     name = f"{(function.__module__ or type(owner).__module__).lstrip('_')}.{function.__name__}"
     if (
@@ -152,11 +155,14 @@ def _io_operation(
         or _is_in_memory(name, owner)
     ):
         return ""
+
     if name == "posix.scandir" and caller.partition(".")[0] in ("os", "glob", "pathlib"):
         return WALK
+
     with suppress(OSError, ValueError):
         if name == "io.write" and syncs_each_write(owner.fileno()):
             return "posix.fdatasync"
+
     return name
 
 
@@ -216,14 +222,18 @@ def fail(operation: str, owner: Any, code: int = 0) -> None:
     """
     if operation not in _MAY_FAIL | _LOOKS:
         return
+
     if operation.startswith("sqlite3."):
         if isinstance(connection := getattr(owner, "connection", owner), sqlite3.Connection):
             connection.rollback()  # as SQLite does after this error
         error = sqlite3.OperationalError("disk I/O error")
-        error.sqlite_errorcode, error.sqlite_errorname = sqlite3.SQLITE_IOERR, "SQLITE_IOERR"
+        error.sqlite_errorcode = sqlite3.SQLITE_IOERR
+        error.sqlite_errorname = "SQLITE_IOERR"
         raise error
+
     if isinstance(owner, socket.socket):
         with suppress(OSError):
             owner.shutdown(socket.SHUT_RDWR)
+
     code = code or (errno.ECONNRESET if operation.startswith(NETWORK) else errno.EIO)
     raise OSError(code, os.strerror(code))

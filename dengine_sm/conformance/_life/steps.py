@@ -47,10 +47,12 @@ def histories(trial: Trial) -> Iterator[list[Step]]:
 
     for _ in range(trial.effort(1, 3, 100)):
         yield draw_history(trial.rng, _WORK | _EVENTS) + steps("many_commands")
+
     if trial.is_only_an_engine:  # the library parses the commands and writes the snapshots
         yield steps("many_items flush change_items large_values flush kill_idle restore")
         yield steps("generations")
         return
+
     yield steps(
         "wait full_disk restore generations odd_commands flush kill_idle restore many_commands"
     )
@@ -60,6 +62,7 @@ def histories(trial: Trial) -> Iterator[list[Step]]:
             "change_items read many_commands wait commands"
         )
         yield steps("large_values flush kill_idle restore")
+
     for at, _ in enumerate(long_fields(trial)):
         yield [Step("long_text", at), *steps("flush kill_idle")]
 
@@ -239,7 +242,9 @@ class Script:
 
     def large_values(self, step: Step) -> Iterator[Action]:
         rng = step.rng()
-        trial, commands, shorter = self._trial, [], []
+        trial = self._trial
+        commands = []
+        shorter = []
         sizes = (*TEXT_SIZES, trial.effort(4, 17, 65) << 20)  # a server takes commands of 4 MiB
         if trial.is_key_value:
             for size in sizes:
@@ -256,6 +261,7 @@ class Script:
                 with suppress(Exception):  # the command's format may not hold such a text
                     commands.append(growth.command(number, text))
                     self._ask_for(growth, number)
+
         yield self._propose(commands, 500, f"values of up to {sizes[-1]:,} bytes")
         if shorter:
             yield self._propose(shorter, 500, "shorter values for some of these keys")

@@ -32,7 +32,9 @@ class StoreAgent(Agent):
     facts = PurgedError, DataLossError, MissingLogError
 
     def __init__(self, trial: StoreTrial, name: str) -> None:
-        self._trial, self._name, self.hidden = trial, name, trial.subject.redacted
+        self._trial = trial
+        self._name = name
+        self.hidden = trial.subject.redacted
 
     def build(self, directory: Path) -> Node:
         return new_node(self._trial, directory, self._trial.subject.create(self._name))
@@ -78,6 +80,7 @@ class StoreAgent(Agent):
                 arguments = (*first, Place(*place))
             case "announce", _:
                 arguments = (Member(*arguments),)
+
         result = await client.call(method, *arguments)
         return result if method in ("append", "read", "tail", "read_manifest") else None
 

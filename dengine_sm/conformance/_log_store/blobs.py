@@ -51,17 +51,21 @@ async def _blobs(trial: StoreTrial, connections: Sequence[StoreClient]) -> None:
     async def compare(what: str, reference: Any, data: bytes | None) -> None:
         expect(what, digest(data), digest(await reader.read_blob(reference)))
 
-    largest, many = first.store.max_record_bytes // 2, [1000] * 12 * trial.scale
+    largest = first.store.max_record_bytes // 2
+    many = [1000] * 12 * trial.scale
     old = await together([write(first, 1), write(second, *many), write(third, *many)])
     old.append(await write(first, 10, int(min(largest, first.store.max_bytes / 8)), 1))
     with suppress(_UploadError):
         await second.write_blob(_failing_chunks)
         raise MismatchError("write_blob whose chunks raise", "their error", "a reference")
+
     with suppress(StoreUnavailableError):
         async with aclosing(reader.store.read_blob(old[1][0])) as unfinished:
             await anext(unfinished, None)
+
     for blob in old:
         await compare("a blob, read by another node", *blob)
+
     kept = [await write(second, 500, 500, 500)]
     kept += await together([write(first, *many), write(third, *many)])
     # Publish before the trim, as a node does, so that the manifest is newer than the oldest blob
@@ -69,9 +73,11 @@ async def _blobs(trial: StoreTrial, connections: Sequence[StoreClient]) -> None:
     await first.publish(b"kept")
     for reference in kept[0][0], kept[0][0], old[0][0]:
         await first.call("trim_blobs", reference)
+
     expect("the manifest after trim_blobs", b"kept", (await reader.call("read_manifest"))[0])
     for blob in kept:
         await compare("a blob that trim_blobs must keep", *blob)
+
     for reference, _ in old:
         await compare("a blob that was written before the one to keep", reference, None)
 
@@ -86,6 +92,7 @@ async def _blobs(trial: StoreTrial, connections: Sequence[StoreClient]) -> None:
     observed = None
     with suppress(DEngineError):
         observed = await reader.read_blob(await first.write_blob(overtaken))
+
     holds = observed in (None, b"before after")
     require("a blob that was trimmed while written", holds, "all of it or PurgedError", observed)
     for blob in newer[-1:]:
@@ -113,6 +120,7 @@ async def _manifest(trial: StoreTrial, connections: Sequence[StoreClient]) -> No
         for one in version, current[1]:
             require("version after a swap", one not in versions, f"none of {versions}", one)
             versions.append(one)
+
         for stale in versions[0], version, versions[-1] + 1000:
             observed = await swap(second, b"stale", stale)
             expect("the manifest after a swap with another version", (*current,), observed)

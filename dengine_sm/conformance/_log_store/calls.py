@@ -45,7 +45,10 @@ class Calls:
     """
 
     def __init__(self, life: Life, trial: StoreTrial, name: str, identity: str) -> None:
-        self._life, self._trial, self.name, self._identity = life, trial, name, identity
+        self._life = life
+        self._trial = trial
+        self.name = name
+        self._identity = identity
         self._witness = life.witness
         self._place = Place()
         self._unread: list[tuple[int, bytes]] = []

@@ -19,14 +19,19 @@ class _Log:
     """
 
     def __init__(self, trial: StoreTrial, connection: StoreClient) -> None:
-        self.trial, self.connection, self.name = trial, connection, connection.name
-        self.start, self.manifest, self.version = Place(), b"", 0
+        self.trial = trial
+        self.connection = connection
+        self.name = connection.name
+        self.start = Place()
+        self.manifest = b""
+        self.version = 0
         self.written: Written = {}
         self.blobs: list[tuple[Any, bytes]] = []
         self.calls: dict[int, tuple[int, str, bytes, Place]] = {}
 
     async def fill(self, keys: list[int]) -> None:
-        connection, data = self.connection, self.name.encode()
+        connection = self.connection
+        data = self.name.encode()
         self.calls = {}
         for key in keys:
             call = key, "log", b"%s %d" % (data, key), self.start
@@ -34,9 +39,11 @@ class _Log:
             holds = position not in self.written
             require("position for a key that another log has", holds, "an unused one", position)
             self.calls[position], self.written[position] = call, call[1:3]
+
         for number in range(3):
             chunks = [data, b"%d" % number]
             self.blobs.append((await connection.write_blob(chunks), b"".join(chunks)))
+
         self.manifest = b"%s %d" % (data, len(self.written))
         await connection.publish(self.manifest)
         self.version = (await connection.call("read_manifest"))[1]
@@ -54,10 +61,12 @@ class _Log:
             expect(f"the identity {when}", self.connection.identity, other.identity)
             for position, call in [*self.calls.items()][:1]:
                 expect(f"a repeated append {when}", position, await other.call("append", *call))
+
             end = max([await other.call("tail", self.start), *self.written])
             compare_records(when, self.written, await other.read_to(end, self.start))
             for reference, data in self.blobs:
                 expect(f"a blob {when}", data, await other.read_blob(reference))
+
             manifest = (*await other.call("read_manifest"),)
             expect(f"the manifest {when}", (self.manifest, self.version), manifest)
             await other.close()
@@ -69,7 +78,8 @@ async def neighbours(trial: StoreTrial) -> None:
     """STORE-11: each log is made, filled, trimmed and closed beside the other."""
     # One name is the other plus a digit, so a store that appends numbers confuses "name" + "12"
     # with "name1" + "2".
-    stem, keys = random_name()[:-1], [trial.key() for _ in range(36)]
+    stem = random_name()[:-1]
+    keys = [trial.key() for _ in range(36)]
     long = _Log(trial, *await trial.new_log(1, trial.new_name(stem + "1")))
     await long.fill(keys[:12])
     short = _Log(trial, *await trial.new_log(1, trial.new_name(stem)))

@@ -34,6 +34,7 @@ async def identity(trial: StoreTrial) -> None:
     require("created_s", holds, "Unix seconds", known.created_s)
     for one in others:
         expect("identity for nodes that make a log at once", known, one.identity)
+
     await first.append(b"data")
     await first.read_all()
     waiting = asyncio.create_task(first.store.read(first.place))
@@ -43,10 +44,12 @@ async def identity(trial: StoreTrial) -> None:
     require("a read during close", not waiting.cancel(), "that it ends", "it still waits")
     if not waiting.cancelled() and not isinstance(error := waiting.exception(), DEngineError):
         expect("error of a read during close, if no DEngineError", None, error)
+
     for text in known.text, "":
         await first.close()
         expect(f"identity from open({text!r})", known, (await first.open(text)).identity)
         expect("records after reopening", [b"data"], [r.data for r in own(await first.read_all())])
+
     missing = trial.connection(trial.new_name())
     for _ in range(2):
         limit = asyncio.timeout(min(trial.refusal_s, trial.timeout_s / 2))
@@ -56,9 +59,12 @@ async def identity(trial: StoreTrial) -> None:
             raise MismatchError(
                 "open of a missing log with an identity", "CommitLogError", "no error"
             )
+
         if limit.expired():
             trial.partly_tested("that a missing log is refused", "use a longer profile")
+
         await missing.close()
+
     other = (await missing.open()).identity
     require("identity of another log", other.text != known.text, "another text", other)
 
@@ -87,12 +93,14 @@ async def members(trial: StoreTrial) -> None:
             for one in seen:
                 holds = one.elapsed_ms == 0 or least <= one.elapsed_ms < least + 600_000
                 require("elapsed_ms", holds, f"0, or {least} plus the time since", one.elapsed_ms)
+
         return True
 
     for turn in range(2):
         await connections[0].append(b"moves the positions")
         what = "each node once in members, as it was last announced"
         await trial.until(what, partial(agree, connections, turn))
+
     json.dumps(dict(await connections[0].call("describe")), allow_nan=False)
     if trial.scale > 1:
         await connections[-1].close()

@@ -52,7 +52,9 @@ class _Writer:
         cancellation, as `asyncio.wait_for` of Python 3.11 does.
         """
         self._cut: tuple[Direction, asyncio.Future[None]] | None = None
-        self._trial, self._name, self._create = trial, name, create
+        self._trial = trial
+        self._name = name
+        self._create = create
         trial.cleanup.push_async_callback(self.proxy.close)
 
     async def cut(self, directions: Direction) -> None:
@@ -69,11 +71,14 @@ class _Writer:
         for number in itertools.count():
             if node is None or self.is_stopped:
                 return
+
             if self._cut is not None:
                 (directions, done), self._cut = self._cut, None
                 self.proxy.cut(directions)
                 done.set_result(None)
-            began_s, key = time.monotonic(), f"{self._name}-{number}".encode()
+
+            began_s = time.monotonic()
+            key = f"{self._name}-{number}".encode()
             try:
                 await self._write(node, key)
                 expect(f"a linearizable read of {key!r}", b"written", await node.read(key))
@@ -82,6 +87,7 @@ class _Writer:
                 self.problem = node.outage or "no answer"
             except DEngineError as exc:
                 self.problem = str(exc)
+
             await asyncio.sleep(_PAUSE_S)
 
     async def _start(self) -> Node | None:
@@ -122,6 +128,7 @@ async def faults(trial: StoreTrial) -> None:
             "network faults, since the kit cannot put its proxy before the servers",
             "inherit from LogStoreTests, and override its fixture create_routed_store",
         )
+
     (watcher,) = await trial.new_log(1)
     writers = {
         fault: _Writer(trial, f"node{number}", lambda proxy: routed(watcher.name, proxy.route))
@@ -155,15 +162,18 @@ async def faults(trial: StoreTrial) -> None:
         await writers[_DEAD].cut(Direction.BOTH)
         for writer in writers.values():
             writer.proxy.heal()
+
         await require_work("after", trial.recovery_s)
         for writer in writers.values():
             writer.proxy.release()
+
         await require_work("that gets late bytes after", trial.timeout_s)
     finally:
         for writer in writers.values():
             writer.is_stopped = True
             writer.proxy.release()
         await cancel_all(running.values())
+
     await _compare(watcher, writers)
 
 

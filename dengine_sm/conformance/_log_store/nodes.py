@@ -56,6 +56,7 @@ async def nodes(trial: StoreTrial) -> None:
     else:
         remedy = "let create_store reach the same logs in a fork, without the parent's threads"
         trial.partly_tested("kills and rival processes", remedy)
+
     history = [*draw_history(trial.rng, counts), *map(Step, ["purge", "write", "join", "reboot"])]
     trial.note_reach("steps", len(history))
     await run_life(trial, partial(StoreLife, trial, can_fork), history)
@@ -66,7 +67,8 @@ async def _is_shared_by_forks(trial: StoreTrial) -> bool:
 
     The contract does not require that, but the tests with kills need it.
     """
-    name, sign = trial.new_name(), ""
+    name = trial.new_name()
+    sign = ""
     # A fork does not start if the store's library hangs in a handler of `os.register_at_fork`.
     with suppress(MismatchError, ProcessFailedError, StartError):
         for _ in range(2):
@@ -79,6 +81,7 @@ async def _is_shared_by_forks(trial: StoreTrial) -> bool:
                 await host.ask("call", "close")
             finally:
                 await host.kill()
+
     return bool(sign)
 
 
@@ -89,7 +92,8 @@ class StoreLife(Life):
 
     def __init__(self, trial: StoreTrial, can_fork: bool, note: Note) -> None:
         super().__init__(trial, trial.timeout_s, note)
-        self.can_fork, self._name = can_fork, trial.new_name()
+        self.can_fork = can_fork
+        self._name = trial.new_name()
         self._nodes: dict[str, Host] = {}
         self._calls: Calls | None = None
 

@@ -81,7 +81,8 @@ class Proxy:
         return gate
 
     async def _connect(self, node: socket.socket, host: str, port: int) -> None:
-        outward, inward = self._gate(Direction.TO_SERVER), self._gate(Direction.TO_NODE)
+        outward = self._gate(Direction.TO_SERVER)
+        inward = self._gate(Direction.TO_NODE)
         node.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         from_node, to_node = await asyncio.open_connection(sock=node)
         with closing(to_node), suppress(OSError):

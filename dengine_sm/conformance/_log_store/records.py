@@ -53,7 +53,8 @@ async def _cancelled(call: Awaitable[object], after_s: float) -> None:
 
 async def write_record(writer: StoreClient, written: Written, data: bytes) -> None:
     """Append a record with a new key, check that its position is new, and add it to `written`."""
-    position, last = await writer.append(data), writer.place.position
+    position = await writer.append(data)
+    last = writer.place.position
     holds = position > last and position not in written
     require("position of a new record", holds, f"an unused one after {last}", position)
     written[position] = "log", data
@@ -76,7 +77,8 @@ def compare_records(what: str, written: Written, records: Sequence[Record]) -> N
     """
     observed = {one.position: (one.kind, one.data) for one in own(records)}
     for position in sorted({*written, *observed}):
-        one, other = written.get(position), observed.get(position)
+        one = written.get(position)
+        other = observed.get(position)
         if one != other:
             raise MismatchError(f"record {position} {what}", _described(one), _described(other))
 
@@ -131,10 +133,12 @@ async def order(trial: StoreTrial) -> None:
     *followed, _ = await together([follow(first, False), follow(second, True), write()])
     for key, kind, data in (1, "mark", b""), (2**63 - 1, "state", bytes(range(256))):
         written[await first.call("append", key, kind, data, first.place)] = kind, data
+
     for key, data in zip(_ALIKE_KEYS, _ODD_DATA, strict=True):
         position = await first.call("append", key, "log", data, first.place)
         require(f"position for the new key {key}", position not in written, "unused", position)
         written[position] = "log", data
+
     largest = int(min(first.store.max_record_bytes, first.store.max_bytes / 4))
     await write_record(first, written, trial.rng.randbytes(largest))
     await write_record(second, written, b"\0")
@@ -142,15 +146,18 @@ async def order(trial: StoreTrial) -> None:
     compare_records("as it was appended", written, records)
     for seen in followed:
         _same("a record, as two readers see it", records[: len(seen)], seen)
+
     for one in records:
         holds = isinstance(one.tag, int) and 1 <= one.tag < 2**63
         require(f"tag of record {one.position}", holds, "a number in [1, 2**63)", one.tag)
         holds = isinstance(one.stored_ms, int) and 10**12 < one.stored_ms < 10**13
         require(f"stored_ms of record {one.position}", holds, "Unix milliseconds", one.stored_ms)
+
     for start in trial.rng.sample(range(1, len(followed[0]) - 3), 3):
         for after in place_of(records[start - 1]), Place(start):
             observed = await second.read_to(start + 3, after)
             _same(f"a record after {after}", records[start : start + 3], observed)
+
     observed = await second.read_to(records[-1].position, place_of(records[-2]))
     _same("a record, as its writer sees it", records[-1:], observed)
     expect("records after the last", [], own(await second.read(place_of(records[-1]))))
@@ -174,6 +181,7 @@ async def idempotence(trial: StoreTrial) -> None:
         if number % 2:
             await _cancelled(first.call("append", *call), _PAUSES_S[number // 2 % len(_PAUSES_S)])
             await write_record(first, written, b"after a cancelled call")
+
         racing = connections if number % 3 == 2 else [first]
         position, *more = await together(one.call("append", *call) for one in racing)
         expect("positions from concurrent appends of one key", [position] * len(more), more)
@@ -181,13 +189,16 @@ async def idempotence(trial: StoreTrial) -> None:
         calls[position], written[position] = call, call[1:3]
         await repeat("at once", first, position)
         await first.read_to(position, first.place)
+
     await _fill(others, written, 10)
     for position in calls:
         await repeat("after later ones", trial.rng.choice(connections), position)
+
     compare_records("after repeated appends", written, await first.read_all())
     await first.call("trim", max(written) - 1)
     with suppress(PurgedError):
         await repeat("after its record was trimmed", first, min(calls))
+
     later = await first.read_to(await first.tail(), first.place)
     expect("records from an append that is repeated after a trim", [], own(later))
 
@@ -203,7 +214,8 @@ async def durability(trial: StoreTrial) -> None:
     for turn in range(min(trial.scale, 3)):
         await _fill(writers, written, 5)
         seen = await reader.read_to(max(written), Place())
-        blob, manifest = await first.write_blob([b"blob"]), b"manifest %d" % turn
+        blob = await first.write_blob([b"blob"])
+        manifest = b"manifest %d" % turn
         await first.publish(manifest)
         call = trial.key(), "log", b"sent twice", first.place
         written[position := await first.call("append", *call)] = call[1:3]
@@ -214,6 +226,7 @@ async def durability(trial: StoreTrial) -> None:
             )
         else:
             await _restart_during_appends(trial.subject.restart, writers, written)
+
         await together(one.close() for one in connections)
         identity = first.identity
         first, reader, *writers = connections = [await first.another() for _ in connections]
@@ -243,11 +256,13 @@ async def _restart_during_appends(
 async def tail(trial: StoreTrial) -> None:
     """STORE-4: `tail` is compared with the highest position that any call had returned."""
     reader, idle, *writers = await trial.new_log(5)
-    highest, is_done = 0, False
+    highest = 0
+    is_done = False
 
     async def ask(connection: StoreClient) -> None:
         nonlocal highest
-        least, observed = max(highest, reader.place.position), await connection.tail()
+        least = max(highest, reader.place.position)
+        observed = await connection.tail()
         require("tail", observed >= least, f"at least {least}, which a call had returned", observed)
         highest = max(highest, observed)
 
@@ -287,7 +302,8 @@ async def places(trial: StoreTrial) -> None:
     written: Written = {}
     await _fill([first], written, 5)
     records = await first.read_all()
-    middle, last = records[2], records[-1]
+    middle = records[2]
+    last = records[-1]
     wrong = {
         "with another tag at the end": Place(last.position, last.tag % 1000 + 1),
         "with another tag in the middle": Place(middle.position, middle.tag % 1000 + 1),
@@ -296,13 +312,16 @@ async def places(trial: StoreTrial) -> None:
     }
     for what, place in wrong.items():
         await _refused(first, place, what)
+
     for place in Place(), place_of(middle), place_of(last), Place(last.position):
         await first.call("tail", place)
+
     for place in wrong.values():
         other = await first.another()
         with suppress(DataLossError):  # `append` may leave this to `read`
             written[await other.call("append", trial.key(), "log", b"", place)] = "log", b""
         await other.close()
+
     compare_records("after appends at wrong places", written, await first.read_all())
 
 
@@ -338,12 +357,14 @@ async def trimming(trial: StoreTrial) -> None:
         await compare_trimmed(await first.another(), written, kept, max(written))
         for after in Place(), place_of(records[kept.position - 2]):
             has_deleted |= await is_trimmed(await first.another(), after, records)
+
     await reader.read_to(end := await reader.tail(), reader.place)
     await first.call("trim", end)
     other = await first.another()
     for after in Place(), place_of(records[0]), reader.place:
         position = await other.call("tail", after)
         require("tail of a log that is all trimmed", position >= end, f"at least {end}", position)
+
     other.place, written = reader.place, {}
     await write_record(other, written, b"after all was trimmed")
     later = await reader.read_to(max(written), reader.place)

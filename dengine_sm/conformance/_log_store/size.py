@@ -40,7 +40,9 @@ class _Effort:
     """
 
     def __init__(self, trial: StoreTrial, what: str, room_bytes: float) -> None:
-        self._trial, self._what, self._count = trial, what, 0
+        self._trial = trial
+        self._what = what
+        self._count = 0
         self._most = int(min(max(_LEAST, 1030 * trial.scale), room_bytes / _RECORD_BYTES))
         self._end_s = time.monotonic() + min(trial.scale, 30)
 
@@ -101,6 +103,7 @@ async def _records(
         for position, call in calls.items():
             what = f"position from an append that is repeated in a log of {len(written)} records"
             expect(what, position, await connection.call("append", *call))
+
     compare_records("for a reader that follows", written, followed)
     late = await first.another()
     end = await late.tail()
@@ -110,17 +113,20 @@ async def _records(
     for kept in records[len(records) // 14], records[-len(records) // 14]:
         await first.call("trim", kept.position)
         await compare_trimmed(late, written, kept, end)
+
     # A trim that stops early must not leave a hole, which a reader would skip or wait in.
     for at in range(0, kept.position, max(kept.position // 8, 1)):
         other = await first.another()
         await is_trimmed(other, place_of(records[at - 1]) if at else Place(), records)
         await other.close()
+
     await reader.read_to(end, reader.place)
 
 
 async def _backlog(trial: StoreTrial, writer: StoreClient, reader: StoreClient) -> None:
     """Write and read back a backlog of more bytes than fit into one answer of most servers."""
-    store, start = writer.store, reader.place
+    store = writer.store
+    start = reader.place
     total = int(min((5 if trial.scale == 1 else 20) << 20, store.max_bytes / 4))
     data = trial.rng.randbytes(min(store.max_record_bytes, total // 10))
     written: Written = {}
@@ -151,6 +157,7 @@ async def _blobs(trial: StoreTrial, writer: StoreClient, reader: StoreClient) ->
         chunks[:] = [b"few", b"chunks"]
         large = await writer.write_blob(chunks)
         observed = await reader.read_blob(large)
+
     writer.attempts = reader.attempts = math.inf
     expect(f"a blob of {len(chunks)} chunks", digest(b"".join(chunks)), digest(observed))
     # There are enough blobs for their numbers to gain a digit. They have equal chunks, because a
@@ -163,6 +170,7 @@ async def _blobs(trial: StoreTrial, writer: StoreClient, reader: StoreClient) ->
         expect(
             "one of many blobs after trim_blobs", b"".join(one), await reader.read_blob(reference)
         )
+
     for reference in large, references[0]:
         observed = await reader.read_blob(reference)
         expect("a blob after a trim of many chunks", digest(None), digest(observed))

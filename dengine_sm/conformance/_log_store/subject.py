@@ -86,7 +86,8 @@ def check_url_options(name: str) -> None:
     Raises:
         ContractViolationError: it ignores an unknown parameter, or raises a wrong error.
     """
-    backend, secret = find(LogBackend, installed_spelling(LogBackend, name)), "s3cret"
+    backend = find(LogBackend, installed_spelling(LogBackend, name))
+    secret = "s3cret"  # noqa: S105 - a stand-in, which no message may show
     findings = []
     for scheme in backend.schemes:
         accepted = []
@@ -103,6 +104,7 @@ def check_url_options(name: str) -> None:
                 if "?" in rest and options in accepted:
                     findings.append(f"{url}: the unknown parameter is ignored")
                 accepted.append(options)
+
     if findings:
         text = "\n  - ".join([f"the log {name!r} mishandles URLs:", *findings])
         raise ContractViolationError(text, name=name, findings=findings)
@@ -129,6 +131,7 @@ def installed_store(name: str, options: Sequence[str]) -> StoreSubject:
             f"names the log, as in --option 'KEY={PLACEHOLDER}'. It stands for a new name. "
             f"{name!r} has the options {', '.join(field.name for field in fields)}"
         )
+
     return StoreSubject(create, secrets=_secrets(name, options))
 
 

@@ -119,11 +119,13 @@ class LogStoreTests:
         profile, seed = profile_and_seed(request)
         if routed := request.getfixturevalue("create_routed_store"):
             store_subject = attrs.evolve(store_subject, create_routed=routed)
+
         trial = StoreTrial(store_subject, profile, tmp_path / "nodes", seed)
         plugin = []
         if name := request.config.getoption("--dengine-sm-commit-log"):
             options = shown_options(request.config.getoption("--dengine-sm-commit-log-option"))
             plugin = ["--log", name, *(f"--option={key}={one}" for key, one in options.items())]
+
         trial.report_to(request, clause, plugin)
         trial.properties.append(("scratch_logs", trial.names))
         with trial.judging(clause):

@@ -160,7 +160,10 @@ class StoreClient:
     """Calls a store as `SharedLog` does: again and again while it is unavailable."""
 
     def __init__(self, trial: StoreTrial, store: LogStore, name: str, label: str) -> None:
-        self.store, self.name, self.label, self._trial = store, name, label, trial
+        self.store = store
+        self.name = name
+        self.label = label
+        self._trial = trial
         self.attempts = math.inf
         """The number of failed attempts after which a call gives up, and raises
         `StoreUnavailableError`.
@@ -175,7 +178,9 @@ class StoreClient:
         `call` gets a function with which to wrap the chunks of a blob, so that each new chunk
         restarts the time limit. The outcome is added to the trial's history.
         """
-        what, cause, outcome = f"{self.label}.{what}", "no answer", "was cancelled"
+        what = f"{self.label}.{what}"
+        cause = "no answer"
+        outcome = "was cancelled"
         furthest = failures = 0
 
         async def paced(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:

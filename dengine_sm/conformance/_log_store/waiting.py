@@ -70,7 +70,8 @@ async def _idle(trial: StoreTrial, reader: StoreClient) -> None:
             turns += 1
 
     counting = asyncio.create_task(count_turns())
-    began_s, cpu_s = time.monotonic(), time.process_time()
+    began_s = time.monotonic()
+    cpu_s = time.process_time()
     try:
         while (idle_s := time.monotonic() - began_s) < min(0.5 * trial.scale, 12) or (
             len(reads_s) < _READS and idle_s < 4 and min(reads_s) < _POLL_S
@@ -78,6 +79,7 @@ async def _idle(trial: StoreTrial, reader: StoreClient) -> None:
             reads_s.append(await _seconds(reader.read(reader.place)))
     finally:
         counting.cancel()
+
     share = (time.process_time() - cpu_s) / idle_s
     # A store that waits without asking its servers may be faster than a round trip.
     least_s = min(round_trip_s + _LEAST_WAIT_S, _POLL_S)
@@ -116,4 +118,5 @@ async def _delay(
         await read()
     else:
         await together([read(), append()])
+
     return time.monotonic() - began_s

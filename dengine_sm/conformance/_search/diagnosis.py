@@ -41,7 +41,9 @@ class Diagnosis:
     """
 
     def __init__(self, trial: Trial, history: History, clauses: Container[str]) -> None:
-        self._trial, self._history, self._clauses = trial, history, clauses
+        self._trial = trial
+        self._history = history
+        self._clauses = clauses
         self._reads = query_reads(history.queries)
         self.log: list[Entry] = []
         self._chunks: list[EntryBlock] = []
@@ -52,6 +54,7 @@ class Diagnosis:
                     EntryBlock.of([attrs.evolve(one, index=at) for at, one in numbered])
                 )
                 self.log += self._chunks[-1]
+
         self.results: list[ApplyResult] = []
         """The result of each entry in `plain_run`, which applies one entry at a time, without reads
         between them.
@@ -74,6 +77,7 @@ class Diagnosis:
                         return test, attrs.evolve(finding, clause=clause)
                     if test is Diagnosis.plain_run:  # the other tests need its results
                         return None
+
             return None
         finally:
             self._trial.discard()
@@ -85,12 +89,14 @@ class Diagnosis:
         gets no entries must stay empty.
         """
         trial = self._trial
-        bystander, driver = case.open(is_noted=False), case.open()
+        bystander = case.open(is_noted=False)
+        driver = case.open()
         trial.clause = self._clause_of_reads
         empty = bystander.state(self._reads)
         self._read_again(case, bystander, empty)
         if case.findings:
             return
+
         for entry in self.log:
             trial.clause = "APPLY-5"
             results = driver.apply(EntryBlock.of([entry]))
@@ -99,9 +105,12 @@ class Diagnosis:
             if not case.findings:
                 trial.clause = "APPLY-2" if entry.data and results[0].succeeded else "APPLY-5"
                 case.expect("last_applied()", entry.log_id, driver.last_applied())
+
             if case.findings:
                 return
+
             self.results += results
+
         trial.clause = "READ-5" if trial.workload.queries else "APPLY-5"
         self._state = driver.state(self._reads)
         if not differ(now := bystander.state(self._reads), self._state):
@@ -159,6 +168,7 @@ class Diagnosis:
         for entry in self.log:
             results += driver.apply(EntryBlock.of([entry]))
             self.states.append(driver.state(self._reads) if entry.index >= unread else {})
+
         what = "an earlier read changes"
         case.expect_same_results(f"{what} the result of an entry", self.log, self.results, results)
         case.expect_same(f"{what} a later answer", self._state, driver.state(self._reads))
@@ -178,7 +188,8 @@ class Diagnosis:
         a later time could change the state even though its command is rejected, for example by
         letting something expire.
         """
-        places, accepted_at = [], None
+        places = []
+        accepted_at = None
         for at, (entry, result) in enumerate(zip(self.log, self.results, strict=True)):
             times = entry.time_ms, entry.elapsed_ms
             places += [at] * (accepted_at == times and not result.succeeded)
@@ -192,18 +203,21 @@ class Diagnosis:
         """
         if isinstance(self._trial.unstarted, Adapter):  # its class only ever gets single commands
             return
+
         driver = case.open()
         results = driver.apply_all(self._chunks)
         if (indices := [one.index for one in results]) != (due := [one.index for one in self.log]):
             self._trial.clause = "APPLY-1"
             case.expect("indices of the results", due, indices)
             return
+
         where = "as single entries and in chunks"
         case.expect_same_results(f"result of an entry, {where}", self.log, self.results, results)
         case.expect_same(f"the state, {where}", self._state, driver.state(self._reads))
         if self.log and not case.findings:
             self._trial.clause = "APPLY-2"
             case.expect("last_applied()", self.log[-1].log_id, driver.last_applied())
+
         if self.log and not case.findings:
             self._trial.clause = "SNAP-1"
             has_its_checksum(case, *case.snapshot(driver))
@@ -268,17 +282,21 @@ def shortest(
     steps = [*history.steps]
     if not history.is_short:
         steps = shortened(steps, fails, trial.shrinking_steps)
+
     for time_of in filter(None, [_PLAIN_TIME, *steps[:1]]):  # show times only if they matter
         if fails(still := [step and attrs.evolve(time_of, data=step.data) for step in steps]):
             steps = shortened(still, fails, trial.shrinking_steps // 4)
             break
+
     # In the longer history, an earlier test may have been left out, or have passed by chance.
     history = attrs.evolve(history, steps=steps)
     if earlier := Diagnosis(trial, history, clauses).run(
         [*takewhile(lambda one: one is not test, TESTS)]
     ):
         return shortest(trial, history, clauses, *earlier)
+
     if test is Diagnosis.with_reloads:
         blamed = divergence.blame(trial, steps, query_reads(history.queries))
         return blamed if blamed and blamed.clause in clauses else finding
+
     return finding

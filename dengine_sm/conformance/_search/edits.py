@@ -28,7 +28,8 @@ Constants = Sequence[int | float | str]
 _UNITS_MS = (1, 1000, 1000, 60_000, 3_600_000, DAY_MS)
 _MOST_WAIT_MS = 800 * DAY_MS
 _VERB_NAMES = {"op", "type", "kind", "cmd", "command", "action", "verb"}
-_MOST_LENGTH, _MOST_ITEMS = 70_000, 1100
+_MOST_LENGTH = 70_000
+_MOST_ITEMS = 1100
 _MOST_WORD = 40
 _MOST_REFUSALS = 5
 
@@ -64,22 +65,27 @@ class Editor:
 
     def varied(self, step: Step, run: Run) -> Step:
         """Return a step with another value or field, two values swapped, or a longer list."""
-        message, rng = step.message, self._rng
+        message = step.message
+        rng = self._rng
         if message.form == "raw" and rng.random() < 0.7:
             window = self._window(message)
             if isinstance(window.value, bytes):
                 changed = window.message.holding(window.path, self._other(window.value, "raw", run))
                 return attrs.evolve(step, message=changed)
+
         if rng.random() < (0.3 if self._is_aimed else 0.15) or not message.fields:
             return attrs.evolve(step, message=self._reshaped(message, run))
+
         field = self._field(message)
-        path, old = field.path, field.value
+        path = field.path
+        old = field.value
         if rng.random() < (0.5 if isinstance(old, Reference) else 0.1):
             alike = [one for one in message.fields[:12] if type(one.value) is type(old)]
             other = rng.choice(alike or [field])
             if other is not field and not (self._is_verb(old) or self._is_verb(other.value)):
                 swapped = message.holding(path, other.value).holding(other.path, old)
                 return attrs.evolve(step, message=swapped)
+
         old = run.value_of(old) if isinstance(old, Reference) else old
         new = self._other(old, message.form, run)
         if self._is_verb(old) and self._is_verb(new):  # its answers would count for the wrong kind
@@ -88,7 +94,8 @@ class Editor:
 
     def related(self, step: Step, run: Run) -> Step:
         """Return a step with values from earlier answers and commands, to act on the same item."""
-        message, rng = step.message, self._rng
+        message = step.message
+        rng = self._rng
         back = rng.choice((0, 0, 0, 1, -1, rng.randrange(8)))
         offers: list[tuple[object, Any, tuple[int, int] | None]] = [
             (name, value, (kind, position))
@@ -97,14 +104,20 @@ class Editor:
         ]
         for one in run.accepted[-1:] + self._some(run.accepted, 1):
             offers += [(field.name, field.value, None) for field in one.message.fields[:12]]
+
         if not offers or not message.fields:
             return step
-        places, share = [self._field(message)], rng.choice((0, 0.3, 0.6, 0.9))
+
+        places = [self._field(message)]
+        share = rng.choice((0, 0.3, 0.6, 0.9))
         if message.form == "raw":  # it has no fields, so some bytes make room for an answer
             offers = self._some(offers[: rng.choice((1, 99))], 1)
             size = len(offers[0][1]) if isinstance(offers[0][1], bytes) else 0
             window = self._window(message, size)
-            message, places, share = window.message, [window], 0
+            message = window.message
+            places = [window]
+            share = 0
+
         for field in message.fields[:12]:
             if isinstance(old := field.value, Reference):
                 own = rng.choice((old.back, old.back + back, back, rng.randrange(4)))
@@ -113,10 +126,12 @@ class Editor:
                 places += [field] * (rng.random() < 0.1)
             elif rng.random() < share * self._weight(field):
                 places.append(field)
+
         sources: list[tuple[int, int]] = []
         for path, field in {one.path: one for one in places}.items():
             if self._is_verb(old := field.value):
                 continue
+
             old = old.example if isinstance(old, Reference) else old
             # A value that merely looks alike must not crowd out the answers.
             some = [one for one in offers if one[2]] if rng.random() < 0.5 else []
@@ -133,7 +148,9 @@ class Editor:
                 new = attrs.evolve(new, example=old)
             else:
                 new = converted(new, old, message.form)
+
             message = message.holding(path, new)
+
         return attrs.evolve(step, message=message)
 
     def scaled(self, steps: Sequence[Step], run: Run) -> list[Step]:
@@ -180,7 +197,9 @@ class Editor:
 
     def repeated(self, steps: Sequence[Step], count: int, run: Run) -> Iterator[Step]:
         """Yield some steps `count` times. If the last is rejected, other values are numbered."""
-        names, rounds, refusals = self._names_in(steps), 0, 0
+        names = self._names_in(steps)
+        rounds = 0
+        refusals = 0
         while rounds < count and refusals < _MOST_REFUSALS:
             numbered = functools.partial(_numbered, number=1 + rounds + refusals)
             yield from (_with_values(step, names, numbered) for step in steps)
@@ -201,7 +220,9 @@ class Editor:
 
     def _weight(self, field: Field) -> float:
         """Return how much a field is worth varying. Another verb mostly spoils the command."""
-        message, path, value = field.message, field.path, field.value
+        message = field.message
+        path = field.path
+        value = field.value
         if not isinstance(value, str):
             return 0.1 if message.form == "raw" and path == (1, 0) and message.tree[1][1:] else 1
         if value in self._words:
@@ -222,17 +243,21 @@ class Editor:
         if rng.random() < 0.08:
             new = rng.choice(ODD_VALUES)
             return converted(new, old, form) if form == "raw" else new
+
         if isinstance(old, bool):
             return not old
+
         if isinstance(old, int | float) or old is None or (form == "raw" and rng.random() < 0.7):
             new = self._number(old if isinstance(old, int | float) else 0, run)
         else:
             new = self._text(old.decode(errors="replace") if type(old) is bytes else str(old), run)
+
         return converted(new, old, form)
 
     def _number(self, old: float, run: Run) -> float:
         rng = self._rng
-        constant, used = rng.choice(self._numbers), self._used_number(run)
+        constant = rng.choice(self._numbers)
+        used = self._used_number(run)
         near = rng.choice((constant, constant, constant, used, used, old, rng.randrange(10)))
         if rng.random() < 0.25:
             scale = rng.choice((1, 1000))
@@ -240,6 +265,7 @@ class Editor:
             near = rng.choice(
                 [old + constant * scale, used + constant, old + used, old * 10, used // 2, *now]
             )
+
         near += rng.choice((-1, 0, 0, 1))
         return near if abs(near) < 1e30 else constant
 
@@ -254,35 +280,45 @@ class Editor:
         return number
 
     def _text(self, old: str, run: Run) -> str:
-        rng, choice = self._rng, self._rng.random()
+        rng = self._rng
+        choice = self._rng.random()
         if old in self._words and choice < 0.6:  # the alternatives are near it in the code
             at = self._words[old] + rng.randint(-5, 5)
             return self._all_words[at % len(self._all_words)]
+
         if re.fullmatch(r"-?[0-9]{1,18}(\.[0-9]{1,9})?", old) and choice < 0.6:
             whole, point, fraction = old.partition(".")
             return f"{int(self._number(int(whole), run))}{point}{fraction}"
-        choice, word = rng.random(), rng.choice(self._word_list)
+
+        choice = rng.random()
+        word = rng.choice(self._word_list)
         if choice < 0.3:
             return word
         if choice < 0.45:
             return rng.choice((word + old, old + word, f"{old} {word}", old + word + old))
+
         if choice < (0.8 if self._is_aimed and self.sizes else 0.6):
             size = self.count(_MOST_LENGTH if rng.random() < 0.1 else _MOST_ITEMS)
             return old[:size].ljust(size, rng.choice((old[-1:] or "x", "x", "\u00e9")))
+
         return rng.choice(similar_to(old)[: rng.choice((3, 30))])
 
     def _reshaped(self, message: Message, run: Run) -> Message:
         """Add or remove a field, or give a list as many items as a constant."""
         rng = self._rng
         place = rng.choice([one for one in message.places if isinstance(one.value, dict | list)])
-        path, old = place.path, place.value
-        words, number = self._word_list, self._number(1, run)
+        path = place.path
+        old = place.value
+        words = self._word_list
+        number = self._number(1, run)
         word = words[at := rng.randrange(len(words))]
         following = words[(at + 1) % len(words)]  # as in `get("tier") == "gold"`
         extra = rng.choice([following, following, rng.choice(words), number, number, True])
         if message.form != "raw" and rng.random() < 0.2 and message.fields:
             extra = rng.choice(message.fields).value
-        choice, new = rng.random(), old.copy()
+
+        choice = rng.random()
+        new = old.copy()
         if old and choice < 0.2:
             del new[rng.choice([*old]) if isinstance(old, dict) else rng.randrange(len(old))]
         elif isinstance(old, dict) and (choice < 0.8 or len(path) == 1 or not old):
@@ -296,11 +332,13 @@ class Editor:
         elif len(message.places) < _MOST_ITEMS // 10 and len(repr(old)) < _MOST_ITEMS:
             count = self.count(_MOST_ITEMS if rng.random() < 0.2 else 20) if choice < 0.85 else 2
             new = _lengthened(old, count, is_words=path == (0,), is_same=rng.random() < 0.3)
+
         return message.holding(path, new)
 
     def _window(self, message: Message, size: int = 0) -> Field:
         """Choose some pieces of raw bytes, and return them as one field."""
-        count, rng = len(message.tree[1]) or 1, self._rng
+        count = len(message.tree[1]) or 1
+        rng = self._rng
         size = size or rng.choice((1, 2, 4, 4, 8, count))
         return message.window(rng.choice((1, -size, rng.randrange(count))) % count, size)
 
@@ -346,12 +384,14 @@ def _numbered(value: Any, number: int) -> Any:
         return value + number
     if isinstance(value, bytes):  # a field of raw bytes has a fixed size
         return ((int.from_bytes(value) + number) % 256 ** len(value)).to_bytes(len(value))
+
     if isinstance(value, str):
         if digits := re.search(r"[0-9]{1,9}(?=[^0-9]*$)", value[:200]):
             numeral = f"{int(digits[0]) + number:0{len(digits[0])}}"
             return value[: digits.start()] + numeral + value[digits.end() :]
         letters = "".join(chr(ord("a") + int(digit)) for digit in str(number))
         return value + (letters.upper() if value.isupper() else letters)
+
     if isinstance(value, list) and value:
         return [_numbered(value[0], number), *value[1:]]
     if isinstance(value, dict) and value:

@@ -96,7 +96,10 @@ class GuidedSearch:
 
     def runs(self) -> Iterator[tuple[Run, History | None]]:
         """Yield each run, with its history if that is suspicious or new, and needs all tests."""
-        budget, spent, spent_on_long, sampled = self._budget(), 0.0, 0.0, 0.0
+        budget = self._budget()
+        spent = 0.0
+        spent_on_long = 0.0
+        sampled = 0.0
         until_s = process_time() + self._trial.effort(*_MOST_S)
         # Reloads use up the budget of a full machine in a few runs, so some without them follow.
         more = 0 if isinstance(self._trial.unstarted, Adapter) else self._trial.if_fast(25)
@@ -108,12 +111,15 @@ class GuidedSearch:
             if spent >= budget:
                 steps = self._parent()[:_SHORT]
                 plan = chain(steps, steps[-1:] * 11, self._more(15, -1, run))
+
             restarts = self._trial.subject.is_durable and self._rng.random() < 0.5
             run.follow(plan, restarts=restarts, elsewhere=self._rng.random() < 0.15)
             if process_time() > until_s and not run.is_suspicious:
                 self.has_given_up = True
                 return
-            spent, spent_on_long = spent + run.cost, spent_on_long + run.cost * is_long
+
+            spent = spent + run.cost
+            spent_on_long = spent_on_long + run.cost * is_long
             new_at = self._learn(run.done)
             is_sampled = not is_long and spent - sampled > _STEPS_BETWEEN_SAMPLES
             if run.is_suspicious or is_sampled or new_at is not None:
@@ -143,6 +149,7 @@ class GuidedSearch:
             if step and step.wait_ms:
                 still = [*steps[:at], attrs.evolve(step, wait_ms=0), *steps[at + 1 :]]
                 steps = still if attempt(still) else steps
+
         return best
 
     def rare_commands(self) -> Iterator[list[tuple[bytes, int]]]:
@@ -151,7 +158,9 @@ class GuidedSearch:
         First come those whose last command reaches a statement that it reaches in no shorter one,
         the longest first. The shortest of each other path follows, and then the other contexts.
         """
-        trial, ranked, seen = self._trial, [], set[int]()
+        trial = self._trial
+        ranked = []
+        seen = set[int]()
         ranks: Counter[Hashable] = Counter()
         by_length = sorted(self._histories.items(), key=lambda one: one[1][1])
         for (path, *_), (steps, length, last) in by_length:
@@ -159,6 +168,7 @@ class GuidedSearch:
                 ranks[path] += 1
                 seen |= (new := {probe for probe, _ in path[1:]} - seen)
                 ranked.append((-length if new else ranks[path], [*steps[:length], last]))
+
         ranked.sort(key=lambda one: one[0])
         for _, steps in ranked[: trial.if_fast(trial.effort(15, 200, 2000))]:
             (run := Run(trial, reloads=False)).follow(iter(steps))
@@ -169,7 +179,9 @@ class GuidedSearch:
     def _learn(self, done: Sequence[Done]) -> int | None:
         """Keep what is new in a run. Return the position of its last step with untested code."""
         kept: list[Step] = []
-        new_at, wait_ms, previous = None, 0, 0
+        new_at = None
+        wait_ms = 0
+        previous = 0
         times: Counter[Hashable] = Counter()
         sources = {value.kind for one in done for value in one.step.message.references}
         counts_matter = self._trial.profile != "quick"
@@ -185,23 +197,28 @@ class GuidedSearch:
                 reached = {(probe, count if counts_matter else 1) for probe, count in rough}
                 new_at = at if reached - self._tested else new_at
                 self._tested |= reached
+
             # The same path may leave another state after another command, after many of its own,
             # or with a larger amount. A longer answer shows more of the state.
             keys: list[_Key] = [(path, "times", _rough(times[path]))]
             if is_command:
                 keys += [(path, "after", previous), (path, "amount", _magnitude(step))]
+
             if is_accepted:
                 keys.append((path, "answer", _rough(len(_WORD.findall(answer, 0, 500)) // 2)))
                 new_at = at if counts_matter and keys[-1] not in self._histories else new_at
+
             for key in keys:
                 if key not in self._histories:
                     for probe in counts or [-1]:
                         self._keys_with[probe].append(key)
                 if key not in self._histories or len(kept) < self._histories[key][1]:
                     self._histories[key] = kept, len(kept), last
+
             if is_command or (is_accepted and step.kind in sources):  # others change nothing
                 kept.append(last)
                 wait_ms, previous = 0, hash((*counts,))
+
         accepted = [one.step for one in done if one.is_accepted]
         self._accepted.update(one.kind for one in accepted)
         self.linked.update(self._examples[one.kind] for one in accepted if self._is_linked(one))
@@ -222,12 +239,14 @@ class GuidedSearch:
 
         Some are left out, because an example such as `cancel` may use up what a later one needs.
         """
-        rng, order = self._rng, list[list[Step]]()
+        rng = self._rng
+        order = list[list[Step]]()
         for steps, count in zip(self._steps, self._readings, strict=True):
             # A query may need an item that a later command deletes.
             order.insert(
                 rng.randint(1, len(order) or 1) if steps[0].is_query else len(order), steps[:count]
             )
+
         for steps in order * 2:
             if self._histories and rng.random() < 0.25:
                 continue
@@ -236,11 +255,14 @@ class GuidedSearch:
                 if run.done[-1].is_accepted:
                     break
                 yield self._editor.related(rng.choice((steps[0], rng.choice(steps))), run)
+
         yield from self._more(10, 0, run)
 
     def _plan(self, run: Run, is_long: bool) -> Plan:
         """Choose a plan. Half of them aim at a statement that no run has got beyond."""
-        rng, probes, probe = self._rng, self._trial.probes, None
+        rng = self._rng
+        probes = self._trial.probes
+        probe = None
         borders = [
             before
             for at, before in probes.previous.items()
@@ -251,6 +273,7 @@ class GuidedSearch:
             self._attempts[probe] += 1
             if probe not in self._editors:
                 self._editors[probe] = self._new_editor(probes.constants_near(probe))
+
         self._editor = self._editors[probe]
         if probe is None and not is_long and rng.random() < 0.05:
             return self._in_order(run)
@@ -277,7 +300,8 @@ class GuidedSearch:
 
     def _last_varied(self, probe: int, run: Run) -> Plan:
         """Yield a history that ends at a probe, and variants of the step that gets there."""
-        rng, editor = self._rng, self._editor
+        rng = self._rng
+        editor = self._editor
         *earlier, last = self._parent(probe)
         yield from earlier
         for tries in range(1, _SHORT):
@@ -290,7 +314,8 @@ class GuidedSearch:
 
     def _last_postponed(self, steps: list[Step], run: Run) -> Plan:
         """Yield a kept history with other steps before its last one, which keeps its item."""
-        rng, editor = self._rng, self._editor
+        rng = self._rng
+        editor = self._editor
         *earlier, last = steps
         yield from earlier
         last = run.pinned(last)
@@ -307,6 +332,7 @@ class GuidedSearch:
             yield from editor.repeated(span, editor.count(10), run)
         else:
             yield from self._more(rng.choice((1, 2, 6)), -1, run)
+
         yield from [None] * (rng.random() < 0.5)
         yield from (last, last, editor.varied(last, run), editor.related(last, run))
 
@@ -316,8 +342,10 @@ class GuidedSearch:
         if len(steps) < _SHORT and rng.random() < 0.25:
             other = self._parent()[:_SHORT]
             steps = (self._editor.renamed(other, run) if rng.random() < 0.5 else other) + steps
+
         if len(steps) < _SHORT and rng.random() < 0.15:
             steps = self._editor.scaled(steps, run)
+
         last = len(steps) - 1
         edits = {rng.choice((last, rng.randint(0, last))) for _ in range(rng.choice((0, 1, 1, 2)))}
         more = rng.choice((10, 30)) + min(len(steps) // 4, 200)
@@ -326,12 +354,16 @@ class GuidedSearch:
             if at == reload_at:
                 yield None
             yield from self._edit(steps[: at + 1], run) if at in edits else [step]
+
         yield from self._more(more, reload_at - len(steps), run)
 
     def _edit(self, steps: Sequence[Step], run: Run) -> Iterator[Step]:
         """Yield what takes the place of the last of some steps."""
-        rng, editor, step = self._rng, self._editor, steps[-1]
-        span, choice = self._span(steps), rng.random()
+        rng = self._rng
+        editor = self._editor
+        step = steps[-1]
+        span = self._span(steps)
+        choice = rng.random()
         if choice < 0.3:
             yield editor.varied(step, run)
         elif choice < 0.4:
@@ -362,34 +394,42 @@ class GuidedSearch:
 
     def _more(self, count: int, reload_at: int, run: Run) -> Plan:
         """Yield random steps. The odds vary, so that deletions do not always keep a state small."""
-        rng, editor = self._rng, self._editor
+        rng = self._rng
+        editor = self._editor
         weights = [rng.expovariate(1) * (0.4 if one[0].is_query else 1) for one in self._steps]
         weights = [one * (1 if kind in self._accepted else 3) for kind, one in enumerate(weights)]
         waits = rng.choice((0, 0.1, 0.3))
         for at in range(count):
             if at == reload_at:
                 yield None
+
             (steps,) = rng.choices(self._steps, weights)
             step = steps[0] if rng.random() < 0.25 else rng.choice(steps)
             if run.accepted and rng.random() < 0.2:
                 step = attrs.evolve(rng.choice(run.accepted[-8:]), wait_ms=0)
             if rng.random() < 0.5:
                 step = editor.related(step, run)
+
             while rng.random() < 0.35:
                 step = editor.varied(step, run)
+
             yield editor.delayed(step, run) if rng.random() < waits else step
 
     def _long(self, probe: int | None, run: Run) -> Plan:
         """Yield a history that repeats its last steps as often as a large constant says."""
-        rng, editor, trial = self._rng, self._editor, self._trial
+        rng = self._rng
+        editor = self._editor
+        trial = self._trial
         most = trial.if_fast(trial.effort(300, 12_000, 120_000))
         sizes = [one for one in editor.sizes if _SHORT < one <= most]
         if not sizes and probe is not None:
             self._editor = self._editors[None]
             yield from self._long(None, run)
             return
+
         if probe is None:  # a limit may also be a product of constants, or lie in a library
             sizes.append(min(1100, most))
+
         for _ in range(20):
             steps = self._parent(probe)[: 2 * _SHORT]
             span = self._span(steps)
@@ -398,10 +438,12 @@ class GuidedSearch:
             # The same repetition is tried a few times, since other values may be numbered.
             if key not in self._long_runs and not span[-1].is_query:
                 break
+
         yield from steps
         yield from editor.repeated(span, size + rng.choice((-1, 0, 1, 1, 2)), run)
         if len(run.accepted) >= size:
             self._long_runs.add(key)
+
         yield None
         yield from editor.repeated(span, rng.choice((0, 3)), run)
         yield from self._more(30, rng.randrange(-30, 30), run)

@@ -27,7 +27,9 @@ from dengine_sm.conformance._subject.tally import Tally
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.contract import Entry
 
-_MOST_EXAMPLES, _MOST_VALUES, _MOST_MALFORMED = 24, 8, 1000
+_MOST_EXAMPLES = 24
+_MOST_VALUES = 8
+_MOST_MALFORMED = 1000
 _MOST_RELATED = 2
 
 
@@ -70,17 +72,21 @@ class Histories:
 
     def of_workload(self) -> Iterator[History]:
         """Yield histories of the example commands: in order, shuffled, varied, on awkward dates."""
-        rng, examples, trial = self._rng, self._examples, self._trial
+        rng = self._rng
+        examples = self._examples
+        trial = self._trial
         again = self._entries(examples, FIRST_TIME_MS)
         yield History(self._steps(examples) + again, uses_processes=True)
         # Key-value commands do not depend on dates, and their strategy varies them already.
         if trial.is_key_value:
             yield History(self._steps([], self._drawn(60)))
             return
+
         yield History(self._steps([*examples[::-1], *chain(*zip(examples, examples, strict=True))]))
         for time_ms in AWKWARD_TIMES_MS:
             still = [*self._drawn(rng.choice([0, 3])), *examples, *self._drawn(3)]
             yield History(self._steps(still, rng.choices(examples, k=4) + self._drawn(8), time_ms))
+
         for size in (6, 6, 12, 12, 60)[-trial.if_fast(5) :]:
             steps = self._steps(self._drawn(size), self._drawn(size))
             yield History(steps, uses_processes=size > 50)
@@ -108,12 +114,15 @@ class Histories:
             asked = {renamed(one, old, new): None for one in queries[:4] for new in names[:5]}
             steps += self._entries(examples, FIRST_TIME_MS)
             yield History(steps, [*asked], uses_processes=True)
+
         pool = NamePool(self._trial)
         for _ in range(self._trial.if_fast(self._trial.effort(2, 40, 1000))):
             yield History(self._steps(pool.commands(60), pool.commands(10)), pool.queries)
+
         steps = self._steps(examples)
         for one in examples[:2]:
             steps += [*self._entries([one] * self._trial.if_fast(110), FIRST_TIME_MS), None]
+
         yield History(steps)
 
     def links(self) -> Iterator[Link]:

@@ -85,7 +85,9 @@ class Run:
         until_s: float = math.inf,
     ) -> None:
         self._until_s = until_s
-        self._trial, self._is_watchful, self._has_replica = trial, is_watchful, reloads
+        self._trial = trial
+        self._is_watchful = is_watchful
+        self._has_replica = reloads
         self._most_cost = trial.effort(3000, 80_000, 2_500_000)
         self.steps: list[Step | None] = []
         """The steps that have begun, including one that has raised."""
@@ -114,9 +116,11 @@ class Run:
         """
         trial = self._trial
         with Case(trial) as case:
-            driver, replica = self._open(case, name=""), None
+            driver = self._open(case, name="")
+            replica = None
             for chunk in trial.with_settings([]):
                 self._apply(driver, chunk[0][0])
+
             while True:
                 begin = len(self._log)
                 has_more = _in_its_thread(driver, lambda: self._until_reload(driver, plan))
@@ -127,8 +131,10 @@ class Run:
                 self._reloads.append(len(self._log))
                 if self._has_replica:
                     replica = self._restarted(case) if restarts else self._installed(case, driver)
+
             if elsewhere and self._log and trial.subject.load and not self.is_suspicious:
                 self._compare_elsewhere(driver)
+
         self.is_suspicious |= bool(case.findings)
         trial.discard()
 
@@ -172,7 +178,8 @@ class Run:
         self.is_suspicious |= differ(self._state(driver), self._state(replica))
 
     def _compare_elsewhere(self, driver: Driver) -> None:
-        trial, reads = self._trial, query_reads(self._asked())
+        trial = self._trial
+        reads = query_reads(self._asked())
         self.cost += _STEPS_OF_A_PROCESS
         chunks = [EntryBlock.of(self._log)]
         [(results, _, state)] = trial.spawn(hash_seeds.replay, trial.directory(), chunks, reads)
@@ -193,7 +200,8 @@ class Run:
         return False
 
     def _do(self, driver: Driver, step: Step) -> None:
-        take, form = self._trial.probes.take, step.message.form
+        take = self._trial.probes.take
+        form = step.message.form
         data = step.message.encoded(lambda one: converted(self.value_of(one), one.example, form))
         self.time_ms = min(self.time_ms + step.wait_ms, _LAST_TIME_MS)
         # At a new time, even a rejected command may let something expire.
@@ -209,6 +217,7 @@ class Run:
         self.cost += len(self._log) / _ENTRIES_IN_A_STEP
         if is_accepted and answer:
             self.answers[step.kind].append(answer)
+
         if is_accepted and data and not step.is_query:
             self.accepted.append(step)
             self.ids.update((one.kind, one.position) for one in step.message.references)
@@ -217,7 +226,8 @@ class Run:
             self.is_suspicious |= differ(before, self._state(driver))
 
     def _apply(self, driver: Driver, command: bytes) -> tuple[bool, bytes | None]:
-        index, times = len(self._log) + 1, (self.time_ms, 1 + self.time_ms - FIRST_TIME_MS)
+        index = len(self._log) + 1
+        times = (self.time_ms, 1 + self.time_ms - FIRST_TIME_MS)
         self._log.append(Entry(index, 1, *times, command))
         driver.note_chunk(self._log[-1:])
         (result,) = driver.apply_unnoted(EntryBlock(index, 1, [times], [command]))
@@ -242,7 +252,8 @@ class Run:
         """Return a step whose references keep their present answers, whatever answers follow."""
         message = step.message
         for field in message.fields:
-            path, one = field.path, field.value
+            path = field.path
+            one = field.value
             if isinstance(one, Reference) and (count := len(self.answers.get(one.kind, ()))):
                 message = message.holding(path, attrs.evolve(one, back=one.back % count - count))
         return attrs.evolve(step, message=message)

@@ -23,7 +23,9 @@ class ChunkCall(str):
         """Return the history line for a chunk of entries; `prefix` names the machine."""
         method = "apply" if has_four_methods else "apply_chunk"
         line = cls(f"{prefix}{method}(entries {entries[0].index} to {entries[-1].index})")
-        line.entries, line.prefix, line.has_four_methods = entries, prefix, has_four_methods
+        line.entries = entries
+        line.prefix = prefix
+        line.has_four_methods = has_four_methods
         return line
 
 
@@ -37,10 +39,13 @@ def spelled_out(history: Iterable[str], describe: Callable[[bytes], str]) -> Ite
         if not isinstance(line, ChunkCall):
             yield line
             continue
+
         if not line.has_four_methods:
             yield str(line)
+
         for entry in line.entries:
-            time, elapsed_ms = shown_time(entry.time_ms), entry.elapsed_ms
+            time = shown_time(entry.time_ms)
+            elapsed_ms = entry.elapsed_ms
             if line.has_four_methods:
                 if now != (now := (entry.time_ms, elapsed_ms)):
                     yield f"at {time}, elapsed_ms {elapsed_ms}:"

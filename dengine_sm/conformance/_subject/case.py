@@ -50,7 +50,8 @@ class Case:
     """
 
     def __init__(self, trial: Trial, chunks: Chunks = (), reads: Reads = NO_READS) -> None:
-        self.trial, self.reads = trial, reads
+        self.trial = trial
+        self.reads = reads
         self.findings: list[Finding] = []
         self.history: list[str] = []
         self.clause = ""
@@ -69,6 +70,7 @@ class Case:
                 self._evaluate(_blocks(chunks))
         else:
             self.chunks += _blocks(chunks)
+
         self.log += itertools.chain.from_iterable(self.chunks)
         self.ends = [0, *(chunk.last_id.index for chunk in self.chunks)]
         """The log indexes at which a chunk ends, beginning with 0 for the empty state."""
@@ -84,7 +86,8 @@ class Case:
         The commands run once on a reference machine, and the entries that they produce become the
         log.
         """
-        driver, new_model = self.open(), self.trial.workload.model
+        driver = self.open()
+        new_model = self.trial.workload.model
         model = new_model() if new_model else None
         with closing(EffectLog(driver, self.trial.directory())) as reference:
             for chunk in chunks:
@@ -99,10 +102,13 @@ class Case:
                     if model is not None and result:
                         observed = result.outcome, result.value
                         self.expect("result of a command", model.apply(command), observed)
+
                 if model is not None:
                     due, state = model.state(), driver.state()
                     self.expect("the state", due, {name: state.get(name) for name in due})
+
                 self.chunks.append(EntryBlock.of(reference.entries[start:]))
+
         self.history = []
 
     def describe(self, data: bytes) -> str:
@@ -129,14 +135,17 @@ class Case:
             call = next((line for line in reversed(self.history) if line[0] != " "), "the machine")
             observed, name = described(error)
             self.add(f"{call.partition('(')[0]} fails", "no exception", observed, error=name)
+
         self._note_reach()
         for driver in self._drivers:
             # A broken machine may fail to stop, which another check reports.
             with suppress(Exception):
                 driver.close()
+
         self._drivers = []
         while self._engines:
             self._engines.pop().abandon()
+
         self.trial.cases.remove(self)
         return isinstance(error, Exception)
 
@@ -339,9 +348,11 @@ class Case:
         """
         if last is None:
             return
+
         if last != self.id_at(last.index):
             self.expect(f"last_applied() of {what}", "the id of an entry in the log", str(last))
             return
+
         due = self.due.state(last.index)
         wrong = [name for name in state if name not in due or due[name] != state[name]]
         if wrong:
@@ -378,17 +389,22 @@ class Oracle:
         """Return the expected answer of each read after the entry at a log index."""
         if index not in self._states:
             if self._model is None or index < self._applied:
-                self._model, self._applied = self._new_model(), 0
+                self._model = self._new_model()
+                self._applied = 0
+
             # Single entries would take quadratic time on a machine that copies its large state.
             singles = _LONG_GAP if index < 3 * _LONG_GAP else 1
             while isinstance(self._model, _OneByOne) and index - self._applied > singles:
                 entries = self._log[self._applied : min(self._applied + 100, index)]
                 self._results.update(enumerate(self._model.apply_all(entries), self._applied + 1))
                 self._applied += len(entries)
+
             for entry in self._log[self._applied : index]:
                 self._results[entry.index] = self._model.apply(entry)
+
             self._applied = index
             self._states[index] = self._model.state()
+
         return self._states[index]
 
 
@@ -429,7 +445,8 @@ def _blocks(chunks: Chunks) -> Iterator[EntryBlock]:
 
     The term rises every three chunks, and the wall clock jumps by a year every four.
     """
-    index, elapsed_ms = 1, 1
+    index = 1
+    elapsed_ms = 1
     for number, chunk in enumerate(chunks):
         times = []
         for _, wait_ms in chunk:

@@ -47,9 +47,11 @@ def explained(trial: Trial, steps: Steps, reads: Reads | None) -> Finding | None
     # A log of effects cannot be shrunk, because each effect needs all effects before it.
     if trial.logs_effects:
         return None
+
     finding, rejected = replay(trial, steps, reads)
     if not finding:
         return None
+
     reads = reads_for(finding, reads or {})
 
     def fails(fewer: Steps) -> bool:
@@ -90,6 +92,7 @@ def blame(trial: Trial, steps: Steps, reads: Reads | None) -> Finding | None:
             cause = f"without the rejected {trial.describe(entry.data)}, the replicas agree"
             history = (*finding.history, cause)
             return attrs.evolve(finding, what=what, history=history, clause="APPLY-5")
+
     return finding
 
 
@@ -101,7 +104,9 @@ def replay(
     Return the first finding, with the steps up to it, or None; and the rejected entries by
     their positions in `steps`. See `Replicas` for `explains`.
     """
-    rejected, index, at = {}, 0, 0
+    rejected = {}
+    index = 0
+    at = 0
     with Case(trial) as case:
         replicas = Replicas(case, reads, explains)
         for at, step in enumerate(steps):
@@ -115,10 +120,13 @@ def replay(
                 if not result.succeeded:
                     rejected[at] = step
                     case.history.append("  which is rejected")
+
             if case.findings:
                 break
         else:
             replicas.compare()
+
     for finding in case.findings:
         return attrs.evolve(finding, steps=steps[: at + 1]), rejected
+
     return None, rejected

@@ -75,9 +75,11 @@ class Driver:
             self.reads["scan_prefix(b'')"] = lambda machine: (
                 read(machine, "scan_prefix", b"").entries
             )
+
         if hasattr(machine, "events"):
             self.reads["range()"] = lambda machine: machine.range(Range(b"", b"\0")).entries
             self.reads["events()"] = lambda machine: machine.events(0)
+
         self.note: Callable[[str], None] = lambda line: None
         """A function that gets a line of text before each call of the machine, for the history of a
         finding.
@@ -204,7 +206,8 @@ class Driver:
 
         A read that raises this error is left out, and the id is None if `last_applied()` raises it.
         """
-        last, state = None, {}
+        last = None
+        state = {}
         with suppress(StorageError):
             last = self.last_applied()
         for name, ask in self.reads.items():
@@ -232,6 +235,7 @@ class Driver:
         for chunk in meanwhile:
             self.note_chunk(chunk)
             await coroutine_of(self.machine, "apply_chunk", self.with_format(chunk))
+
         name = getattr(self.machine, "snapshot_format", "")
         return SnapshotMetadata(last, returned(self.machine, method, await writing), name)
 

@@ -55,11 +55,13 @@ class EffectLog:
         if self._evaluator is None:
             self._evaluator = self._driver.machine.open_evaluator(self)
             await self._evaluator.start()
+
         try:
             request = self._evaluator.parse(command)
         except TypeError:
             await self.append(command)
             return None
+
         outcome: ApplyResult | Exception = (await self._evaluator.commit([request]))[0]
         if isinstance(outcome, Exception):
             raise outcome

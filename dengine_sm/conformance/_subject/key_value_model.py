@@ -48,7 +48,8 @@ from dengine_sm.kv._results import (
 _SESSION_MS = 3_600_000
 _EXPIRE_PER_ENTRY = 128
 _SEARCHED_RANGES = 16
-_ROW_BYTES, _RECORD_BYTES = 32, 128
+_ROW_BYTES = 32
+_RECORD_BYTES = 128
 _ANSWER_BYTES, _KEPT_ANSWER_BYTES = 32 << 20, 256 << 10
 _MOST_ROWS = 1 << 20
 _ATTRIBUTES = {"create": "create_revision", "mod": "mod_revision"}
@@ -82,7 +83,8 @@ class KeyValueModel:
         self._users = SetUsers()
         self._now = 0
         self._private_leases = 0
-        self._middle, self._recent_bytes = -1, 0
+        self._middle = -1
+        self._recent_bytes = 0
         self._has_changed = False
         """Whether the present command has changed a key already, and so has begun a new revision.
         """
@@ -112,10 +114,12 @@ class KeyValueModel:
                 for key, versions in sorted(self._past.items())
                 if (entry := [None, *(one for begun, one in versions if begun <= at)][-1])
             }
+
         found = [one for key, one in keys.items() if is_in_range(key, request.key, request.end)]
         count = len(found)
         if request.count_only:
             return RangeAnswer(self.revision, count, False, ())
+
         bounds = [
             (request.min_mod_revision, request.max_mod_revision, "mod_revision"),
             (request.min_create_revision, request.max_create_revision, "create_revision"),
@@ -123,10 +127,12 @@ class KeyValueModel:
         is_filtered = any(low or high for low, high, _ in bounds)
         if request.limit and request.sort_order == "none" and not is_filtered:
             found = found[: request.limit + 1]
+
         is_short = request.keys_only and request.sort_target != "value"
         self._left -= sum(_size(one.key, b"" if is_short else one.value) for one in found)
         for low, high, name in bounds:
             found = [one for one in found if low <= getattr(one, name) <= (high or 1 << 63)]
+
         name = _ATTRIBUTES.get(request.sort_target, request.sort_target)
         found.sort(key=lambda one: getattr(one, name), reverse=request.sort_order == "descend")
         more = bool(request.limit) and len(found) > request.limit
@@ -142,8 +148,11 @@ class KeyValueModel:
         self._now = max(self._now, entry.elapsed_ms)
         self._expire_some()
         self._has_changed = False
-        self._left, self._rows_read, self._ranges = _ANSWER_BYTES, 0, 0
-        succeeded, value = True, None
+        self._left = _ANSWER_BYTES
+        self._rows_read = 0
+        self._ranges = 0
+        succeeded = True
+        value = None
         if entry.data:
             try:
                 command = decode_command(entry.data)
@@ -151,9 +160,12 @@ class KeyValueModel:
                 succeeded = False
             else:
                 succeeded, value = self._attempt(command)
+
         if self._recent_bytes > self._limits.history_bytes // 2:
             self._compact(self._middle)
-            self._middle, self._recent_bytes = self.revision, 0
+            self._middle = self.revision
+            self._recent_bytes = 0
+
         return Outcome.APPLIED if succeeded else Outcome.REJECTED, value
 
     def _attempt(self, command: Any) -> tuple[bool, bytes | None]:
@@ -180,6 +192,7 @@ class KeyValueModel:
                     raise _RefusedError(None)
                 session = self._new_private_lease(_SESSION_MS, (0, True, None))
                 return (-session).to_bytes(8, "big")
+
         return self._change(command)
 
     def _execute_once(self, command: InSession) -> tuple[bool, bytes | None]:
@@ -223,6 +236,7 @@ class KeyValueModel:
                 self._check(command)
                 self._left = 1 << 64
                 self._operate(command)
+
         return self.revision.to_bytes(8, "big")
 
     # Transactions
@@ -262,9 +276,11 @@ class KeyValueModel:
         found = self._in_range(operation.key, getattr(operation, "end", b""))
         if isinstance(operation, Range):
             self._check_revision(operation.revision)
+
         if isinstance(operation, Put):
             self._expire([operation.lease or 0])
-            limits, value = self._limits, operation.value or b""
+            limits = self._limits
+            value = operation.value or b""
             if len(operation.key) > limits.max_key_bytes or len(value) > limits.max_value_bytes:
                 raise _RefusedError(_results.TOO_LARGE)
             if not found and (operation.value is None or operation.lease is None):
@@ -329,7 +345,8 @@ class KeyValueModel:
             return
         new_value = old.value if value is None else value
         new_lease = old.lease if lease is None else lease
-        created, version = old.create_revision, old.version + 1
+        created = old.create_revision
+        version = old.version + 1
         self._set(key, KeyValue(key, new_value, created, revision, version, new_lease))
 
     def _set(self, key: bytes, new: KeyValue | None) -> None:
@@ -370,6 +387,7 @@ class KeyValueModel:
             self.leases[number] = _Lease(command.ttl_ms, self._now + command.ttl_ms)
         elif number not in self.leases:
             raise _RefusedError(_results.LEASE_NOT_FOUND)
+
         lease = self.leases[number]
         lease.deadline_ms = self._now + lease.ttl_ms
         if isinstance(command, RevokeLease):

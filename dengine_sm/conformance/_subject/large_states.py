@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 REMEDY = "give Workload.grow or an example that adds an item; declare a fixed size as is_bounded"
 
 PROBES = 12
-_MOST_FIELDS, _MOST_KEYS = 150, 24
+_MOST_FIELDS = 150
+_MOST_KEYS = 24
 _FIRST = 1000
 """The offset that is added to an item's number in its key. It makes the keys differ from those of
 the workload, and gives the first 9,000 the same length.
@@ -61,13 +62,17 @@ def find_growth(trial: Trial) -> Growth | None:
         return Growth(_put, key=_key)
     if trial.workload.grow:
         return Growth(trial.workload.grow)
-    best, most = None, PROBES
+
+    best = None
+    most = PROBES
     for growth in _candidates(trial):
         items, size = measure(trial, growth)
         if items >= PROBES:
             return _with_key(trial, growth)
         if size > most:  # `len()` may count something else, such as lists that get longer
-            best, most = growth, size
+            best = growth
+            most = size
+
     return best
 
 
@@ -116,8 +121,10 @@ def measure(trial: Trial, growth: Growth, text: str = "") -> tuple[int, int]:
             _, directory = outer.snapshot(driver)
             size = sum(path.stat().st_size for path in directory.iterdir())
             sizes.append((driver.machine.len(), size))
+
         if all(result.succeeded for result in results):
             return sizes[1][0] - sizes[0][0], sizes[1][1] - sizes[0][1]
+
     return 0, 0
 
 

@@ -27,7 +27,8 @@ def objects_of(machine: object, most_items: int = 200) -> dict[str, str]:
     `self.jobs.keys()[0]`, so that a changed order is a difference. `most_items` is the limit for
     one container.
     """
-    found, seen = dict[str, str](), dict[int, str]()
+    found = dict[str, str]()
+    seen = dict[int, str]()
     with suppress(Exception):  # a thread of the machine may change a container meanwhile
         queue = deque((f"self.{k}", v) for k, v in attributes_of(authors_object(machine)).items())
         while queue and len(found) < 10 * most_items:
@@ -35,23 +36,29 @@ def objects_of(machine: object, most_items: int = 200) -> dict[str, str]:
             if isinstance(value, (str, bytes, int, float, bytearray)) or value is None:
                 found[path] = repr(value)
                 continue
+
             package, kind = type(value).__module__.partition(".")[0], type(value).__name__
             found[path] = repr(value) if package in _SCALARS else f"of type {kind}"
             if package in _NO_STATE | _SCALARS or callable(value) or isinstance(value, ModuleType):
                 continue
+
             if seen.setdefault(id(value), path) != path and not isinstance(value, tuple):
                 found[path] += f", the same object as {seen[id(value)]}"
                 continue
+
             if isinstance(value, (dict, list, tuple, set, frozenset, deque)):
                 of = f"{path}.keys()" if isinstance(value, dict) else path
                 queue += [(f"{of}[{at}]", one) for at, one in enumerate(islice(value, most_items))]
                 queue += [(f"len({path})", len(value))] * (len(value) > most_items)
+
             if isinstance(value, dict):
                 queue += [(f"{path}[{k!r}]", v) for k, v in islice(dict.items(value), most_items)]
+
             slots = ["maxlen"] if isinstance(value, deque) else getattr(value, "__slots__", ())
             for name in getattr(value, "__dict__", slots):
                 if not isinstance(getattr(type(value), name, None), cached_property):
                     queue.append((f"{path}.{name}", getattr(value, name, None)))
+
     return found
 
 

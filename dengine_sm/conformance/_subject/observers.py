@@ -69,7 +69,8 @@ def in_threads(
     Each function gets an event that is set when the block ends, and must then return. An exception
     of a function is raised after the block.
     """
-    has_ended, usual_s = threading.Event(), sys.getswitchinterval()
+    has_ended = threading.Event()
+    usual_s = sys.getswitchinterval()
     with ThreadPoolExecutor(len(loops)) as pool:
         sys.setswitchinterval(switch_interval_s or usual_s)
         try:
@@ -150,6 +151,7 @@ def observe(case: Case, reads: Reads | None = None) -> list[Observation]:
                     pass
                 has_read.clear()
                 driver.apply(chunk)
+
         # The library's own reads of the other machines are atomic.
         if not (driver.has_four_methods or case.trial.is_only_an_engine or case.trial.logs_effects):
             case.history = []
@@ -165,6 +167,7 @@ def observe(case: Case, reads: Reads | None = None) -> list[Observation]:
         alone.flush()
         case.history = [*history, NEEDS_THREADS]
         raise
+
     case.history = [f"entries 1 to {len(case.log)} are applied, while other threads read"]
     return seen
 
@@ -175,7 +178,9 @@ def _overtake_reads(case: Case, thread: Executor, names: list[str], look: _Look)
     The read is then repeated, because it may have left an old value in a cache. The other chunks
     clear such a cache for the next read.
     """
-    driver, turns, steps = case.open(), cycle(names), dict.fromkeys(names, 0)
+    driver = case.open()
+    turns = cycle(names)
+    steps = dict.fromkeys(names, 0)
     for number, chunk in enumerate(case.chunks):
         if number % 2:
             driver.apply(chunk)
@@ -189,11 +194,14 @@ def _overtake_reads(case: Case, thread: Executor, names: list[str], look: _Look)
 
 def _pause_at_each_step(case: Case, thread: Executor, names: list[str], look: _Look) -> None:
     """Read at each step of chunks, of a flush and of reads; then apply at each step of reads."""
-    trial, most = case.trial, case.trial.if_fast(case.trial.effort(10, 60, 600))
-    driver, some = case.open(), partial(trial.rng.sample, names, min(len(names), 1 + most // 4))
+    trial = case.trial
+    most = case.trial.if_fast(case.trial.effort(10, 60, 600))
+    driver = case.open()
+    some = partial(trial.rng.sample, names, min(len(names), 1 + most // 4))
     chunks: list[Any] = [partial(driver.apply, one) for one in case.chunks[:most]]
     for call in [*chunks, driver.flush, partial(look, driver, *some())]:
         overlap(thread, call, None, partial(look, driver, *some()), pauses_here=True)
+
     for name in some():
         applies = map((driver := case.open()).apply, case.chunks[: 5 * most])
         for _ in applies:
@@ -225,6 +233,7 @@ def _add_torn_read(case: Case, seen: Observation) -> None:
     what, observed = f"{seen.name} in another thread", repr(seen.value)
     if any(one.what == what for one in case.findings):
         return
+
     # The chunk after `seen.after` may have begun to change the state.
     first = max(bisect_right(case.ends, seen.before.index) - 1, 0)
     last = max(bisect_right(case.ends, seen.after.index), first)

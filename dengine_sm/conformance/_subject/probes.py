@@ -124,6 +124,7 @@ class Probes:
         for file, code in self._compiled.items():
             plain |= _functions_in(file.compiled(file.tree))
             probed |= _functions_in(_bound(code, self._counters))
+
         for function in _all_functions() if probed else ():
             if _key(old := function.__code__) not in probed:
                 continue
@@ -212,7 +213,8 @@ class _Inserter(ast.NodeTransformer):
     """Inserts probes into the functions within the statements that begin at one of `starts`."""
 
     def __init__(self, starts: set[tuple[int, int]], probe: Callable[..., int]) -> None:
-        self._starts, self._probe = starts, probe
+        self._starts = starts
+        self._probe = probe
         self._is_reached = self._is_in_function = False
         self._previous: int | None = None
 
@@ -220,6 +222,7 @@ class _Inserter(ast.NodeTransformer):
         before = self._is_reached, self._is_in_function
         if isinstance(node, ast.stmt):
             self._is_reached |= (node.lineno, node.col_offset) in self._starts
+
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             if not self._is_reached:  # it may define a class that is
                 self.generic_visit(node)
@@ -233,6 +236,7 @@ class _Inserter(ast.NodeTransformer):
             self.generic_visit(node)
         else:
             self._within_function(node)
+
         self._is_reached, self._is_in_function = before
         return node
 
@@ -244,6 +248,7 @@ class _Inserter(ast.NodeTransformer):
                 for child in value if isinstance(value, list) else [value]:
                     if isinstance(child, ast.AST):
                         self.visit(child)
+
         # These probes tell the search that a part of a condition was met.
         if isinstance(node, ast.BoolOp):
             node.values[1:] = map(self._marked, node.values[1:])
@@ -253,7 +258,8 @@ class _Inserter(ast.NodeTransformer):
             node.elt = node.elt if isinstance(node.elt, ast.Starred) else self._marked(node.elt)
 
     def _block(self, statements: list[ast.stmt]) -> list[ast.stmt]:
-        block, around = [], self._previous
+        block = []
+        around = self._previous
         for one in statements:
             is_text = isinstance(one, ast.Expr) and isinstance(one.value, ast.Constant)
             if not (is_text or isinstance(one, ast.Global | ast.Nonlocal)):
@@ -328,10 +334,12 @@ def _remove_if_read(event: str, args: tuple[Any, ...]) -> None:
     """Give a function its original code back; Python audits a read of `__code__` beforehand."""
     if event != "object.__getattr__" or args[1] != "__code__":
         return
+
     reader = sys._getframe().f_back
     # This test also ends the recursion, since the next statement reads `__code__` itself.
     if reader and module_of(reader).partition(".")[0] in _MAY_SEE_PROBES:
         return
+
     match args[0].__code__.co_consts:
         case [*_, counters, (bytes(mark), plain, probes)] if mark == _ORIGINAL:
             if not (reader and _is_harmless(reader.f_code, reader.f_lasti)):
@@ -360,6 +368,7 @@ class _Imports:
         """Call `load`, and import the modules that it has not imported."""
         with open(self.counters, "r+b") as file:
             memory = mmap.mmap(file.fileno(), 0)
+
         array = _COUNTER * (len(memory) // ctypes.sizeof(_COUNTER))
         hashable: Any = type("Counters", (array,), {"__hash__": object.__hash__})
         counters, get_code = hashable.from_buffer(memory), SourceFileLoader.get_code
@@ -377,6 +386,7 @@ class _Imports:
                     # pytest imports test files under names that sys.path may not lead to.
                     sys.path.append(str(Path(path).parents[name.count(".")]))
                     importlib.import_module(name)
+
         if not counters[-1]:  # this spare counter tells that an earlier process has set the marks
             counters[:] = [count and _IMPORTED for count in (*counters[:-1], 1)]
         return loaded

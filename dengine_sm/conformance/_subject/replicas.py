@@ -42,6 +42,7 @@ class Replicas:
         self._directory = case.trial.directory()
         if case.trial.subject.is_durable:
             self.others[_RESTARTED] = case.open(self._directory, name=_RESTARTED)
+
         twins = [self.steady, case.open(is_noted=False)] if explains else []
         self._unique = changed(*(objects_of(one.machine) for one in twins)) if twins else None
         """With `explains`, the items that differ between two new instances, such as a path."""
@@ -66,6 +67,7 @@ class Replicas:
                 raise
             what = f"result of an entry on {name}"
             self._case.expect_same_results(what, chunk, results, observed)
+
         self._last = chunk[-1]
         return results
 
@@ -116,9 +118,11 @@ class Replicas:
             case.close(self.others[_RESTARTED])
             self.others[_RESTARTED] = case.open(self._directory, name=_RESTARTED)
             self._explain(_RESTARTED, "the restart")
+
         case.clause = _CLAUSES[_INSTALLED]
         if _INSTALLED in self.others:
             case.close(self.others[_INSTALLED])
+
         snapshot = case.snapshot(self.steady)
         self.others[_INSTALLED] = installed = case.open(name="another machine")
         installed.note("all reads, on its empty state")

@@ -122,6 +122,7 @@ def returned(machine: object, method: str, value: Any) -> Any:
     clause, expected, is_right = _RESULTS[method]
     if is_right(value):
         return value
+
     observed = brief(value)
     if inspect.iscoroutine(value):
         value.close()  # Python would warn that it was never awaited
@@ -131,6 +132,7 @@ def returned(machine: object, method: str, value: Any) -> Any:
         read(machine, "last_applied")  # a wrong id in a scan usually comes from that method
     elif method == "apply_chunk" and _is_list(value):
         observed = f"a list with {brief(next(one for one in value if not _is_result(one)))}"
+
     raise _error(machine, method, clause, expected, observed)
 
 

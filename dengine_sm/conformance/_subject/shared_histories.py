@@ -30,7 +30,8 @@ from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.kv import Delete, encode_command
 
 TEXT_SIZES = (300, 5000, 70_000, 140_000, 1_100_000)
-_MOST_EXAMPLES, _MOST_NAMES = 32, 5
+_MOST_EXAMPLES = 32
+_MOST_NAMES = 5
 
 
 def are_accepted(trial: Trial, commands: Sequence[bytes]) -> list[bool]:
@@ -63,7 +64,8 @@ def changes(trial: Trial, rng: Random, items: int, count: int) -> list[bytes]:
 
     `items` is the number of items that `trial.growth` has added.
     """
-    commands, fields = rng.choices(trial.commands, k=count), name_fields(trial)
+    commands = rng.choices(trial.commands, k=count)
+    fields = name_fields(trial)
     for at in range(count):
         if (growth := trial.growth) is None or (choice := rng.random()) < 0.3:
             continue
@@ -74,6 +76,7 @@ def changes(trial: Trial, rng: Random, items: int, count: int) -> list[bytes]:
             commands[at] = holding_text(rng.choice(fields).field, rng.choice(names))
         else:
             commands[at] = growth.command(number, rng.choice(("", "new")))
+
     return commands
 
 
@@ -112,13 +115,15 @@ class NamePool:
     def __init__(self, trial: Trial) -> None:
         self._rng = Random(trial.seed)  # noqa: S311 - no secret
         examples = (trial.given_examples or [*dict.fromkeys(trial.commands)])[:_MOST_EXAMPLES]
-        accepted, by_shape = are_accepted(trial, examples), defaultdict(list)
+        accepted = are_accepted(trial, examples)
+        by_shape = defaultdict(list)
         self._examples = [*compress(examples, accepted)] * 2 + examples
         for value in values_in(compress(examples, accepted))[: 2 * _MOST_EXAMPLES]:
             for other in alike(value)[:1]:
                 others = (renamed(one, value, other) for one in examples)
                 if any(map(str.isdigit, value)) or are_accepted(trial, [*others]) == accepted:
                     by_shape[shape_of(value)].append(value)
+
         self._pools = {
             value: [*dict.fromkeys(same + alike(same[0]))][:_MOST_NAMES]
             for same in by_shape.values()

@@ -113,4 +113,5 @@ def _bounds_in(node: ast.AST, collections: set[str]) -> Sequence[ast.expr]:
             if found := _SQL_LIMIT.search(ast.unparse(text)):
                 literal = ast.copy_location(ast.Constant(int(found[1] or 0)), text)
                 return [literal, *(one for one in ast.walk(node) if isinstance(one, ast.expr))]
+
     return []

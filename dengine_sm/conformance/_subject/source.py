@@ -65,6 +65,7 @@ def source_of(finding: Finding, clause: str, machine: object) -> str:
         return named
     if finding.what.startswith(_OF_SNAPSHOTS):
         clause = "SNAP-2"
+
     four, twenty, of_engine = next(_METHODS[one] for one in _METHODS if clause.startswith(one))
     if isinstance(machine, Adapter):
         owner, names = machine.runner.cls, four.split()
@@ -72,6 +73,7 @@ def source_of(finding: Finding, clause: str, machine: object) -> str:
         owner, names = engine_of(machine), of_engine.split()
     else:
         owner, names = type(machine), twenty.split()
+
     if (call := re.match(r"(\w+)\(", finding.what)) and hasattr(owner, call[1]):
         names.insert(0, call[1])
     return lines_at(defined_at(owner, name) for name in names)

@@ -234,12 +234,14 @@ class Trial(BaseTrial):
         """
         if self.subject.load is None:
             not_tested("another process cannot call open_state_machine", LOAD_REMEDY)
+
         self._states.update(one for one in args if isinstance(one, Path))
         server = self._server(self.subject.load)
         if hash_seed != 1 and hash_seed not in self._seeded:
             module = function.__module__
             self._seeded[hash_seed] = ForkServer(self.subject.load, module, hash_seed=hash_seed)
             self._seeded[hash_seed].timeout_s = server.timeout_s
+
         self.note_fault()  # the lines of earlier processes do not meet the faults of this one
         process = self._seeded.get(hash_seed, server).start(function, *args)
         self._processes.append(process)
@@ -320,7 +322,8 @@ class Trial(BaseTrial):
 
         With fixed odds, a command that deletes would keep every state small.
         """
-        rng, chunks = self.rng, []
+        rng = self.rng
+        chunks = []
         for size in sizes:
             weights = [rng.expovariate(1) ** 2 for _ in self.kinds]
             first, *rest = map(rng.choice, rng.choices(self.kinds, weights, k=size))
@@ -371,10 +374,12 @@ class Trial(BaseTrial):
         count = self.if_fast(self.effort(*((5, 40) if self.is_only_an_engine else (10, 80)), 2000))
         if not any(map(fails, _drawn(_histories(commands), count, self.seed))):
             return None
+
         # Hypothesis draws the same histories again, and simplifies the values in the failing one.
         if budget:
             with suppress(_FoundError, _ShortEnoughError, Flaky):
                 _for_each(_histories(commands), count, self.seed, attempt)
+
         return self._shrunk(run, *min(reversed(failures), key=lambda one: entries_in(one[1])))
 
     def attempt(

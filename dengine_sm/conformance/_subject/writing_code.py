@@ -22,7 +22,8 @@ def writing_statements(modules: Iterable[ast.Module]) -> set[ast.AST]:
     functions = [one for one in nodes if isinstance(one, ast.FunctionDef | ast.AsyncFunctionDef)]
     # A function that no other one names may handle a command, by way of a table or `getattr`.
     unnamed = {one.name for one in functions if one.name[:2] != "__"} - _names_in(functions)
-    names, found = _WRITING | unnamed, list[ast.AST]()
+    names = _WRITING | unnamed
+    found = list[ast.AST]()
     while new := [one for one in functions if one.name in names - _OTHERS and one not in found]:
         found += new
         names = _names_in(new)

@@ -76,7 +76,9 @@ class Tail:
 
     def __init__(self, directory: Path, last: LogId = LogId.ZERO, has_node: bool = False) -> None:
         self._has_node = has_node
-        self._directory, self._synced, self._first = directory, SyncedEnd(directory), last
+        self._directory = directory
+        self._synced = SyncedEnd(directory)
+        self._first = last
         self.index = last.index
         """The index of the last entry that was read or skipped."""
         self._seen: bytes | None = None
@@ -107,6 +109,7 @@ class Tail:
         segment = self._segment or self._open(self._first_path())
         if segment.first_index < newest <= after + 1:
             segment = self._open(self._path_of(newest))
+
         while segment.first_index < newest or reads_all:
             yield from self._read_to(segment, None, after)
             following = self._path_of(segment.next_index)
@@ -117,10 +120,12 @@ class Tail:
         else:
             end_here = end if segment.first_index == newest else segment.end
             yield from self._read_to(segment, end_here, after)
+
         if (segment.first_index, segment.end) < (newest, end):
             raise _lost(segment.path, f"damaged at offset {segment.end}")
         if segment.next_index <= max(self.index, after):
             raise PurgedError(f"the log ends before index {max(self.index, after)}")
+
         self._segment, self._seen, self.index = segment, synced, segment.next_index - 1
 
     def _may_be_too_old(self, newest: int, end: int) -> bool:
@@ -133,6 +138,7 @@ class Tail:
             return True
         if self._has_node:
             return False
+
         # The files of a copy have new times, so the check above misses a copy that was made after a
         # power failure. The lock is tried last, because no node can start while it is held.
         with suppress(OSError, StorageLockedError), FileIO(self._path_of(newest)) as file:
@@ -140,6 +146,7 @@ class Tail:
             if has_more or segment_paths(self._directory)[-1] != self._path_of(newest):
                 with DirectoryLock(self._directory.parent).held(is_reader=True):
                     return True
+
         return False
 
     def _read_synced(self) -> tuple[bytes, int, int]:
@@ -164,7 +171,8 @@ class Tail:
         return paths[-1]
 
     def _open(self, path: Path) -> Segment:
-        segment, self._frame = read_header(path), (0, b"")
+        segment = read_header(path)
+        self._frame = (0, b"")
         if segment.before.index == self._first.index and segment.before != self._first:
             raise PurgedError(f"the log does not follow {self._first}")
         return segment
@@ -199,8 +207,10 @@ class Tail:
                 segment.end = offset + FRAME.size + len(payload)
                 self._frame = offset, data[offset - base : offset - base + FRAME.size]
                 yield offset, count, payload
+
             if len(data) < size:
                 return
+
             # Without progress, the next frame is either larger than what was read, or not valid.
             size = _READ_BYTES if segment.end > base else FRAME.size + FRAME.unpack_from(data)[0]
             if segment.end == base and size <= len(data):

@@ -73,18 +73,22 @@ def check_log(directory: Path, least_bytes: float = math.inf) -> tuple[list[Segm
     paths = segment_paths(directory)
     if not paths:
         raise _lost(directory, "the commit log is missing")
+
     segments = [read_header(path) for path in paths]
-    checked, buffer = len(segments), bytearray()
+    checked = len(segments)
+    buffer = bytearray()
     while checked and least_bytes > 0:
         checked -= 1
         _read_frames(segments[checked], buffer)
         least_bytes -= segments[checked].end
+
     for at, (segment, following) in enumerate(pairwise(segments)):
         if at < checked:
             segment.is_checked = False
             segment.end, segment.next_index = segment.path.stat().st_size, following.first_index
         else:
             _check_end(segment, following.before)
+
     newest = segments[-1]
     synced_segment, synced_end = read_synced(directory / "SYNCED")
     if (synced_segment, synced_end) > (newest.first_index, newest.end):
@@ -93,6 +97,7 @@ def check_log(directory: Path, least_bytes: float = math.inf) -> tuple[list[Segm
             f"damaged at offset {newest.end}: acknowledged entries from index "
             f"{newest.next_index} on cannot be read",
         )
+
     return segments, _unfinished_bytes(newest)
 
 

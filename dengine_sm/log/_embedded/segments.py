@@ -125,12 +125,14 @@ def create_log(
         make_directory(filled := directory if is_there else aside)
         for path in segment_paths(filled):
             path.unlink()
+
         try:
             last, times = _write_segments(filled, last, times, iter(blocks))
         except BaseException:
             for path in segment_paths(filled):
                 path.unlink()
             raise
+
         _create_file(filled / "SYNCED", pack_synced(last.index + 1, HEADER.size))
         create_segment(filled, last.term + 1, last, times)
         if not is_there:
@@ -142,7 +144,8 @@ def _write_segments(
     directory: Path, last: LogId, times: tuple[int, int], blocks: Iterator[EntryBlock]
 ) -> tuple[LogId, tuple[int, int]]:
     """Write entries into new files; return the id and the times of the last one."""
-    block, most_bytes = next(blocks, None), SEGMENT_BYTES
+    block = next(blocks, None)
+    most_bytes = SEGMENT_BYTES
     while block:
         segment = create_segment(directory, block.term, last, times)
         with open(segment.path, "ab") as file:
@@ -156,9 +159,12 @@ def _write_segments(
                         allow_envelopes(segment)
                         payload = encode((*times, commands, envelopes))
                     file.write(pack_frame(segment, file.tell(), len(commands), payload))
+
                 last, block = block.last_id, next(blocks, None)
+
             file.flush()
             sync(file.fileno())
+
     return last, times
 
 
@@ -258,24 +264,31 @@ def decode_frames(
         index: the index of the first entry in the frames.
         first_index: earlier entries are skipped.
     """
-    block, begun = None, 0
+    block = None
+    begun = 0
     for offset, count, payload in frames:
         skipped = max(0, first_index - index)
         index += count
         if skipped >= count:
             continue
+
         time_ms, elapsed_ms, parts, *envelopes = decode_prefix(payload)
         commands = [one if type(one) is bytes else _join(fd, segment, one) for one in parts]
         if envelopes or skipped:
             commands = with_envelopes(commands, *envelopes)[skipped:]
+
         times = [(time_ms, elapsed_ms)] * len(commands)
         new = EntryBlock(index - len(commands), segment.term, times, commands)
         if block and len(block) + count <= MAX_BATCH_COMMANDS and offset - begun < _BLOCK_BYTES:
             block.extend(new)
             continue
+
         if block:
             yield block
-        block, begun = new, offset
+
+        block = new
+        begun = offset
+
     if block:
         yield block
 
@@ -326,9 +339,12 @@ def check_version(path: Path) -> None:
     """Refuse a file of another version, whose header may have another size."""
     with open(path, "rb") as file:
         header = file.read(HEADER.size)
-    version, crc = int.from_bytes(header[4:8], "big"), int.from_bytes(header[-4:], "big")
+
+    version = int.from_bytes(header[4:8], "big")
+    crc = int.from_bytes(header[-4:], "big")
     if header[:4] != b"DSLG" or version in _VERSIONS:
         return
+
     is_flipped = any(crc == crc32(_with_version(header, one)) for one in _VERSIONS)
     if crc == crc32(header[:-4]) or (0 < version < 256 and not is_flipped):
         raise StorageFormatError(

@@ -159,6 +159,7 @@ class FileLog:
     def _open(self, is_new: bool) -> None:
         if is_new:
             create_log(self.directory, LogId.ZERO, (0, 0))
+
         with storage_errors(self.directory, "open the log"):
             self._segments = recover(self.directory)
             newest = self._segments[-1]
@@ -244,6 +245,7 @@ class FileLog:
                 return
         except OSError:
             pass
+
         raise _replaced(Path(path))
 
     # Appending
@@ -257,11 +259,13 @@ class FileLog:
         if worker is None:
             batch.fail(NotRunningError(f"{self.directory}: the log is closed; nothing changed"))
             return
+
         if batch.size_bytes > self.max_append_bytes:
             text = f"{batch.size_bytes} bytes are more than the log takes at once"
             text += f", {self.max_append_bytes}; nothing was committed"
             batch.fail(CommitLogError(text, is_lasting=True))
             return
+
         is_large = batch.size_bytes > _PIECE_BYTES and max(map(len, batch.commands)) > _PIECE_BYTES
         try:
             parts = await self._write_ahead(worker, batch.commands) if is_large else batch.commands
@@ -322,20 +326,25 @@ class FileLog:
         stay_in(self._pid)  # under gevent, a request may fork in the middle of the loop's turn
         if self._broken is not None:
             raise StorageError(f"the log refuses writes until a restart: {self._broken}")
+
         try:
             is_overwritten = os.pread(self._synced_fd, SYNCED.size, 0) != self._synced
         except OSError:
             is_overwritten = False  # then the write fails, and says why
+
         if is_overwritten:  # the log was overwritten in place, as by `cp`, which keeps inodes
             self._broken = _replaced(self.directory)
             raise self._broken
+
         segment = self._segments[-1]
         is_complete = segment.end >= self._options.segment_bytes or self._is_beginning
         if is_complete and not self._has_pieces:
             self.require_in_place()
             segment = self._begin_segment(segment)
+
         if batch and batch.envelopes:
             allow_envelopes(segment)
+
         count = len(batch.commands) if batch else 0
         self._has_pieces |= not count
         offset = segment.end
@@ -351,12 +360,15 @@ class FileLog:
         except OSError:
             with storage_errors(segment.path, "append"):
                 raise
+
         if batch:
             tell(self._announce, batch, segment.next_index, segment.term, times, tell is not call)
+
         self._sync_frame(segment, offset, end, count)
         if batch:
             segment.times = times
             tell(self._commit)
+
         return offset
 
     def _sync_frame(self, segment: Segment, offset: int, end: int, count: int) -> None:
@@ -371,6 +383,7 @@ class FileLog:
                 # Another thread has computed, so the time includes a wait for the GIL. Handing
                 # the sync to the worker would cost the event loop more such waits than these two.
                 self._sync_s -= 2 * sys.getswitchinterval()
+
             segment.note_frame(offset, end, count)
             os.pwrite(self._synced_fd, synced, 0)
             self._synced = synced
@@ -378,6 +391,7 @@ class FileLog:
             # After a failed sync, a second one may report success though data is missing.
             self._broken = StorageError(f"{segment.path}: cannot sync: {exc.strerror}")
             raise self._broken from exc
+
         try:
             # This is checked after the sync, because a copy that has replaced the directory
             # meanwhile may lack the frame.
@@ -450,6 +464,7 @@ class FileLog:
             for block in await self._worker.run(partial(self._read, first_index, last)):
                 first_index = block.last_id.index + 1
                 yield Committed(block)
+
         # The log may be closed during any `yield`, and `close` then finds no follower to wake.
         while self._worker is not None:
             if self._queue:
@@ -468,20 +483,24 @@ class FileLog:
         """Read some blocks of entries from the files, from `first_index` to at most `last`."""
         if first_index < self.first_index:
             raise PurgedError(f"the log begins at index {self.first_index}, not {first_index}")
+
         for segment in self._segments:
             if segment.next_index > first_index:
                 break
+
         blocks: list[EntryBlock] = []
         for block in read_segment(segment, first_index):
             blocks.append(EntryBlock.of(block[: last + 1 - block.first_index]))
             if len(blocks) == _READ_BLOCKS or block.last_id.index >= last:
                 break
+
         if not blocks or blocks[0].first_index != first_index:
             if not segment.is_checked:
                 check_skipped(segment)
             raise CorruptionError(
                 f"{segment.path}: the entry with index {first_index} is damaged", path=segment.path
             )
+
         return blocks
 
     async def purge(self, up_to: int) -> None:

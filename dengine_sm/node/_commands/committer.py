@@ -26,7 +26,8 @@ from dengine_sm.errors import (
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS
 from dengine_sm.node._commands.proposer import all_or_unknown, behind_failure, not_bytes
 
-_RETRY_S, _GATHER_S = 1.0, 0.002
+_RETRY_S = 1.0
+_GATHER_S = 0.002
 _SLOW_S = 0.25
 """After a batch that took this long, urgent requests do not share their batch with commands."""
 
@@ -87,6 +88,7 @@ class Committer:
             require_loop(self._loop)
         if self._wake is not None and len(self._requests) + 1 >= self._expected:
             self._wake_up()
+
         caller = self._loop.create_future()
         self._requests.append(request)
         self._callers.append(caller)
@@ -144,8 +146,10 @@ class Committer:
                 # Let the callers of the previous batch run first, because the next batch may be
                 # slow.
                 await asyncio.sleep(0)
+
             if self._limits:
                 self._drop_abandoned()
+
             most = self._overtake() if self._urgent else MAX_BATCH_COMMANDS
             requests, began_s = self._requests[:most], time.perf_counter()
             self._handed = len(requests)
@@ -156,6 +160,7 @@ class Committer:
                 if not requests:
                     logger.warning("maintenance is postponed: %s", exc)
                     await self._wait(_RETRY_S)
+
             self._resolve(outcomes)
             # Requests that got no outcome are tried again, and their measured duration goes on.
             if outcomes or not requests:
@@ -163,6 +168,7 @@ class Committer:
                 self._was_slow = (
                     most == MAX_BATCH_COMMANDS and time.perf_counter() - began_s > _SLOW_S
                 )
+
             if self._gathers and len(outcomes) == len(requests):
                 await self._gather(sum(type(one) is not bytes for one in requests))
 
@@ -193,7 +199,8 @@ class Committer:
 
         Without this wait, busy callers form two groups that wait for each other.
         """
-        expected, began_s = len(self._requests) + count, self._began_s
+        expected = len(self._requests) + count
+        began_s = self._began_s
         # A `Node` runs in the user's event loop, where no timer expires under freezegun.
         if count and 1 < expected < MAX_BATCH_COMMANDS and isbuiltin(time.monotonic):
             self._expected, self._wake = expected, self._loop.create_future()
@@ -220,7 +227,9 @@ class Committer:
                 behind = takewhile(self._followers.__contains__, self._callers[len(outcomes) :])
                 outcomes = [*outcomes, *(behind_failure() for _ in behind)]
             self._followers.difference_update(self._callers[: len(outcomes)])
-        count, self._handed = len(outcomes), 0
+
+        count = len(outcomes)
+        self._handed = 0
         for caller, outcome in zip(self._callers, outcomes, strict=False):
             if self._limits:
                 self._limits.pop(caller, None)
@@ -231,6 +240,7 @@ class Committer:
                 caller.set_exception(outcome)
             else:
                 caller.set_result(outcome)
+
         del self._requests[:count], self._callers[:count]
         self.durations.add(time.perf_counter() - self._began_s, count)
 

@@ -50,7 +50,8 @@ class Proposer:
     """
 
     def __init__(self, log: CommitLog, is_replaced: Callable[[], bool] = lambda: False) -> None:
-        self._log, self._is_replaced = log, is_replaced
+        self._log = log
+        self._is_replaced = is_replaced
         self._max_bytes = MAX_BATCH_BYTES
         self.queues = (_Queue(), _Queue())
         """The queue for small commands, and the one for large commands."""
@@ -93,13 +94,16 @@ class Proposer:
                 self._has_envelopes = True
             elif type(command) is not VersionEntry:
                 raise not_bytes(command)
+
         if running_loop() is not self._loop and self._refusal is None:
             require_loop(self._loop)
+
         size = len(command)
         queue = self.queues[size > _LARGE_BYTES]
         batch = queue.newest
         if batch is None or batch.size_bytes + size > self._max_bytes:
             batch = self._begin_batch(queue)
+
         caller: asyncio.Future[ApplyResult] = self._new_future()
         batch.commands.append(command)
         batch.callers.append(caller)
@@ -127,6 +131,7 @@ class Proposer:
         """
         if running_loop() is not self._loop and self._refusal is None:
             require_loop(self._loop)
+
         self._has_envelopes = self._has_envelopes or Envelope in map(type, commands)
         queue = self.queues[(size_bytes := sum(map(len, commands))) > _LARGE_BYTES]
         if (batch := queue.newest) is not None and (
@@ -134,21 +139,29 @@ class Proposer:
             or batch.size_bytes + size_bytes > self._max_bytes
         ):
             queue.newest = None
-        parts, start, earlier = [], 0, None
+
+        parts = []
+        start = 0
+        earlier = None
         while start < len(commands):
             batch = queue.newest or self._begin_batch(queue)
-            stop, size = start, batch.size_bytes
+            stop = start
+            size = batch.size_bytes
             while stop < min(len(commands), start + MAX_BATCH_COMMANDS):
                 size += len(commands[stop])
                 if size > self._max_bytes and stop > start:
                     break
                 stop += 1
+
             parts.append((stop - start, batch.add_many(commands[start:stop])))
             if earlier is not None:
                 self._earlier[batch] = earlier
             if start or stop < len(commands) or len(batch.commands) >= MAX_BATCH_COMMANDS:
                 queue.newest = None
-            start, earlier = stop, batch
+
+            start = stop
+            earlier = batch
+
         return parts
 
     def _begin_batch(self, queue: _Queue) -> Batch:
@@ -179,24 +192,30 @@ class Proposer:
             while queue.waiting:
                 if not self._resumed.is_set():
                     await self._resumed.wait()
+
                 batch = queue.waiting.popleft()
                 if batch is queue.newest:
                     queue.newest = None
+
                 if self._earlier and (earlier := self._earlier.pop(batch, None)) and earlier.error:
                     self.failed += len(batch.commands)
                     batch.fail(behind_failure())
                     continue
+
                 if upgrade is not None:
                     batch.commands = upgrade(batch.commands)
                 if self._has_envelopes:
                     batch.envelopes = envelopes_in(batch.commands)
+
                 self._appended.add(batch)
                 await self._log.append(batch)
                 has_others = len(self._appended) > (batch in self._appended)
                 if batch.error is not None or has_others or self.is_log_refusing:
                     self._note_failures(batch)
+
             if self.is_closed:
                 return
+
             queue.wake = asyncio.Future()
             await queue.wake
 
@@ -211,9 +230,11 @@ class Proposer:
         for failed in [one for one in self._appended if one.error is not None]:
             self._appended.discard(failed)
             self.failed += len(failed.commands)
+
         # The log refuses a batch that is too large, but may still accept all other commands.
         if latest.size_bytes > self._log.max_append_bytes:
             return
+
         if self.is_log_refusing != (refusal is not None):
             self.is_log_refusing = refusal is not None
             if refusal is not None:

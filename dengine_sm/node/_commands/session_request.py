@@ -17,7 +17,8 @@ from dengine_sm.contract import ApplyResult, Outcome
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.node._state.session_table import Refusal
 
-_SPEAKS, _RUNS = b"\xffspeaks ", b"runs "
+_SPEAKS = b"\xffspeaks "
+_RUNS = b"runs "
 
 
 def request_for(formats: Sequence[str]) -> Envelope:

@@ -28,7 +28,8 @@ class ReadBarriers:
     def __init__(
         self, log: SharedCommitLog, wait_applied: Callable[[int], Awaitable[None]]
     ) -> None:
-        self._log, self._wait_applied = log, wait_applied
+        self._log = log
+        self._wait_applied = wait_applied
         self._readers: list[asyncio.Future[None]] = []
         """The futures of the reads that wait for the next barrier."""
         self._running: set[asyncio.Task[None]] = set()

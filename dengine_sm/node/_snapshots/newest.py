@@ -77,7 +77,8 @@ class NewestSnapshot:
         """
         replaced = self.before_interim and self.snapshot
         self.before_interim = self.regular if is_interim else None
-        self.snapshot, self.is_overdue = taken, False
+        self.snapshot = taken
+        self.is_overdue = False
         if replaced and replaced.directory != taken.directory:
             with storage_errors(replaced.directory, "delete"):
                 await in_thread(self._store.remove, replaced.directory)
@@ -117,11 +118,15 @@ class NewestSnapshot:
             not is_thorough and os.path.exists(newest.directory)
         ):
             return
+
         try:
             if describe(newest.directory).size_bytes >= newest.size_bytes:
                 return
         except (SnapshotError, StorageError) as exc:
             if is_shortage(exc):
                 return
+
         logger.warning("%s: was deleted while the node ran", newest.directory)
-        self.snapshot, self.before_interim, self.is_overdue = None, None, True
+        self.snapshot = None
+        self.before_interim = None
+        self.is_overdue = True

@@ -66,7 +66,8 @@ class Trials:
     def __init__(
         self, manager: MachineManager, on_damage: Callable[[CorruptionError], None]
     ) -> None:
-        self._manager, self._on_damage = manager, on_damage
+        self._manager = manager
+        self._on_damage = on_damage
         self._source = source = manager.source
         self._is_separate = False if source.destroys or source.shares_state else None
         """Whether two instances of the machine have independent states; None while that is unknown.
@@ -102,6 +103,7 @@ class Trials:
             text = "%s. It is discarded, and the log grows until the code is fixed"
             logger.error(text, exc, exc_info=exc.__cause__)
             raise
+
         return True
 
     async def _start_and_compare(self, machine: StateMachine) -> None:
@@ -118,16 +120,20 @@ class Trials:
             except asyncio.CancelledError:
                 await in_thread(machine.stop)
                 raise
+
             if None in (before, after, new):
                 return
+
             if after != before:
                 self._manager.overwritten = live
                 self._on_damage(CorruptionError(OVERWRITTEN))
+
             if after != before or self._source.empty_len not in (None, new):
                 self._is_separate = False
                 # The new machine is not stopped, because its `stop` may delete the shared items
                 # too.
                 raise NotCheckedError(_ELSEWHERE)
+
             if new != before:
                 self._is_separate = True
 
@@ -151,6 +157,7 @@ async def try_install(
     """
     if source.is_one_instance:
         raise NotCheckedError("the state machine was given as an instance, not as a class")
+
     try:
         machine = await _start_empty(source, snapshot, directory / "state", start)
         try:
@@ -189,6 +196,7 @@ async def _start_empty(
         raise
     except Exception as exc:
         raise NotCheckedError(f"a second state machine does not start: {exc!r}") from exc
+
     return machine
 
 
@@ -199,17 +207,20 @@ async def _install(
     length: int | None,
     writer: StateMachine | None,
 ) -> None:
-    metadata, own = snapshot.metadata, format_of(machine)
+    metadata = snapshot.metadata
+    own = format_of(machine)
     if metadata.format not in formats_of(machine):
         raise SnapshotError(
             f"it has format {metadata.format!r}, which {own!r} does not list in readable_formats"
         )
+
     # The machine gets a copy: it may add or change files, as SQLite does when it opens one.
     copy = snapshot.directory
     has_one_file = len(await in_thread(os.listdir, copy)) == 2  # the second file is the metadata
     if not (has_one_file and loads_verified_copy(machine)):
         make_directory(copy := scratch / "snapshot")
         await in_thread(snapshot.copy_to, copy)
+
     empty_len = await in_thread(length_of, machine)
     await install_into(machine, metadata, copy)
     if (applied := machine.last_applied()) != metadata.last_included:
@@ -220,6 +231,7 @@ async def _install(
     # may give different snapshots.
     if length not in (None, empty_len) and await in_thread(length_of, machine) == empty_len:
         raise SnapshotError(f"len() is {empty_len} afterwards, and was {length} (SNAP-2)")
+
     if is_reproducible(machine) and metadata.format == own:
         if await _checksum_of(machine, scratch / "again") != metadata.checksum:
             raise SnapshotError(

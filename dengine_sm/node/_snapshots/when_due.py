@@ -213,4 +213,5 @@ def why_due(facts: Serving | Handover | Stopping | Leaving) -> Reason | None:
             is_script = is_brief and facts.received_index <= facts.saved_index
             may_leave = facts.hosts and (is_script or facts.saved_index < facts.replayed_index)
             return Reason.STOP_UNLESS_HOST_LIVES if may_leave else Reason.STOP
+
     return None

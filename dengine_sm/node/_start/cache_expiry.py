@@ -28,6 +28,7 @@ def set_aside(directory: DataDirectory, name: str) -> None:
         for one in sorted(path.iterdir(), key=lambda one: one == directory.log):
             if one.name not in ("LOCK", ".connect"):
                 one.rename(kept / one.name)
+
     logger.warning(
         "%s was deleted or replaced since this computer last used it; the cache of the earlier "
         "log is kept for %d days in %s",
@@ -50,6 +51,7 @@ def delete_unused(directory: DataDirectory) -> None:
                 continue
             if (other / DIVERGED).exists():  # a diverged state may be the only right copy
                 continue
+
             if max(one.stat().st_mtime for one in (other, *other.glob("log/PLACE"))) < limit_s:
                 (lock := DirectoryLock(other)).acquire()
                 try:

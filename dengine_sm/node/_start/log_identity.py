@@ -50,12 +50,15 @@ async def check_log_identity(
         await in_thread(delete_unused, directory)
     elif config.log.create:
         return
+
     check_create(config, abilities)
     if (asked := abilities.cluster) is None:
         return
+
     cached = LocalMetadata(directory.log).identity
     if config.log.create and not (known or cached):
         return
+
     try:
         found = await asked.find_identity(known or cached)
     except CommitLogError:
@@ -63,8 +66,10 @@ async def check_log_identity(
         if config.log.create and cached:
             return
         raise
+
     if known and found != known:
         raise replaced_log()
+
     if not (found or config.log.create):
         raise CommitLogError(
             f"{asked.store.name} does not exist, and creating a log is forbidden here; check the "
@@ -72,5 +77,6 @@ async def check_log_identity(
             "first start, let a service create it when it calls serve(), without create=False",
             is_lasting=True,
         )
+
     if cached not in ("", found) and is_cache(config):
         await in_thread(set_aside, directory, asked.store.name)

@@ -33,7 +33,8 @@ def check_directory(
 
     If `source` is None, the formats of the machine's data are not checked.
     """
-    path, segmented = directory.path, abilities.segments
+    path = directory.path
+    segmented = abilities.segments
     is_embedded = segmented is not None and segmented.segment_directory == directory.log
     directory.refuse_moved()
     directory.refuse_diverged()
@@ -41,11 +42,13 @@ def check_directory(
         adapter(EarlierDirectory).check_log_engine(path, is_embedded=is_embedded)
     elif is_embedded:
         formats.refuse_foreign(path)
+
     if source is not None:
         # The cache directory of a URL may stem from an earlier log at that URL. So the kind of
         # machine is checked against the log's header, and not against the cache.
         asks_log = CACHE_NAME.fullmatch(path.name) and abilities.cluster is not None
         check_formats(source, path, checks_kind=not asks_log)
+
     return is_old and is_embedded
 
 
@@ -79,7 +82,8 @@ def check_kind(readable: list[str], source: MachineSource, path: Path, format: s
     For example, code with the format `wallet/2` accepts `wallet/1` here, but refuses `index/1`
     unless it is listed in `readable`. The code would reject every command of such data.
     """
-    old, new = format.partition("/")[0], readable[0].partition("/")[0]
+    old = format.partition("/")[0]
+    new = readable[0].partition("/")[0]
     # 0.5.0 stored a custom machine without the prefix that `new` may have.
     if format and old not in (new, as_declared(new)) and format not in readable:
         text = (

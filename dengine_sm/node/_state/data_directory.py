@@ -134,7 +134,8 @@ class DataDirectory:
         """Whether `restore` or `recover` has filled the directory, and no node has started on it
         since.
         """
-        self._lock, self._is_locked = DirectoryLock(path), False
+        self._lock = DirectoryLock(path)
+        self._is_locked = False
         self._record: _Record | None = None
         self._deleting = threading.Lock()
         """Held while old snapshots are deleted, which a rebuild and a snapshot may do at once."""
@@ -206,6 +207,7 @@ class DataDirectory:
                 sync_path(self.path)
                 remove_directory(marker)
                 raise
+
             # The marker's removal is synced before the node commits anything. If the marker came
             # back after a crash, a repeated restore would discard those commits.
             remove_directory(marker)
@@ -216,14 +218,18 @@ class DataDirectory:
         store = SnapshotStore(self.snapshots)
         for path in (*segment_paths(self.log), self.log / "SYNCED"):
             path.unlink(missing_ok=True)
+
         for path in (*self.path.glob("log-????????.new"), *store.paths()):
             remove_directory(path)
+
         store.open()
         # `snapshots/` may be a link or a mount point, or have other programs' files.
         with suppress(OSError):
             store.directory.rmdir()
+
         for name in ("STATE", NOTE_FILE):
             (self.path / name).unlink(missing_ok=True)
+
         self._record = None
 
     def check_required(self, require_data: bool, backup: str = "") -> None:
@@ -505,6 +511,7 @@ class DataDirectory:
                 if not is_shortage(exc):
                     self._write(attrs.evolve(self._record, backend=""))
                 raise
+
             self._write(
                 attrs.evolve(self._record, was_closed=1, sessions=sessions, **attrs.asdict(applied))
             )
@@ -562,7 +569,8 @@ def _reached(record: _Record | None) -> LogId:
 
 def _read_record(data_dir: Path) -> _Record | None:
     """Read the file STATE; return None if it is missing or damaged, and refuse a later version."""
-    path, content = data_dir / "STATE", b""
+    path = data_dir / "STATE"
+    content = b""
     with suppress_unless_shortage(StorageError, ValueError, TypeError):
         match decode(content := read_file(path)):
             case [str(name), *rest] if name.startswith("state-") and name[6:].isdigit():
@@ -571,6 +579,7 @@ def _read_record(data_dir: Path) -> _Record | None:
                 return _Record(name, *rest, sessions=sessions)
             case [3, str(name), *rest, bytes(sessions), str(opened_by)]:
                 return _Record(name, *rest, sessions=sessions, opened_by=opened_by)
+
     if content:
         raise StorageFormatError(unknown_version(path, content), path=path)
     return None

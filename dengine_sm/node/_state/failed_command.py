@@ -49,7 +49,8 @@ class FailedCommand:
         cls, name: str, machine: object, chunk: EntryBlock, error: BaseException
     ) -> FailedCommand:
         """Describe what a machine has raised for a chunk."""
-        entry, cause = entry_that_raised(machine, error), type(error).__name__ + raised_at(error)
+        entry = entry_that_raised(machine, error)
+        cause = type(error).__name__ + raised_at(error)
         place, indexes = locate(chunk, error, entry)
         summary = f"the state machine {name!r} has raised {cause} while applying {place}"
         return cls(
@@ -100,7 +101,8 @@ def locate(
     chunk: EntryBlock, error: BaseException | None = None, known: Entry | None = None
 ) -> tuple[str, range]:
     """Describe the entries that may have caused an error, and return their indexes."""
-    first, last = chunk.first_index, chunk.last_id.index
+    first = chunk.first_index
+    last = chunk.last_id.index
     place = f"the entry at position {first}"
     if first < last:
         place = f"the entries at positions {first} to {last}"
@@ -108,6 +110,7 @@ def locate(
         if held := [one for one in candidates if first <= one <= last]:
             first = last = held[-1]
             place += f", of which it held {first}"
+
     if chunk.format:
         place += f" (written under {chunk.format!r})"
     return place, range(first, last + 1)

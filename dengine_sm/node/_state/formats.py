@@ -131,11 +131,13 @@ def stored_formats(data_dir: Path) -> dict[Path, str]:
         found[data_dir / "STATE"] = record.format
     elif _has(data_dir, "STATE"):
         refuse_foreign(data_dir)  # a node would overwrite another program's file STATE
+
     with storage_errors(data_dir, "open"):
         for path in data_dir.glob(_SEGMENTS):
             # A running node may have purged the file; taking the lock will report that node.
             with suppress(FileNotFoundError):
                 check_version(path)
+
         for path in sorted(data_dir.glob(_SNAPSHOTS)):
             try:
                 found[path] = describe(path).metadata.format
@@ -144,4 +146,5 @@ def stored_formats(data_dir: Path) -> dict[Path, str]:
             except (SnapshotError, StorageError) as exc:
                 if is_shortage(exc):
                     raise
+
     return {path: name for path, name in found.items() if name}

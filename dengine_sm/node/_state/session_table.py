@@ -120,7 +120,9 @@ class SessionTable:
                 only the table is being replayed.
         """
         block = unescaped or stored
-        commands, verdicts, last_times = list(block.payloads), list[Verdict](), None
+        commands = list(block.payloads)
+        verdicts = list[Verdict]()
+        last_times = None
         for at, envelope in enumerate(stored.payloads):
             if type(envelope) is Envelope:
                 session_id, sequence, command = envelope.unwrap()
@@ -131,6 +133,7 @@ class SessionTable:
                 commands[at] = command if kind == "first" else b""
             elif change := change_in(envelope):
                 self._change_version(change)
+
         self.index = block.last_id.index
         self.is_used |= bool(verdicts)
         admitted = EntryBlock(block.first_index, block.term, block.times, commands)
@@ -192,12 +195,15 @@ class SessionTable:
             self._results.clear()
             self._results_bytes = 0
             return "erase"
+
         if sequence and session_id not in sessions:
             return "expired"
+
         highest, _ = sessions.pop(session_id, (0, 0))
         if sequence > highest:  # the usual case, in which the table does not grow
             sessions[session_id] = sequence, self._now_ms
             return "first"
+
         sessions[session_id] = highest, self._now_ms
         if len(sessions) > _MAX_SESSIONS:
             self._forget(sessions.popitem(last=False)[0])
@@ -226,6 +232,7 @@ class SessionTable:
                 answers[at] = Refusal(index, Outcome.REJECTED, reason)
             else:
                 answers[at] = ApplyResult(index, Outcome.APPLIED, session_id.to_bytes(8, "big"))
+
         return answers
 
     def _remember(self, session_id: int, sequence: int, result: ApplyResult) -> None:

@@ -115,6 +115,7 @@ class Reflection:
             else:
                 response.error_response.error_code = Status.NOT_FOUND
                 response.error_response.error_message = "nothing here has this name"
+
             await call.send(response.SerializeToString())
 
 

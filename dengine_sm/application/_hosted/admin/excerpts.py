@@ -116,12 +116,14 @@ class Excerpt:
                 self._rows.write({key: changes[key]})
                 self._prefixes[key] = _prefixes_in(Overlay(self._rows), key)
                 self._all_prefixes = tuple(p for some in self._prefixes.values() for p in some)
+
         covered, kept = (b"\0", _FIELDS, *self._all_prefixes), {}
         for key, row in changes.items():
             if key.startswith(covered) or key in _OWN or key in self._rows:
                 kept[key] = row
             elif not zlib.crc32(key) % self._one_in:
                 self._note_size(key, row)
+
         self._rows.write(kept)
 
     def _note_size(self, key: bytes, row: bytes | None) -> None:
@@ -152,18 +154,22 @@ def excerpt_of(log_range: LogRange, report: Callable[[int], object]) -> Excerpt 
     The result is None if the data is not a `Machine`'s, or is in the old format that logs calls
     instead of changed rows.
     """
-    excerpt, snapshot = Excerpt(), log_range.snapshot
+    excerpt = Excerpt()
+    snapshot = log_range.snapshot
     if log_range.data_name is None:
         return None
+
     if snapshot is not None:
         if not has_rows(snapshot.directory):
             return None
         for keys, values in read_rows(snapshot.directory):
             excerpt.write(dict(zip(keys, values, strict=True)))
             report(sum(map(len, values)))
+
     for block in log_range.blocks():
         excerpt.apply(block)
         report(sum(map(len, block.payloads)))
+
     return excerpt if excerpt.progress.base else None
 
 

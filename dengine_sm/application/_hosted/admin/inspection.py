@@ -60,11 +60,13 @@ class Inspection:
         entries = self._application.len()
         while not (backlog := self._application.state.backlog).is_counted:
             backlog.read()
+
         machine = json.loads(json.dumps(self._application.describe_machine()))
         members = self._log.nodes() if self._log and "deploy_progress" in machine else ()
         machine = with_live_checks(machine, {one.name for one in members})
         if (log := self._log) is None:
             return position | {"entries": entries, "machine": machine}
+
         since = shown(log.oldest.time_ms) if log.oldest.time_ms else None
         # The excerpt has the number of idempotency keys, but not their rows.
         key_bytes = SMALL_KEY_BYTES * machine.get("idempotency_keys", 0)
@@ -142,4 +144,5 @@ def answer(
         # gives.
         with suppress(SchemaError, StorageError):
             return unless_left_out(excerpt, ask)
+
     return None

@@ -44,7 +44,8 @@ class PastRows:
     """
 
     def __init__(self, database: sqlite3.Connection, report: Report) -> None:
-        self._database, self._report = database, report
+        self._database = database
+        self._report = report
         database.executescript(
             "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF;"
             "CREATE TABLE rows (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID"
@@ -121,10 +122,12 @@ def rows_at(
     """
     if machine is not None and not issubclass(machine, Machine):
         raise ConfigError(f"--machine: expected a Machine, observed {machine.__name__}")
+
     application = None if machine is None else Application(machine, scratch / "state")
     if application is not None and not application.reads(log_range.format):
         expected = application.snapshot_format
         raise SnapshotError(f"the data has the format {log_range.format!r}, expected {expected!r}")
+
     with ExitStack() as stack:
         with reading as report:
             stored = stack.enter_context(empty_rows(scratch, report))
@@ -139,6 +142,7 @@ def rows_at(
                 stack.callback(application.stop)
                 replay(application, log_range.snapshot, log_range.blocks())
                 rows = application.state.rows
+
         yield rows
 
 

@@ -74,6 +74,7 @@ def check_strategies(owner: str, machine: type[Machine], given: Strategies) -> N
     for key, strategy in given.items():
         if not isinstance(strategy, st.SearchStrategy):
             problems.append(f"{key!r}: expected a hypothesis strategy, observed {strategy!r:.80}")
+
         if isinstance(key, str):
             name, dot, argument = key.partition(".")
             if name not in machine.operations:
@@ -84,6 +85,7 @@ def check_strategies(owner: str, machine: type[Machine], given: Strategies) -> N
                 problems.append(f"{key!r}: the strategy {name!r} gives all arguments")
         elif isinstance(key, Operation):
             problems.append(f"{key!r}: expected its name, {key.name!r}")
+
     if problems:
         raise TypeError(f"{owner}.strategies: {'; '.join(problems)}")
 
@@ -97,15 +99,19 @@ def parts_of(
     """
     if call.name in given:
         return [given[call.name].map(functools.partial(_keywords, call.name))]
+
     values = {**_VALUES, **given}
     if str not in given and (words := sorted({*_words_in(call.function.__code__)})):
         values[str] |= st.sampled_from(words)
-    parts, maker = [], _Maker(call.names, values)
+
+    parts = []
+    maker = _Maker(call.names, values)
     for name, hint in _hints(call).items():
         strategy = given.get(f"{call.name}.{name}")
         if strategy is None:
             strategy = maker.of(hint)
         parts.append(st.fixed_dictionaries({name: strategy}))
+
     return parts
 
 
@@ -289,7 +295,8 @@ class _Maker:
     """Makes strategies with few values for the annotations that `type_of` accepts."""
 
     def __init__(self, names: Mapping[str, Any], values: Strategies) -> None:
-        self._names, self._values = names, values
+        self._names = names
+        self._values = values
         self._made: dict[tuple[Any, int], st.SearchStrategy[Any]] = {}
 
     def of(self, hint: Any, level: int = 0, model: Any = None) -> st.SearchStrategy[Any]:
@@ -299,11 +306,13 @@ class _Maker:
         deep recursive types are nested so far.
         """
         hint = pydantic_support.dereferenced(unqualified(hint)[0], model)
-        origin, parts = get_origin(hint) or hint, get_args(hint)
+        origin = get_origin(hint) or hint
+        parts = get_args(hint)
         origin = CONCRETE.get(origin, origin) if isinstance(origin, type) else origin
         for known, strategy in self._values.items():  # a hint may be unhashable
             if plain_class(known) == plain_class(hint):
                 return strategy
+
         if is_alias(hint) or (isinstance(origin, type) and structure_for(origin)):
             return self._named(hint, level)
         if supertype := getattr(hint, "__supertype__", None):
@@ -314,6 +323,7 @@ class _Maker:
             return st.one_of([self.of(part, level, model) for part in parts])
         if origin not in (dict, list, set, frozenset, tuple):
             return self._leaf(hint)
+
         parts = parts or ((str, Any) if origin is dict else (Any,))
         items = [self.of(part, level, model) for part in parts if part is not ...]
         if origin is tuple and ... not in parts:
@@ -352,12 +362,14 @@ class _Maker:
             if is_alias(hint) and type_.is_recursive and not isinstance(type_, Structure):
                 # A union is rebuilt where it is used, so the search for a cycle above misses it.
                 level = key[1] + 1
+
             if level > _MOST_LEVELS:
                 self._made[key] = st.nothing()
             elif isinstance(type_, Structure) and not is_alias(hint):
                 self._made[key] = self._structure(type_, level)
             else:
                 self._made[key] = self.of(unaliased(hint, self._names), level)
+
         return self._made[key]
 
     def _structure(self, type_: Structure, level: int) -> st.SearchStrategy[Any]:
@@ -371,6 +383,7 @@ class _Maker:
                 strategy = _within_limits(strategy, hint, model.model_fields[name].metadata)
             is_optional = not isinstance(type_, Record) and not type_.is_required(name)
             (optional if is_optional else required)[name] = strategy
+
         drawn = st.fixed_dictionaries(required)
         if optional:
             drawn = st.fixed_dictionaries(required, optional=optional)

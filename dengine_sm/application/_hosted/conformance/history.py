@@ -136,8 +136,10 @@ def _record_effects(
 
     There is one record for each commit, whose calls run on the state before that commit.
     """
-    stored, batches = {**first_rows}, []
-    state, rerun = Patched(OwnRows(), stored), Rerun(machine)
+    stored = {**first_rows}
+    batches = []
+    state = Patched(OwnRows(), stored)
+    rerun = Rerun(machine)
     detector = NondeterminismDetector(Path(os.devnull))
     for entry, effect in effects.commits(state, stored.update, log):
         for call in map(calls.call_in, map(calls.decoded, effects.notes_of(effect)[2])):
@@ -182,11 +184,14 @@ def _start(
     """Return the oldest snapshot that the log continues; None if the log begins at index 1."""
     if blocks and blocks[0].first_index == 1:
         return None
+
     for snapshot in reversed(snapshots):
-        metadata, last = snapshot.metadata, snapshot.metadata.last_included
+        metadata = snapshot.metadata
+        last = snapshot.metadata.last_included
         if blocks and last.index + 1 >= blocks[0].first_index:
             files = {path.name: path.read_bytes() for path in snapshot.directory.iterdir()}
             return [last.term, last.index, metadata.checksum, metadata.format, files]
+
     raise DataLossError(
         f"{data_dir}: has no log, or no snapshot that the log continues; expected "
         "the directory of a single node: a cluster keeps its log on its servers"

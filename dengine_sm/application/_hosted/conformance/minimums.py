@@ -62,10 +62,12 @@ def _values_at(number: Decimal, value: Any) -> list[Any]:
         return [type(value)(number)]
     if type(value) in (str, bytes) and len(value) < whole <= _LONGEST_TEXT:
         return [value.ljust(whole, "a" if isinstance(value, str) else b"a")]
+
     if type(value) is timedelta:
         durations_s = [whole * unit_s for unit_s in _UNITS_S]
         longest_s = _LONGEST_DURATION.total_seconds()
         return [timedelta(seconds=seconds) for seconds in durations_s if seconds <= longest_s]
+
     return []
 
 

@@ -72,13 +72,15 @@ class Values:
         self.state = (*map(_text, rows),)
         changed = [row for row, text in zip(rows, self.state, strict=True) if text not in before]
         found = [one for row in (*changed, ("_id", result)) for one in _values_in(*row)]
-        self.has_changed, self.latest = self.state != before, found
+        self.has_changed = self.state != before
+        self.latest = found
         counts = Counter[tuple[str, type]]()
         for one in found:
             if one[:2] not in self._texts:
                 self._texts.add(one[:2])
                 counts[kind := (one.name, type(one.value))] += 1
                 self._by_origin[number, *kind, counts[kind]] = one
+
         if found and (changed or counts):
             self._by_step.append(found)
 
@@ -88,7 +90,8 @@ class Values:
         `is_refused` says that the command has refused several other arguments; see `suits`.
         """
         recent = rng.choice(self._by_step[-rng.choice([1, 1, 3, 100]) :] or [[]])
-        share, following = rng.choice([0.6, 0.9, 1] if is_refused else [0.3, 0.7]), None
+        share = rng.choice([0.6, 0.9, 1] if is_refused else [0.3, 0.7])
+        following = None
 
         def choose(name: str, classes: Collection[Any], drawn: Any) -> Any:
             nonlocal following
@@ -103,6 +106,7 @@ class Values:
                     odds = [_affinity(name, pool[at].name) + 8 * (at == following) for at in places]
                     following = rng.choices(places, odds)[0] + 1
                     return pool[following - 1].value
+
             return drawn
 
         return choose
@@ -129,7 +133,8 @@ class Values:
 
         A random id differs in each run, and a row's number or a total changes during shrinking.
         """
-        text, known = _text(value), earlier._by_origin
+        text = _text(value)
+        known = earlier._by_origin
         if origins := [at for at in known if known[at].text == text and at in self._by_origin]:
             origin = max(origins, key=lambda at: _affinity(name, known[at].name))
             if known[origin][:2] not in self._texts:
@@ -146,7 +151,8 @@ def suits(name: str, known: Known, is_refused: bool) -> bool:
     """
     if type(known.value) is not int or abs(known.value) <= _LARGEST_COUNT:
         return type(known.value) not in _MEASURES or (is_refused and not _END.search(known.text))
-    noun, field = _canonical(name).rpartition("_")[2], _words(known.name)
+    noun = _canonical(name).rpartition("_")[2]
+    field = _words(known.name)
     is_money = noun == "amount" and "id" not in field and abs(known.value) < 10**8
     return f"_{name}".endswith("_id") or (is_refused and (is_money or {noun, "id"} <= field))
 

@@ -22,7 +22,8 @@ class MachineCall(Call):
 
     def __init__(self, fields: list[Any], suffix: bytes, key: str, is_task: bool) -> None:
         self._fields, self._suffix = [*fields, key] if key else fields, suffix
-        self.has_key, self.is_task = bool(key), is_task
+        self.has_key = bool(key)
+        self.is_task = is_task
         self.version: int = fields[0]
         """The version of the machine's class that is sent with the call. `MachineSender.route` may
         lower it for a task's call, so that the call does not trigger the deploy of a newer version.

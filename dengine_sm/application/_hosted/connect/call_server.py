@@ -30,7 +30,8 @@ class CallServer(CommandServer):
         super().__init__(node, transports)
         self._query: asyncio.Task[None] | None = None
         self._thread: QueryThread | None = None
-        self._has_commands, self._pending = False, Pending()
+        self._has_commands = False
+        self._pending = Pending()
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
@@ -52,6 +53,7 @@ class CallServer(CommandServer):
         finally:
             self._query = None
             self._write(*_answer_for(result))
+
         # A thread takes over only a connection without commands, because a command would have to
         # wait for that thread to hand the connection back to the event loop.
         if result is not None and not self._has_commands and core_of(self._node).reads.is_current():

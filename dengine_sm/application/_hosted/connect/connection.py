@@ -273,6 +273,7 @@ class Connection(_Base[M], BlockingBase):
                 except _MigrationPending:
                     if not (pause_s := next(pauses := pauses or self._deploy_pauses(), 0)):
                         raise
+
                 time.sleep(pause_s)
 
     def watch(
@@ -297,6 +298,7 @@ class Connection(_Base[M], BlockingBase):
                     changed.result()
         except NotLocalError as exc:
             watch.schema_error = exc.schema_error
+
         dispatcher = self._dispatcher()
         with closing(_ForwardedWatch(self, dispatcher, watch)) as primary:
             while True:
@@ -402,6 +404,7 @@ class AsyncConnection(_Base[M], AsyncBase):
             ask = partial(self._query, call, args, kwargs)
             if self._opener.is_readonly:  # its queries have no time limit
                 return await ask()
+
             pauses = None
             while True:
                 try:
@@ -441,6 +444,7 @@ class AsyncConnection(_Base[M], AsyncBase):
                     await asyncio.wrap_future(changed)
         except NotLocalError as exc:
             watch.schema_error = exc.schema_error
+
         dispatcher = self._dispatcher()
         with closing(_ForwardedWatch(self, dispatcher, watch)) as primary:
             while True:
@@ -461,7 +465,8 @@ class Keyed(_OneCommand, Generic[M]):
     """A `Connection` with an idempotency key; made by its `once`."""
 
     def __init__(self, connection: Connection[M], key: str) -> None:
-        self._connection, self._key = connection, key
+        self._connection = connection
+        self._key = key
 
     def execute(self, call: Command[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run a command unless the key was used; a repetition gets the first result or rejection.
@@ -477,7 +482,8 @@ class AsyncKeyed(_OneCommand, Generic[M]):
     """An `AsyncConnection` with an idempotency key; made by its `once`."""
 
     def __init__(self, connection: AsyncConnection[M], key: str) -> None:
-        self._connection, self._key = connection, key
+        self._connection = connection
+        self._key = key
 
     @watched_command
     async def execute(self, call: Command[M, P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -492,7 +498,8 @@ class _Watch(Generic[R]):
         self, connection: _Base[Any], call: Query[Any, Any, R], args: Any, kwargs: Any
     ) -> None:
         self.call: Query[Any, Any, R] = own_method(Query, call, connection._machine)
-        self.query, self._read = self.call.to_bytes(args, kwargs), ReadSet()
+        self.query = self.call.to_bytes(args, kwargs)
+        self._read = ReadSet()
         self._last: ApplyResult | None = None
         self._is_readonly = connection._opener.is_readonly
         self.since_s: float | None = None
@@ -543,7 +550,8 @@ class _ForwardedWatch:
     """Continues a watch in the process that runs the node."""
 
     def __init__(self, connection: _Base[Any], by: MachineDispatcher, watch: _Watch[Any]) -> None:
-        self._dispatcher, self._watch = by, watch
+        self._dispatcher = by
+        self._watch = watch
         decode = partial(connection._result, watch.call)
         self._begin = partial(by.router.watch, watch.query, decode, watch.schema_error)
         self._results = self._begin()

@@ -48,7 +48,8 @@ class MachineDispatcher(Dispatcher):
 
     def _ask(self, asked: tuple[bytes, Decode, Exception | None], waited_s: float) -> ApplyResult:
         query, decode, schema_error = asked
-        router, began_s = self.router, time.monotonic() - waited_s
+        router = self.router
+        began_s = time.monotonic() - waited_s
         if schema_error is None and (result := self._try_query(query, waited_s)) is not None:
             return result
         if (spent_s := time.monotonic() - began_s) >= router.timeout_s:
@@ -66,12 +67,16 @@ class MachineDispatcher(Dispatcher):
         # queries.
         if worker is None or not worker.forwards_queries or self._is_closing:
             return None
-        own, (known, takes_queries) = worker.own, self._takes_queries
+
+        own = worker.own
+        (known, takes_queries) = self._takes_queries
         if (primary := own.primary) is not known:
             takes_queries = primary is not None and not own.has_other_code
             self._takes_queries = primary, takes_queries
+
         if not takes_queries or (socket := self.query_sockets.take()) is None:
             return None
+
         try:
             result = socket.send(query, self.router.timeout_s - waited_s, is_query=True)
         except ProposalOutcomeUnknown as exc:
@@ -81,6 +86,7 @@ class MachineDispatcher(Dispatcher):
             return None
         finally:
             self.query_sockets.put_back(socket)
+
         return result if worker.own.primary is primary else None  # a successor may have other code
 
     def _has_direct_calls(self) -> bool:

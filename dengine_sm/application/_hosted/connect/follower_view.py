@@ -65,7 +65,9 @@ class TailedState(ReadableState):
     ) -> None:
         super().__init__(machine, Limits())
         self.is_private = True
-        self._path, self._base, self._is_current = path, base, is_current
+        self._path = path
+        self._base = base
+        self._is_current = is_current
         self._lock = threading.RLock()
         self._tail_after = tail_after
         self._tail: LogTail | None = None
@@ -112,6 +114,7 @@ class TailedState(ReadableState):
                 raise NotRunningError("the node has not begun its state yet")
             tail = self._tail_after(progress.last_applied)
             self._ahead = []
+
         # The dry run of a deploy needs every entry, because it checks again only those rows that it
         # is told have changed.
         rehearsal = self.rehearsal
@@ -122,8 +125,10 @@ class TailedState(ReadableState):
                 self._ahead.append(block)
                 if block.last_id.index > progress.index + _MOST_ENTRIES:
                     raise PurgedError("the state is far behind the log")
+
         if tail.index < progress.index:
             raise PurgedError("the state is ahead of the log")
+
         self._tail = tail
         return tail
 

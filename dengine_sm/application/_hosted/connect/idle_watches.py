@@ -31,7 +31,8 @@ class IdleWatches:
     """The watches of one connection that wait for a change; a thread runs while there are any."""
 
     def __init__(self) -> None:
-        self._lock, self._has_news = threading.RLock(), threading.Event()
+        self._lock = threading.RLock()
+        self._has_news = threading.Event()
         self._waiting: dict[Future[None], tuple[ReadSet, Future[None]]] = {}
         self._has_thread = False
 
@@ -65,6 +66,7 @@ class IdleWatches:
             stay_in(pid)
             with self._lock:
                 due = {one: read for one, (read, commit) in self._waiting.items() if commit.done()}
+
             kept = self._keep_unchanged(local, due)
             with self._lock:
                 self._waiting.update(kept)

@@ -121,9 +121,13 @@ class LocalReader:
         timeout_s: float,
         max_staleness_s: float,
     ) -> None:
-        self._machine, self._directory, self._worker = machine, directory, worker
-        self._is_forced, self._may_share = is_forced, may_share
-        self._timeout_s, self._max_staleness_s = timeout_s, max_staleness_s
+        self._machine = machine
+        self._directory = directory
+        self._worker = worker
+        self._is_forced = is_forced
+        self._may_share = may_share
+        self._timeout_s = timeout_s
+        self._max_staleness_s = max_staleness_s
         self._link: PrimaryLink | None = None
         if worker and not directory.has_own_log:
             self._link = PrimaryLink(worker, timeout_s)
@@ -147,7 +151,8 @@ class LocalReader:
         its thread's id, and an async query by a unique object.
         """
         self._retry_s = 0.0
-        self._warning, self._is_warned = ReadCacheWarning(directory.path), False
+        self._warning = ReadCacheWarning(directory.path)
+        self._is_warned = False
         self._commit: Future[None] | None = None
         self.idle_watches = IdleWatches()
         self.is_closed = False
@@ -196,7 +201,9 @@ class LocalReader:
             self.running[threading.get_ident()] = None  # the interrupted query still runs
 
     def _run(self, since_s: float | None, began_s: float, query: Callable[[ReadableState], T]) -> T:
-        worker, attempts, thread = self._worker, _ATTEMPTS, threading.get_ident()
+        worker = self._worker
+        attempts = _ATTEMPTS
+        thread = threading.get_ident()
         since_s = began_s - self._max_staleness_s if since_s is None else since_s
         now_ms = at.time_ms or 0 if (at := self._directory.at) else self._directory.clock.wall_ms()
         PRESENT.set((now_ms, 0))
@@ -207,6 +214,7 @@ class LocalReader:
                 try:
                     if worker and worker.own.failure:
                         raise NotLocalError
+
                     if (barriers := self._barriers) is not None:
                         if not own and time.monotonic() < self._retry_s:
                             # This is raised before the read barrier, because the primary worker
@@ -215,9 +223,11 @@ class LocalReader:
                         barriers.refresh(since_s, began_s)
                         # The barrier may have waited until this process took over.
                         own = own or (worker and worker.node and machine_of(worker.node))
+
                     if source is None or (own and own is not source[0]):
                         self._open(own)
                         continue
+
                     self.state = state = source[1]()
                     state.is_readonly = worker is None
                     return query(state)
@@ -265,19 +275,24 @@ class LocalReader:
             raise NotLocalError(error)
         if not isinstance(error, (*_UNREADABLE, ConfigError, PluginError, TooLargeError)):
             raise error
+
         with holding(self._lock):
             is_final = isinstance(error, TooLargeError)
             if self._source is source:
                 self.release()
             elif is_final:  # another thread has dropped the read cache, or the node runs here now
                 raise NotLocalError
+
             if attempts and isinstance(error, _UNREADABLE):
                 return
+
             logger.debug("%s: queries go to the primary worker: %s", self._directory.path, error)
             if is_final:
                 self._warn("has outgrown", "Its queries now run")
+
             retry_s = math.inf if is_final else time.monotonic() + _RETRY_S
             self._retry_s = max(self._retry_s, retry_s)
+
         raise NotLocalError
 
     def _recover_readonly(self, error: Exception, source: object, attempts: int) -> None:
@@ -304,6 +319,7 @@ class LocalReader:
                 raise ClientError("the connection was closed", code="CLOSED")
             if not own and time.monotonic() < self._retry_s:
                 raise NotLocalError
+
             self.release()
             self._retry_s = 0.0  # after running the node, this process tries a read cache again
             self._end_warning()
@@ -312,12 +328,14 @@ class LocalReader:
             self._source = own or self.shared, current
 
     def _choose(self, own: Any) -> Callable[[], ReadableState]:
-        machine, path = self._machine, self._directory.path
+        machine = self._machine
+        path = self._directory.path
         if own:
             state = TailedState(
                 machine, path, own.state.view, lambda: own.state.is_open, self._tail
             )
             return lambda: state
+
         if self._directory.at or self._directory.read_backup:
             return PastReadCache(machine, self._directory).current
         if self._follower is not None:
@@ -326,6 +344,7 @@ class LocalReader:
             return self._choose_readonly()
         if not (backend := stored_by(path)):
             raise NotLocalError  # the directory's first node is still starting
+
         if ON in backend and self._may_share:
             config = self._directory.config if self._directory.is_configured else None
             self._has_shared = True
@@ -334,18 +353,22 @@ class LocalReader:
                 self.shared, watch = shared, partial(self._release_when_replaced, shared)
                 threading.Thread(target=watch, name="dengine_sm reader", daemon=True).start()
                 return lambda: state
+
         if ON in backend and not self._is_forced:
             raise ConfigError(f"this process has no shared reader for {backend!r}")
+
         max_bytes = math.inf if self._is_forced else READ_CACHE_BYTES
         if self._link is not None:
             cache: ReadCache = FedReadCache(machine, path, max_bytes, self._link)
         else:
             cache = ReadCache(machine, path, max_bytes)
+
         return cache.current if self._is_forced else partial(self._current_of, cache)
 
     def _choose_readonly(self) -> Callable[[], ReadableState]:
         if self._may_share and (opened := open_readonly(self._machine, self._directory)):
-            self._has_shared, (self.shared, state) = True, opened
+            self._has_shared = True
+            (self.shared, state) = opened
             return lambda: state
         return ReadCache(self._machine, self._directory.path).current
 
@@ -450,6 +473,7 @@ class LocalReader:
                     daemon=True,
                 ).start()
                 self._commit = commit
+
             return self._commit
 
     def _waiter(self) -> Callable[[], None]:

@@ -59,8 +59,11 @@ class LogFollower:
     """
 
     def __init__(self, machine: type[Machine], config: NodeConfig, timeout_s: float) -> None:
-        self._machine, self._config, self._timeout_s = machine, config, timeout_s
-        self._lock, self._barrier_s = threading.RLock(), -math.inf
+        self._machine = machine
+        self._config = config
+        self._timeout_s = timeout_s
+        self._lock = threading.RLock()
+        self._barrier_s = -math.inf
         self._following: asyncio.Task[None] | None = None
         self._progress = asyncio.Event()
         self._store: LogStore | None = None
@@ -117,9 +120,11 @@ class LogFollower:
                 following = asyncio.create_task(self._follow(self._left_s(began_s)))
                 self._following = following
                 following.add_done_callback(self._end)
+
             while (store := self._store) is None:
                 began_s = math.inf  # loading does not count toward the timeout
                 await self._next_progress(following)
+
             now_s, retry = time.monotonic(), RetryPolicy(self._left_s(began_s))
             tail = await retry.call("find the end of the log", partial(store.tail, self._place))
             while self._place.position < tail:
@@ -131,6 +136,7 @@ class LogFollower:
                         raise CommitLogError(f"no server delivers {store.name}") from None
         except CommitLogError as exc:
             raise ClientError(str(exc), code="UNAVAILABLE", is_lasting=exc.is_lasting) from exc
+
         if not following.done():  # otherwise a watch would never connect again
             self._barrier_s = now_s
 
@@ -159,7 +165,9 @@ class LogFollower:
         log = LogAbilities(unopened_log(config, config.node.data_dir / "log")[0]).cluster
         if log is None:
             raise ConfigError(f"readonly: cannot follow the log {config.log.engine!r}")
-        store, retry = log.store, RetryPolicy(_READ_TIMEOUT_S)
+
+        store = log.store
+        retry = RetryPolicy(_READ_TIMEOUT_S)
         try:
             try:
                 async with asyncio.timeout(open_timeout_s):
@@ -174,6 +182,7 @@ class LogFollower:
                 text = f"cannot open {store.name}: no answer within {self._timeout_s:g} s"
                 cause = str(attribute(log, "open_failure") or "").removeprefix(store.name)
                 raise CommitLogError(text + cause) from None
+
             self._identity = identity
             await self._check_furthest(store, retry)
             manifest = SnapshotManifest(store, retry)
@@ -219,7 +228,8 @@ class LogFollower:
         found = await _header.find_header(read, start, tail)
         _header.refuse_empty(found, store)
         if found.header is not None:
-            name, is_strict = self._machine.data_name, self._machine.__is_strict__
+            name = self._machine.data_name
+            is_strict = self._machine.__is_strict__
             machine = _header.MachineDescription([application_format(name)], name)
             format = published[0].metadata.format if published else ""
             _header.check_name(found.header, machine, store, format)

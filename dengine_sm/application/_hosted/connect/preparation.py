@@ -42,7 +42,8 @@ from dengine_sm.node import NodeBuilder
 from dengine_sm.node._process_notes import CheckNote
 from dengine_sm.node._state.data_directory import stored_by
 
-_FOLLOW_S, _SILENT_S = 0.1, 5.0
+_FOLLOW_S = 0.1
+_SILENT_S = 5.0
 _ANSWER_S = 60.0
 """How long the check waits for an answer of the primary worker, which may be a copy of all rows."""
 
@@ -66,7 +67,9 @@ class Preparation:
     def __init__(
         self, machine: type[Machine], worker: WorkerState, local: LocalReader | None
     ) -> None:
-        self._machine, self._worker, self._local = machine, worker, local
+        self._machine = machine
+        self._worker = worker
+        self._local = local
         self._path = worker.directory.socket.parent / "preparing"
         self._lock: io.FileIO | None = None
         self._reader: LocalReader | None = None
@@ -102,6 +105,7 @@ class Preparation:
                         return False
                 self._lock = file
                 self._keep_turn()
+
         return True
 
     def _keep_turn(self) -> None:
@@ -136,7 +140,8 @@ class Preparation:
     async def _run(
         self, builder: Callable[[], NodeBuilder], on_done: Callable[[Exception | None], None]
     ) -> None:
-        directory, note = self._worker.directory, CheckNote(self._worker.directory.path)
+        directory = self._worker.directory
+        note = CheckNote(self._worker.directory.path)
         try:
             sample = cast("Application", builder().source().sample())
             head_start = HeadStart(self._machine, sample.state.limits)
@@ -149,6 +154,7 @@ class Preparation:
                     self._keep_turn()
             finally:
                 work.cancel()
+
             work.result()
         except Exception as exc:  # the node then checks at its start, and reports a lasting cause
             if self._head_start is None:
@@ -157,7 +163,9 @@ class Preparation:
                 logger.log(logging.INFO if is_usual else logging.WARNING, text, directory.path, exc)
         finally:
             note.clear()
-        self.is_done, self._reader = True, None
+
+        self.is_done = True
+        self._reader = None
         on_done(self._refusal)
 
     def _choose_reader(self) -> LocalReader:
@@ -165,6 +173,7 @@ class Preparation:
         worker = self._worker
         if self._local is not None and self._local.shared is not None:
             return self._local
+
         self._reader = LocalReader(
             self._machine,
             worker.directory,
@@ -227,7 +236,8 @@ class Preparation:
 
     def end(self) -> None:
         """Abandon the check, or free its result, and let another process check its deploy."""
-        self._has_ended, self._head_start = True, None
+        self._has_ended = True
+        self._head_start = None
         self._stop_following()
         if self._task is not None:
             self._task.cancel()
@@ -242,7 +252,8 @@ class _Following:
     """
 
     def __init__(self, reader: LocalReader) -> None:
-        self._reader, self._is_stopped = reader, threading.Event()
+        self._reader = reader
+        self._is_stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="dengine-sm-follow", daemon=True)
 
     def start(self) -> None:

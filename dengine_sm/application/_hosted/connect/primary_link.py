@@ -28,7 +28,8 @@ class _Barrier:
     """A read barrier under way. Its thread holds the lock, for which other queries can wait."""
 
     def __init__(self) -> None:
-        self.began_s, self.thread = time.monotonic(), threading.get_ident()
+        self.began_s = time.monotonic()
+        self.thread = threading.get_ident()
         self.lock = threading.RLock()
 
     def wait(self, end_s: float) -> bool:
@@ -53,7 +54,8 @@ class PrimaryLink:
     """
 
     def __init__(self, worker: WorkerState, timeout_s: float) -> None:
-        self._worker, self._timeout_s = worker, timeout_s
+        self._worker = worker
+        self._timeout_s = timeout_s
         self._client, self._watching = self._new_client(), self._new_client()
         self._barriers: dict[_Barrier, None] = {}
         """The read barriers under way, the oldest first."""
@@ -132,10 +134,12 @@ class PrimaryLink:
             others = [one for one in barriers if one.thread != own.thread]
             if self._barrier_s > since_s:
                 return None
+
             recent = [one for one in others if one.began_s > since_s]
             has_time = own.began_s < began_s + self._timeout_s  # otherwise `_send` raises at once
             if has_time and (recent or len(others) >= _MOST_BARRIERS):
                 return (recent or others)[0]
+
             self._barriers[own] = None
             return own
 
@@ -149,14 +153,17 @@ class PrimaryLink:
 
     def _ask_for_barrier(self, client: CommandClient, began_s: float) -> None:
         """Wait for a read barrier without the link's lock, which other queries need meanwhile."""
-        wanted, before, now_s = self._wanted, self.position, time.monotonic()
+        wanted = self._wanted
+        before = self.position
+        now_s = time.monotonic()
         index, base, _ = self._send(client, Request.BARRIER, 0, began_s)
         with holding(self._lock):
             if self.position is before or self.position == (index, base):
                 self.position = index, base
             else:  # another answer has arrived meanwhile, and either may be the older one
                 self._ask(Request.POSITION, 0, began_s)
-            self._barrier_s, self._reached = max(self._barrier_s, now_s), wanted
+            self._barrier_s = max(self._barrier_s, now_s)
+            self._reached = wanted
 
     def entries_after(self, index: int) -> list[EntryBlock]:
         """Return the entries from after an index up to the node's state, or raise `PurgedError`."""
@@ -217,14 +224,18 @@ class PrimaryLink:
                 start a node.
             ClientError: the time is over, or the connection was closed.
         """
-        worker, reason, code = self._worker, "", "DEADLINE_EXCEEDED"
+        worker = self._worker
+        reason = ""
+        code = "DEADLINE_EXCEEDED"
         while (left_s := began_s + self._timeout_s - time.monotonic()) > 0:
             if self._is_closed:
                 raise ClientError("the connection was closed", code="CLOSED")
+
             if (primary := worker.node or worker.other_primary) is None:
                 if worker.own.failure:
                     raise NotLocalError
-                reason, code = f": {worker.obstacle}", "UNAVAILABLE"
+                reason = f": {worker.obstacle}"
+                code = "UNAVAILABLE"
             else:
                 try:
                     # Try twice: the connection may still lead to an earlier primary worker.
@@ -236,8 +247,11 @@ class PrimaryLink:
                         raise
                 except ProposalOutcomeUnknown as exc:
                     if not isinstance(exc.__cause__, TimeoutError):
-                        reason, code = f": {exc}", "UNAVAILABLE"
+                        reason = f": {exc}"
+                        code = "UNAVAILABLE"
+
             time.sleep(_PAUSE_S)
+
         raise ClientError(f"no result within {self._timeout_s:g} s{reason}", code=code)
 
 
@@ -261,7 +275,8 @@ class PrimaryTail:
     """
 
     def __init__(self, link: PrimaryLink, index: int) -> None:
-        self._link, self.index = link, index
+        self._link = link
+        self.index = index
 
     def has_news(self) -> bool:
         """Tell whether the node is known to have entries that this tail has not read."""

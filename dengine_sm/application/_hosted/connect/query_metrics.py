@@ -17,7 +17,8 @@ class LocalQueries:
     """Counts the queries that run in this process, and reports them to the node."""
 
     def __init__(self, client: Client) -> None:
-        self.metrics, self._client = CallMetrics(), client
+        self.metrics = CallMetrics()
+        self._client = client
         self._reporting = asyncio.Lock()
         """This lock makes a scrape wait for a report under way, so that it includes those queries.
         """

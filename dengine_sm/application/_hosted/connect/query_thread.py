@@ -40,8 +40,11 @@ class QueryThread:
         answer: Callable[[bytes], bytes | None],
         receive: Callable[[bytes], None],
     ) -> None:
-        self._transport, self._answer, self._receive = transport, answer, receive
-        self._loop, self._lock = asyncio.get_running_loop(), threading.Lock()
+        self._transport = transport
+        self._answer = answer
+        self._receive = receive
+        self._loop = asyncio.get_running_loop()
+        self._lock = threading.Lock()
         self._socket: socket.socket | None = None
 
     def start(self) -> None:
@@ -50,11 +53,13 @@ class QueryThread:
         is_busy = transport.is_closing() or transport.get_write_buffer_size()
         if is_busy or len(_threads) >= _MOST_THREADS or is_patched():
             return
+
         try:
             number = transport.get_extra_info("socket").fileno()
             copy = uninherited(lambda: socket.fromfd(number, socket.AF_UNIX, socket.SOCK_STREAM))
         except OSError:
             return
+
         copy.settimeout(_IDLE_S)  # leaves the descriptor non-blocking, as the loop needs it
         self._socket = copy
         _threads.add(self)
@@ -87,7 +92,8 @@ class QueryThread:
                 while not unsent and (received := connection.recv(CHUNK_BYTES)):
                     if (answer := self._answer(received)) is None:
                         break
-                    received, unsent = b"", answer
+                    received = b""
+                    unsent = answer
                     unsent = answer[connection.send(answer, NO_SIGNAL) :]
         finally:
             self._close()

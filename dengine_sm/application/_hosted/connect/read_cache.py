@@ -64,7 +64,8 @@ class _LimitedEngine(MemoryEngine):
 
     def __init__(self, directory: Path, max_bytes: float) -> None:
         super().__init__(directory)
-        self._max_bytes, self._keys = max_bytes, KeyRows()
+        self._max_bytes = max_bytes
+        self._keys = KeyRows()
 
     def write(self, rows: Mapping[bytes, bytes | None]) -> None:
         super().write(rows if self._max_bytes == math.inf else self._keys.omitted_from(rows))
@@ -93,7 +94,9 @@ def _require_room(snapshot: PublishedSnapshot, max_bytes: float) -> None:
     The rows are measured, because the file's size includes the idempotency keys, which a read cache
     omits.
     """
-    path, keys, size_bytes = snapshot.directory, KeyRows(), 0
+    path = snapshot.directory
+    keys = KeyRows()
+    size_bytes = 0
     if snapshot.size_bytes > max_bytes * _MEASURED_SHARE and has_rows(path):
         with storage_errors(path, "read"):
             for block in read_rows(path):
@@ -115,6 +118,7 @@ def replayed(
     require_readable(application, path, snapshot.metadata.format if snapshot else format)
     if snapshot is not None:
         _require_room(snapshot, max_bytes)
+
     application.state.is_private = True
     application.start()
     try:
@@ -122,6 +126,7 @@ def replayed(
     except TooLargeError:
         engine.close()  # a reference cycle would keep its rows for long
         raise
+
     return application
 
 
@@ -147,7 +152,9 @@ class ReadCache:
     """
 
     def __init__(self, machine: type[Machine], path: Path, max_bytes: float = math.inf) -> None:
-        self._machine, self._path, self._max_bytes = machine, path, max_bytes
+        self._machine = machine
+        self._path = path
+        self._max_bytes = max_bytes
         self._lock = threading.RLock()
         self._loaded: _Loaded | None = None
         self._loading: Future[_Loaded] | None = None
@@ -187,6 +194,7 @@ class ReadCache:
         """
         if (nested := NESTED.get()) and nested.can_forward:
             raise BlockedError  # the interrupted query is loading or updating the state
+
         if (loading := self._loading) is None:
             loading = Future()
             separate_loops()
@@ -195,12 +203,14 @@ class ReadCache:
             )
             start_in_empty_context(thread)
             self._loading = loading
+
         try:
             loading.exception(nested.wait_s() if nested else None)
         except TimeoutError as exc:
             if nested is None:  # a signal handler has raised it
                 raise
             raise BlockedError from exc
+
         self._loading = None
         return loading.result()
 
@@ -269,7 +279,9 @@ class PastReadCache(ReadCache):
         return despite_expiry(self._replay)
 
     def _replay(self) -> _Loaded:
-        path, at, config = self._path, self._directory.at, self._directory.config
+        path = self._path
+        at = self._directory.at
+        config = self._directory.config
         where = self._directory.read_backup or config
         with scratch_directory() as scratch, open_source(where, scratch) as source:
             found = past.range_of(source, None, at)

@@ -59,6 +59,7 @@ def open_readonly(
     # The master of uWSGI forks without hooks, so its workers would inherit the open storage.
     if (worker_id := getattr(sys.modules.get("uwsgi"), "worker_id", None)) and not worker_id():
         return None
+
     try:
         DataDirectory(path).refuse_moved()
         require_readable(Application(machine, path), path)
@@ -70,8 +71,10 @@ def open_readonly(
         raise_interruption(exc)
         logger.debug("%s: the read-only connection loads a read cache: %s", path, exc)
         return None
+
     if shared is None:
         return None
+
     views = _Views(shared)
     watch = partial(_watch, shared, ref(views))
     threading.Thread(target=watch, name="dengine_sm reader", daemon=True).start()
@@ -91,11 +94,13 @@ def _watch(shared: SharedRows, views: ref[_Views]) -> None:
             shared.close()
         if shared.closed.is_set() and not present.open:
             return
+
         del present
         if shared.closed.is_set():  # a query still runs
             time.sleep(_LOOK_S)
         else:
             shared.closed.wait(_LOOK_S)
+
     shared.close()
 
 

@@ -105,6 +105,7 @@ class MachineRouter(Router):
         # cannot start on the stored state.
         if schema_error and worker.own.has_newer_code:
             raise schema_error
+
         worker.report_call(Happened.QUERY_FORWARDED)
         worker.forwards_queries = True
         worker.report(Happened.PRIMARY_ANSWERS)
@@ -116,6 +117,7 @@ class MachineRouter(Router):
             if exc.code == "INVALID_ARGUMENT" and worker.own.has_other_code:
                 worker.report_call(Happened.OWN_CODE_NEEDED)
             raise
+
         if worker.own.has_newer_code and not _is_readable(result, decode):
             worker.report_call(Happened.OWN_CODE_NEEDED)
         return result

@@ -95,6 +95,7 @@ class MachineSender(Sender):
         if node is not None:
             (pending := Pending()).submit(node, commands)
             return Handed([], pending.next_outcomes)
+
         idle, left = self._idle_sockets, len(commands) + 1
         socket = idle.pop() if idle else CommandClient(self.socket_path, self.timeout_s)
 
@@ -132,6 +133,7 @@ class MachineSender(Sender):
             return None
         if node is None and not all(call.is_task for call in calls):
             worker.report_call(Happened.OWN_CODE_NEEDED)
+
         for call in cast("Sequence[MachineCall]", calls):
             call.version = call.own_version
             # A script runs the service's tasks while it is the primary worker. The calls of those
@@ -142,6 +144,7 @@ class MachineSender(Sender):
                 and worker.report(Happened.DEPLOY_POSSIBLE) is not Action.DEPLOY
             ):
                 call.version = min(call.version, node.machine_class.version)
+
         return node
 
     def may_send_directly(self, primary: CodeFingerprint) -> bool:

@@ -42,7 +42,8 @@ class SharedRows:
 
         It may raise the engine's own exceptions, and raises `StorageError` after `close`.
         """
-        self.closed, self._reader = threading.Event(), reader
+        self.closed = threading.Event()
+        self._reader = reader
         self._record = os.fspath(data_dir / "STATE")
         self._is_in_use = is_in_use
         self._confirmed: tuple[int, int] | None = None
@@ -93,9 +94,11 @@ def open_shared_rows(
     data_dir = data_dir.absolute()
     if not (name := stored_by(data_dir)):
         raise StorageError(f"{data_dir}: has no state that is recorded as sound", path=data_dir)
+
     _, is_on_plugin, storage = name.rpartition(ON)
     if not is_on_plugin:
         return None
+
     backend = find(Backend, storage)
     section = with_installed_names(config or NodeConfig()).state_machine
     is_configured = storage == (section.storage or section.backend)
@@ -103,6 +106,7 @@ def open_shared_rows(
     sample = backend.create(data_dir, options)  # touches nothing (START-1)
     if shared_reader_method(engine_of(sample)) is None:
         return None
+
     needs_identity = destroy_method(sample) is not None
 
     def find_state() -> tuple[Path, int, int]:
@@ -117,6 +121,7 @@ def open_shared_rows(
     check_shared_reader(name, engine)
     if is_readonly:
         _require_safe(state[0], engine)
+
     reader = CheckedReader(state[0], engine)
     return SharedRows(data_dir, state[0], reader, lambda: find_state() == state)
 

@@ -27,7 +27,8 @@ from dengine_sm.application._hosted.mirror.database import (
 from dengine_sm.application._hosted.mirror.warning import Warnings
 from dengine_sm.errors import ConfigError, StorageFormatError
 
-ABOUT, FORMAT = "_mirror", "mirror/1"
+ABOUT = "_mirror"
+FORMAT = "mirror/1"
 
 _ABOUT_COLUMNS = """format text PRIMARY KEY, machine text, version bigint, position bigint,
     time {time}, heartbeat {time}, status text, effect text, details text, warning text"""
@@ -80,7 +81,8 @@ class Copy:
                 database.run(f"INSERT INTO {self._about} {_FIRST_ROW}", FORMAT, time_text(0))
 
     def _exists(self) -> bool:
-        name, tables = self.database.name, self.database.tables()
+        name = self.database.name
+        tables = self.database.tables()
         if tables and ABOUT not in tables:
             advice = "choose a new file, or another schema with --schema"
             raise ConfigError(f"{name}: is no mirror, and has the table {min(tables)!r}; {advice}")

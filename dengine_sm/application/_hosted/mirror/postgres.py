@@ -72,7 +72,9 @@ class Postgres:
     """
 
     # A row has to fit a page of 8 KiB, in which each value can take up to 24 bytes.
-    types, most_columns, altering_blocks_readers = POSTGRES, 300, True
+    types = POSTGRES
+    most_columns = 300
+    altering_blocks_readers = True
     widens_ints = True
 
     def __init__(self, url: str, schema: str | None) -> None:

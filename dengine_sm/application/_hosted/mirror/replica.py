@@ -37,7 +37,9 @@ def replica_at(source: Source, start: LogId) -> Iterator[PastRows]:
 
 
 def _install(source: Source, start: LogId, rows: PastRows) -> None:
-    progress, done, path = ProgressLog(logger), 0, Path(SNAPSHOT_FILE)
+    progress = ProgressLog(logger)
+    done = 0
+    path = Path(SNAPSHOT_FILE)
     with storage_errors(path, "read the snapshot"), ExitStack() as stack:
         if isinstance(source, OnServers):
             source.download(start, archive := stack.enter_context(tempfile.TemporaryFile()))
@@ -54,14 +56,21 @@ def batches(source: Source, start: LogId) -> Iterator[tuple[list[Entry], float]]
 
     Each batch comes with a Unix time at which the log had no later entry; 0 if more entries wait.
     """
-    entries, size, asked_s, progress = list[Entry](), 0, time.time(), ProgressLog(logger)
+    entries = list[Entry]()
+    size = 0
+    asked_s = time.time()
+    progress = ProgressLog(logger)
     for block in source.follow(start):
         if block is None:
             yield entries, asked_s
-            entries, size, asked_s, progress = [], 0, time.time(), ProgressLog(logger)
+            entries = []
+            size = 0
+            asked_s = time.time()
+            progress = ProgressLog(logger)
         else:
             entries += block
             if (size := size + sum(map(len, block.payloads))) >= _BATCH_BYTES:
                 progress.info("reading the log: at position %d", block.last_id.index)
                 yield entries, 0
-                entries, size = [], 0
+                entries = []
+                size = 0

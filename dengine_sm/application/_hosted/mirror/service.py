@@ -32,7 +32,9 @@ def mirror(
         replace: whether to discard the copy that the destination has.
         once: whether an outage at the start, or a refused row, is an error.
     """
-    copy, has_started, failures = None, False, 0
+    copy = None
+    has_started = False
+    failures = 0
     with ExitStack() as destination:
         while True:
             try:
@@ -41,7 +43,8 @@ def mirror(
                     # The claim on the destination outlasts a failure of the source.
                     copy = copy or Copy(destination.enter_context(closing(connect())))
                     _match(copy, identity, machine, replace)
-                    replace, has_started = False, True
+                    replace = False
+                    has_started = True
                     with closing(follow(source, copy)) as reports:
                         for report in reports:
                             if once and isinstance(report.failure, RefusedError):
@@ -105,7 +108,8 @@ def _match(copy: Copy, identity: str, machine: str, replace: bool) -> None:
     details.must_erase |= bool(details.source) and not copy.effect
     if replace or not details.source:
         if details.source:
-            details.must_copy, details.must_erase = "--replace was given", True
+            details.must_copy = "--replace was given"
+            details.must_erase = True
         with copy.commit(machine=machine, position=0, effect="", status="copying"):
             details.source, details.marks = identity, []
         copy.load()

@@ -55,11 +55,15 @@ class Sqlite:
     qualified = staticmethod(quoted)
 
     def __init__(self, path: Path) -> None:
-        self.name, self._path, self._open = str(path), path.resolve(), ExitStack()
+        self.name = str(path)
+        self._path = path.resolve()
+        self._open = ExitStack()
         with storage_errors(path, "create"), suppress(FileExistsError):
             self._path.touch(0o600, exist_ok=False)  # SQLite gives its other files this mode.
+
         self._inodes = {self._path: self._path.stat().st_ino}
-        self._wal, self._wal_bytes = Path(f"{self._path}-wal"), 0
+        self._wal = Path(f"{self._path}-wal")
+        self._wal_bytes = 0
         self._emptied_s = 0.0
         self._is_wal_held = False
         """Whether readers have made the last attempt to empty the WAL fail."""
@@ -80,8 +84,10 @@ class Sqlite:
                 lock(fd, is_shared=False)
             except BlockingIOError:
                 raise BusyError("the file is locked") from None
+
         for one in ("journal_mode=WAL", "synchronous=NORMAL", *_SIZES):
             self.run(f"PRAGMA {one}")
+
         self.tables()  # The first read creates the files beside the database.
         self._share_side_files()
         self._open.callback(self._stop)
@@ -148,7 +154,8 @@ class Sqlite:
             self.run(f"RELEASE {savepoint}")
 
     def run(self, statement: str, *values: object) -> list[Any]:
-        named, progress = {str(n): one for n, one in enumerate(values, 1)}, ProgressLog(logger)
+        named = {str(n): one for n, one in enumerate(values, 1)}
+        progress = ProgressLog(logger)
         with self._errors():
             while True:
                 try:

@@ -36,7 +36,9 @@ class MirroredField:
     def __init__(
         self, field: StoredField, rows: Rows, table: str, database: Database, order: Sequence[str]
     ) -> None:
-        self.field, self._rows, self.table = field, rows, table
+        self.field = field
+        self._rows = rows
+        self.table = table
         self._mapping = tabular.Columns(
             field, most=database.most_columns, order=order, widens_ints=database.widens_ints
         )

@@ -58,6 +58,7 @@ def _parameter(type_: Type, text: str) -> Any:
         # This only enforces the limits on JSON. Text that is no JSON, such as a date, is fine.
         with suppress(ValueError):
             _parse(text.encode())
+
     if is_json_in_url(type_):
         try:
             return from_request(type_, _parse(text.encode()))
@@ -65,6 +66,7 @@ def _parameter(type_: Type, text: str) -> Any:
             raise
         except (TypeError, ValueError):
             pass
+
     return from_url_text(type_, text)
 
 

@@ -38,6 +38,7 @@ async def dump(node: Node, prefix: str) -> AsyncGenerator[bytes]:
         with storage_errors(directory, "write a dump"), application.state.reading() as scope:
             if spool.tell():  # the node repeats a read after a rebuild
                 raise NotRunningError("the state was rebuilt during the dump; try again")
+
             for line in dumping.dump(scope, prefix):
                 if has_ended.is_set() or not application.state.is_open:
                     raise NotRunningError("the node stopped during the dump")
@@ -45,10 +46,12 @@ async def dump(node: Node, prefix: str) -> AsyncGenerator[bytes]:
                 if spool.tell() >= whole_bytes + _PIECE_BYTES:
                     spool.flush()
                     whole_bytes = spool.tell()
+
             spool.flush()
             whole_bytes = spool.tell()
 
-    writing, sent = asyncio.create_task(read_machine(node, write)), 0
+    writing = asyncio.create_task(read_machine(node, write))
+    sent = 0
     try:
         while True:
             if size := min(whole_bytes - sent, _PIECE_BYTES):

@@ -33,6 +33,7 @@ def metrics(node: Node) -> Iterator[Metric]:
     """Yield how many calls have ended, and how long they took."""
     if not isinstance(application := machine_of(node), Application):
         return
+
     series = application.state.metrics.series()
     totals = {
         (kind, name): dict.fromkeys(["failed", "rejected"] if kind == "timer" else OUTCOMES, 0)
@@ -41,15 +42,19 @@ def metrics(node: Node) -> Iterator[Metric]:
     }  # counters begin at 0, because `increase` would miss a first failure otherwise
     for one in series:
         totals.setdefault(one[:2], dict.fromkeys(OUTCOMES, 0))[one.outcome] = sum(one.counts)
+
     text = "Commands, queries, timers and attempts at tasks that have ended."
     calls = CounterMetricFamily("dengine_sm_calls", text, labels=["kind", "name", "outcome"])
     for labels, counts in totals.items():
         for outcome, count in counts.items():
             calls.add_metric([*labels, outcome], count)
+
     yield calls
-    text, by_name = "How long these calls took.", CallMetrics()
+    text = "How long these calls took."
+    by_name = CallMetrics()
     by_name.merge(one._replace(outcome="") for one in series)
     took = HistogramMetricFamily("dengine_sm_call_duration_seconds", text, labels=["kind", "name"])
     for one in by_name.series():
         took.add_metric([one.kind, one.name], buckets_of(one.counts), one.sum_s)
+
     yield took

@@ -59,9 +59,11 @@ def document(machine: type[Machine], *, needs_login: bool) -> Json:
     for call in machine.operations.values():
         for type_ in call.types:
             json_schema(type_, schemas)
+
     for name, call in machine.operations.items():
         kind = "queries" if call.is_read_only else "commands"
         paths[f"/machine/{kind}/{quote(name)}"] = _methods(call, schemas)
+
     error = _content({"$ref": f"#/components/schemas/{_ERROR}"})
     failures = {
         status: {"description": text, "content": error}
@@ -78,7 +80,8 @@ def document(machine: type[Machine], *, needs_login: bool) -> Json:
 
 
 def _methods(call: Operation[Any, Any, Any], schemas: Json) -> Json:
-    arguments, required = {}, []
+    arguments = {}
+    required = []
     for one, type_ in zip(call.signature.parameters.values(), call.types, strict=True):
         arguments[one.name] = schema = {**json_schema(type_, schemas)}
         if one.default is one.empty:
@@ -88,11 +91,13 @@ def _methods(call: Operation[Any, Any, Any], schemas: Json) -> Json:
                 # Any other default would be no valid input in JSON, or would reveal too much.
                 if is_shown_as_stored(one.default):
                     schema["default"] = json_of(one.default)
+
     common = _common(call, schemas)
     body = {"required": True, "content": _content(_object(arguments, required))}
     post = {"operationId": call.name, **common, "requestBody": body}
     if not call.is_read_only:
         return {"post": post | {"parameters": [_KEY]}}
+
     parameters = [
         {"name": name, "in": "query", "required": name in required}
         | ({"content": _content(schema)} if is_json_in_url(type_) else {"schema": schema})

@@ -60,7 +60,9 @@ async def answer_page(node: Node, request: PageRequest, limits: Limits) -> Answe
 
 
 async def _answer(node: Node, request: PageRequest, limits: Limits) -> Answer:
-    machine, kind, name = node.machine_class, request.kind, request.name
+    machine = node.machine_class
+    kind = request.kind
+    name = request.name
     if kind in CALLS:
         if kind == CALLS[False] and name not in machine.operations:
             # The command may belong to a newer class whose deploy is pending.
@@ -68,16 +70,20 @@ async def _answer(node: Node, request: PageRequest, limits: Limits) -> Answer:
         call = _operation(machine, kind, name)
         with tracing.under(tracing.carrier_in(request.headers)):
             return 200, JSON, await _call(node, call, request, limits)
+
     if kind not in (*VIEWS, OPENAPI) or (name and kind != "fields"):
         known = " ".join([*(f"{one}/NAME" for one in CALLS), OPENAPI, *VIEWS])
         raise HttpError(404, "NotFound", f"no such page; {PREFIX} has {known}")
+
     require_method(request.method, "GET", "HEAD")
     options = dict(parse_qsl(url_query.get()))
     if kind == OPENAPI:
         return 200, JSON, response_of(openapi.document(machine, needs_login=request.needs_login()))
+
     if kind == "dump":
         lines = _dump(node, options.get("prefix", ""))
         return 200, JSON | {"content-type": "application/x-ndjson"}, lines
+
     return 200, JSON, await read_machine(node, _view(kind, name, options.get("after", "")))
 
 
@@ -88,9 +94,11 @@ async def _call(node: Node, call: Any, request: PageRequest, limits: Limits) -> 
             arguments = await _posted(call, request.headers, request.body)
         else:
             arguments = _arguments.from_url(call, url_query.get())
+
         if call.is_read_only:
             show = partial(_encode_result, call)
             return limits.limited(await show_query(node, call, arguments, show))
+
         key = request.headers.get("idempotency-key")
         runner = node if key is None else node.once(_key_in(key))
         limits.admit(len(request.body))
@@ -101,6 +109,7 @@ async def _call(node: Node, call: Any, request: PageRequest, limits: Limits) -> 
         raise HttpError(500, "CommandFailed", exc.error) from exc
     except TypeError as exc:
         raise HttpError(400, "InvalidArguments", exc) from exc
+
     try:
         return _encode_result(call, result)
     except (TypeError, ValueError, RecursionError) as exc:
@@ -187,4 +196,5 @@ def _rejection(error: Rejected) -> HttpError:
     # The rejection's fields have values that do not fit their declared types.
     except Exception as exc:
         return HttpError(500, "CommandFailed", f"{kind.__name__}: {exc}")
+
     return found

@@ -61,6 +61,7 @@ class EtcdLogOptions:
     def __attrs_post_init__(self) -> None:
         if not self.endpoints:
             raise ValueError("endpoints is empty, expected at least one HOST:PORT")
+
         for number, endpoint in enumerate(self.endpoints, 1):
             found = _ENDPOINT.fullmatch(endpoint)
             if not (found and 0 < int(found["port"]) < 1 << 16):
@@ -68,6 +69,7 @@ class EtcdLogOptions:
                     f"endpoint {number} is not HOST:PORT, http://HOST:PORT or https://HOST:PORT; "
                     "credentials belong in user and password"
                 )
+
         if self.uses_tls and any(one.startswith("http://") for one in self.endpoints):
             raise ValueError("an endpoint has http://, but https:// or a tls option asks for TLS")
         if not 0 < len(self.prefix) <= 256 or "@" in self.prefix:

@@ -67,7 +67,8 @@ class Endpoint:
     ) -> None:
         self.address = url.rpartition("://")[2].rstrip("/")
         self.channel = Channel(self.address, tls, _LIMITS)
-        self._options, self._logins = options, LoginBackoff()
+        self._options = options
+        self._logins = LoginBackoff()
         self.metadata = {"hasleader": "true"}
         """A member without a leader then refuses at once."""
         self._needs_token = bool(options.user)
@@ -135,7 +136,8 @@ class Endpoint:
         return call
 
     async def _authenticate(self) -> None:
-        metadata, user = {"hasleader": "true"}, self._options.user
+        metadata = {"hasleader": "true"}
+        user = self._options.user
         try:
             request = pb.AuthenticateRequest(name=user, password=self._options.password)
             metadata["token"] = (await send(self.channel, request, metadata)).token
@@ -148,7 +150,9 @@ class Endpoint:
                 logger.warning(
                     "etcd at %s has authentication off; %r is unused", self.address, user
                 )
-        self.metadata, self._needs_token = metadata, False
+
+        self.metadata = metadata
+        self._needs_token = False
 
     def error(self, cause: RpcError, request: Any = None) -> CommitLogError:
         """Return what a failed call means to the log."""
@@ -161,9 +165,11 @@ class Endpoint:
             return StoreUnavailableError(text, is_in_doubt=False)
         if "permission denied" in text and isinstance(request, pb.CompactionRequest):
             return CommitLogError(f"{text}; {_ONLY_ROOT}", is_lasting=True)
+
         for sign, advice in _ADVICE.items():
             if sign in text:
                 return CommitLogError(f"{text}; {advice}", is_lasting=True)
+
         is_unsent = isinstance(cause, NotSentError) or cause.status == Status.UNIMPLEMENTED
         return StoreUnavailableError(
             text,

@@ -67,11 +67,13 @@ class Survey:
         candidates = {one for one in logs if identity.encode() in one.head} or logs or homes
         if not candidates:
             raise next(iter(self._refusals()), self.unavailable())
+
         home = candidates.pop() if len(candidates) == 1 else self.majority()
         if home is None:
             raise CommitLogError(
                 f"the endpoints belong to different etcd clusters: {self}", is_lasting=True
             )
+
         if len({one.cluster_id for one in homes}) > 1:  # a new log may appear between two answers
             logger.warning("this node uses only the etcd cluster %x: %s", home.cluster_id, self)
         return home
@@ -83,6 +85,7 @@ class Survey:
             text = "the log has moved from the etcd cluster %x to %x, as after a restore"
             logger.warning(text, home.cluster_id, moved.cluster_id)
             return moved
+
         others = [one for one in self.answers.values() if one.home.head != home.head]
         if home.head and self.is_majority(len(others)):
             raise DataLossError(f"the log was deleted or replaced: {self}")
@@ -91,6 +94,7 @@ class Survey:
             raise self._refusals()[0]
         if self.answers:
             raise self.unavailable(f"no member of the cluster {home.cluster_id:x} has the log: ")
+
         raise self.unavailable()
 
     def unavailable(self, reason: str = "") -> StoreUnavailableError:

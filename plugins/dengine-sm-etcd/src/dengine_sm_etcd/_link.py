@@ -80,8 +80,10 @@ class Link:
             if not is_expected(self._home):
                 raise survey.unavailable("the log may be at an endpoint that does not answer: ")
             logger.warning("cannot confirm that all endpoints are in one etcd cluster: %s", survey)
+
         for endpoint in self._endpoints.values():
             endpoint.is_starting = False
+
         return self._home.head
 
     async def _accounts_for_all(self, survey: Survey) -> bool:
@@ -126,7 +128,8 @@ class Link:
             DataLossError: most endpoints no longer have the log.
             CommitLogError: etcd has refused.
         """
-        endpoint, loop = await self._choose(), asyncio.get_running_loop()
+        endpoint = await self._choose()
+        loop = asyncio.get_running_loop()
         alarm = loop.call_later(_STALL_S, self._suspect)
         try:
             async with asyncio.timeout(_CALL_S) as timer:
@@ -147,12 +150,15 @@ class Link:
             if isinstance(error, StoreUnavailableError):
                 self._leave(endpoint)
             raise error from exc
+
         if self.is_foreign(response.header):
             self._disconnect(endpoint)
             raise StoreUnavailableError(f"etcd at {endpoint.address}: another cluster answered")
+
         if response.header.raft_term > self._term and endpoint is self.current:
             self._term = response.header.raft_term
             self._give_up_calls()
+
         return response
 
     async def read_from_each(self, request: Any) -> AsyncGenerator[tuple[str, Any]]:
@@ -209,8 +215,10 @@ class Link:
         except (RpcError, TimeoutError) as exc:
             self._disconnect(endpoint)
             raise StoreUnavailableError(f"etcd at {endpoint.address}: cannot watch") from exc
+
         if self._stream is not None:
             self._stream.cancel()
+
         self._stream = call
         if endpoint is not self.current:
             call.cancel()
@@ -248,7 +256,8 @@ class Link:
             self._use(None)
 
     def _use(self, endpoint: Endpoint | None, term: int = 0) -> None:
-        self.current, self._term = endpoint, term
+        self.current = endpoint
+        self._term = term
         self._give_up_calls()
         if self._stream is not None:
             self._stream.cancel()
@@ -312,16 +321,19 @@ class Link:
         async def ask(endpoint: Endpoint) -> None:
             if endpoint is self._failed and len(self._endpoints) > 1:
                 await asyncio.sleep(_PROBE_PAUSE_S * 3)  # it may answer probes and nothing else
+
             while not self._is_closed:
                 outcome = await asyncio.shield(self._probe(endpoint))
                 is_rival = self.current not in (None, endpoint)
                 if is_rival and isinstance(outcome, Answer) and outcome.term <= self._term:
                     await asyncio.sleep(_GRACE_S)
+
                 survey.outcomes[endpoint.address] = outcome
                 if not isinstance(outcome, StoreUnavailableError) or LEARNER in str(outcome):
                     return
                 if outcome.is_lasting:
                     return
+
                 await asyncio.sleep(_PROBE_PAUSE_S)
 
         pending = {asyncio.create_task(ask(one)) for one in self._endpoints.values()}
@@ -336,6 +348,7 @@ class Link:
         finally:
             for task in pending:
                 task.cancel()
+
         return survey
 
     async def _probed(self, endpoint: Endpoint) -> Answer | CommitLogError:
@@ -379,5 +392,6 @@ class Link:
             return StoreUnavailableError(f"etcd at {endpoint.address}: no answer")
         except RpcError as exc:
             return endpoint.error(exc)
-        header, head = response.header, response.kvs[0].value if response.kvs else b""
+        header = response.header
+        head = response.kvs[0].value if response.kvs else b""
         return Answer(Home(header.cluster_id, head), header.member_id, header.raft_term)

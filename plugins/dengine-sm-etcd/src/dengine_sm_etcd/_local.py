@@ -50,7 +50,8 @@ class LocalCluster:
 
     def start_member(self, number: int, *flags: str) -> subprocess.Popen[bytes]:
         """Start one member, with its data if it has any."""
-        name, url = self.names[number], f"http://{_HOST}:{self.ports[number]}"
+        name = self.names[number]
+        url = f"http://{_HOST}:{self.ports[number]}"
         settings = {
             "name": name,
             "data-dir": self.directory / name,
@@ -80,6 +81,7 @@ class LocalCluster:
                 preexec_fn=signal_at_parent_death(signal.SIGKILL),
                 start_new_session=True,
             )
+
         return process
 
     def start(self) -> Iterator[tuple[subprocess.Popen[bytes], Mapping[str, str]]]:
@@ -92,9 +94,11 @@ class LocalCluster:
                     f"the etcd members in {self.directory} keep their ports; start them with "
                     f"--port {first - 20}, or use another --dir"
                 )
+
         for number, name in enumerate(self.names):
             process = self.start_member(number)
             yield process, {"name": name, "url": f"http://{_HOST}:{self.ports[number]}"}
+
         noted.write_text(str(self.peer_ports[0]))
 
     def options(self) -> Mapping[str, Any]:

@@ -62,7 +62,8 @@ _RECORD = struct.Struct(">BQ")
 """The kind, and the writer's time in milliseconds; the data follows."""
 _REQUEST_BYTES = 16 << 10
 """More than what a request has beside a record's data."""
-_READ_BYTES, _READ_RECORDS = 4 << 20, 1000
+_READ_BYTES = 4 << 20
+_READ_RECORDS = 1000
 _TRIMMED_PAGES = 64
 """In one request; a long one would hold up all users of etcd."""
 _WAIT_S = 1.0
@@ -80,7 +81,10 @@ class _Watch:
     """Turns the events of a watch into the entries of the records after a place."""
 
     def __init__(self, link: Link, call: ClientCall, place: Place, head_key: bytes) -> None:
-        self._link, self.call, self.place, self._head_key = link, call, place, head_key
+        self._link = link
+        self.call = call
+        self.place = place
+        self._head_key = head_key
         self._record: Any = None
         self._has_own_id = False
         call.read_ahead_bytes = _READ_BYTES  # so that one read also gets many large records
@@ -99,28 +103,35 @@ class _Watch:
                 if response.canceled and not response.compact_revision:
                     self.call.cancel()
                     raise StoreUnavailableError(f"etcd ended the watch: {response.cancel_reason}")
+
                 if response.canceled or self._link.is_foreign(response.header):
                     break
+
                 self._has_own_id = response.watch_id == _WATCH_ID
                 if not self._collect(response.events, records):
                     break
                 if len(records) >= _READ_RECORDS or (records and not self.call.has_message):
                     return records
+
         self.call.cancel()
         return records
 
     def _collect(self, events: Sequence[Any], records: list[Any]) -> bool:
         """Add the records of events; tell whether none is missing."""
         for event in events:
-            entry, record = event.kv, self._record
+            entry = event.kv
+            record = self._record
             if entry.key != self._head_key:
                 self._record = entry  # the head follows, perhaps in the next fragment
                 continue
+
             is_pair = record is not None and record.mod_revision == entry.mod_revision
             if not is_pair or entry.version - 1 != self.place.position + 1:
                 return False
+
             records.append(record)
             self.place = Place(entry.version - 1, _tag_and_size(record)[0])
+
         return True
 
 
@@ -139,7 +150,8 @@ class EtcdStore:
         self.own_log_hint = "name another prefix as the URL's path, as in etcd://HOST/PREFIX"
         self.max_record_bytes = options.max_request_bytes - _REQUEST_BYTES
         self.max_bytes = options.quota_bytes // 4  # the rest is for snapshots and history
-        self._options, self._root = options, f"{options.prefix}@".encode()
+        self._options = options
+        self._root = f"{options.prefix}@".encode()
         self._head_key = self._root + b"records/head"
         self._link: Link | None = None
         self._watch: _Watch | None = None
@@ -210,6 +222,7 @@ class EtcdStore:
         head = await self._link.open(identity if _IDENTITY.fullmatch(identity) else "")
         if self._options.compact:
             await self._check_right_to_compact()
+
         if not (head or identity):
             value = f"{_FORMAT} {uuid.uuid4().hex} {int(time.time())}".encode()
             unused = pb.Compare(key=self._root, range_end=_end(self._root), version=0)
@@ -222,12 +235,15 @@ class EtcdStore:
                     "they were left unchanged. Choose another log.options.prefix",
                     is_lasting=True,
                 )
+
             self._open_link.expect(head := found[0].value)
+
         if not head:
             raise MissingLogError(
                 f"{self.name} does not exist, but this node has data of it: etcd has lost what "
                 "was acknowledged, or is another cluster"
             )
+
         self._head_value: bytes = head
         self._blobs.open(head)
         match self._head_value.decode(errors="replace").split(" "):
@@ -306,10 +322,12 @@ class EtcdStore:
 
     async def append(self, key: int, kind: str, data: bytes, after: Place) -> int:
         """Store a record in the last page, once it is certain that no full page has it."""
-        name, page = b"%016x-%d" % (key, len(data)), after.position // _PAGE
+        name = b"%016x-%d" % (key, len(data))
+        page = after.position // _PAGE
         value = _RECORD.pack(_KINDS.index(kind), time.time_ns() // 1_000_000) + data
         while True:
-            path, head = self._page_key(page) + name, self._head_key
+            path = self._page_key(page) + name
+            head = self._head_key
             # An attempt that arrives late finds its key, or its page full.
             conditions = [
                 pb.Compare(key=path, version=0),
@@ -353,6 +371,7 @@ class EtcdStore:
                 if not keys:
                     raise PurgedError(f"the records after {after.position} were trimmed")
                 return page * _PAGE + keys.index(path) + 1, last_page
+
         # Only now: the oldest page goes first, so if it is still there, none was missed above.
         start, end = self._page_range(first_page)
         if first_page < last_page and not (await self._range(start, end, count_only=True)).count:
@@ -398,6 +417,7 @@ class EtcdStore:
                     await self._start_watch(Place(last, _tag_and_size(entries[-1])[0]), revision)
                 return entries
             watch = await self._start_watch(after, revision)
+
         try:
             async with asyncio.timeout(_WAIT_S):
                 records = await watch.next()
@@ -406,6 +426,7 @@ class EtcdStore:
             if (await self._check(after))[0] > after.position:
                 self._stop_watching()
             return []
+
         if records and not watch.is_direct:  # they may continue a restored log
             await self._check(after)
         return records
@@ -432,11 +453,13 @@ class EtcdStore:
 
     async def _read_page(self, after: Place, last: int, revision: int) -> Entries:
         page, index = divmod(after.position, _PAGE)
-        revisions, size = [], 0
+        revisions = []
+        size = 0
         for entry in (await self._listing(page, last, revision))[index:]:
             if size < _READ_BYTES:
                 revisions.append(entry.mod_revision)
                 size += _tag_and_size(entry)[1]
+
         entries = revisions and await self._page(
             page, min_mod_revision=revisions[0], max_mod_revision=revisions[-1]
         )
@@ -570,12 +593,11 @@ class EtcdStore:
     async def measure_space(self) -> Space:
         """Compare etcd's size with its quota, which it tells only since 3.6."""
         status = await self._open_link.call(pb.StatusRequest())
-        limit, setting = status.dbSizeQuota, "etcd's --quota-backend-bytes"
+        limit = status.dbSizeQuota
+        setting = "etcd's --quota-backend-bytes"
         if limit <= 0:
-            limit, setting = (
-                self._options.quota_bytes,
-                f"{setting}, going by the option quota_bytes",
-            )
+            limit = self._options.quota_bytes
+            setting = f"{setting}, going by the option quota_bytes"
         # etcd reuses the free pages of its file, but not while the alarm is raised.
         is_full = any("NOSPACE" in one for one in status.errors)
         return Space(max(status.dbSize, limit) if is_full else status.dbSizeInUse, limit, setting)
@@ -594,6 +616,7 @@ class EtcdStore:
                 "size_bytes": status.dbSize,
                 "size_in_use_bytes": status.dbSizeInUse,
             }
+
         return {**described, "endpoint": link.current and link.current.address}
 
 

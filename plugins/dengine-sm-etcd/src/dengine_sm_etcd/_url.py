@@ -25,9 +25,11 @@ def url_options(url: str) -> dict[str, Any]:
     found = _URL.fullmatch(url)
     if not found or "@" in url[found.end(2) :]:
         raise ValueError(f"expected etcd://[USER:PASSWORD@]HOST:PORT[/PREFIX]; {_ENCODING}")
+
     scheme, authority, path, query = found.groups("")
     if (transport := _TRANSPORTS.get(scheme.lower())) is None:
         raise ValueError(f"expected one of the schemes {', '.join(_TRANSPORTS)}")
+
     credentials, _, members = authority.rpartition("@")
     options: dict[str, Any] = {
         "endpoints": [transport + _address(*one) for one in enumerate(members.split(","), 1)]
@@ -38,6 +40,7 @@ def url_options(url: str) -> dict[str, Any]:
     }
     if prefix := _decoded(path).rstrip("/"):
         options["prefix"] = f"{prefix}/"  # so that a final slash does not name a second log
+
     for parameter in filter(None, query.split("&")):
         name, has_value, value = map(_decoded, parameter.partition("="))
         if name.lower() in ("endpoints", "user", "password"):
@@ -47,6 +50,7 @@ def url_options(url: str) -> dict[str, Any]:
         if name in options:
             raise ValueError(f"the URL sets {name!r} twice")
         options[name] = value
+
     return options
 
 

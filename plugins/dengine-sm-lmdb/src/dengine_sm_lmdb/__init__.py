@@ -124,6 +124,7 @@ class LMDBEngine(Engine):
         has_pages = not skips_check and self._file.exists() and self._file.stat().st_size
         if has_pages and (problems := verify(str(self._directory))):  # type: ignore[no-untyped-call]
             raise CorruptionError(f"{self._file}: is damaged or was cut: {problems[0]}")
+
         with ExitStack() as on_failure:
             self._lease = self._open_environment(on_failure)
             self._environment = self._lease.environment
@@ -199,6 +200,7 @@ class LMDBEngine(Engine):
         self._writes += 1
         if not self._writes % _WRITES_PER_CHECK:
             self._environment.reader_check()
+
         try:
             with self._environment.begin(write=True) as transaction:
                 _write_short(transaction, _long_keys.write_among(transaction, rows))

@@ -54,7 +54,8 @@ def are_among(keys: Iterable[bytes]) -> bool:
 
 def _children(transaction: lmdb.Transaction[bytes], first: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Return the rows with the parent of `first`, from that row on."""
-    cursor, parent = transaction.cursor(), first[: len(_ROOT)]
+    cursor = transaction.cursor()
+    parent = first[: len(_ROOT)]
     return takewhile(
         lambda row: row[0].startswith(parent), cursor if cursor.set_range(first) else ()
     )
@@ -102,15 +103,18 @@ def scan(
     transaction: lmdb.Transaction[bytes], start: bytes, stop: bytes | None
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yield the long keys in `[start, stop)` with their values, in key order."""
-    levels, key = [_children(transaction, _row(_ROOT, start, 0))], b""
+    levels = [_children(transaction, _row(_ROOT, start, 0))]
+    key = b""
     while levels:
         row, value = next(levels[-1], (b"", b""))
         if not row:
             levels.pop()
             continue
+
         key = key[: (len(levels) - 1) * _SEGMENT] + row[len(_ROOT) : LIMIT - 1]
         if stop is not None and key >= stop:
             return
+
         if len(row) < LIMIT:
             yield key, value
         else:

@@ -15,7 +15,8 @@ class CredsFile:
     """A user's JWT and seed, which are read whenever a server asks for them."""
 
     def __init__(self, path: Path) -> None:
-        self._path, self._jwt = path.absolute(), b""
+        self._path = path.absolute()
+        self._jwt = b""
 
     def sign(self, nonce: str) -> bytes:
         """Read the file, and return the signature of a server's nonce.

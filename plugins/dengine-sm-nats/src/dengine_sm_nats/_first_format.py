@@ -49,13 +49,15 @@ def commands_of(message: Message) -> list[bytes]:
         CorruptionError: it is damaged.
         CommitLogError: it has another version.
     """
-    what, body = f"message {message.sequence} of the log", message.data[8:]
+    what = f"message {message.sequence} of the log"
+    body = message.data[8:]
     if message.data[:4] == b"DSM2":
         raise two_histories(what)
     if message.data[:4] != _MAGIC:
         return [_REJECTED]
     if message.data != frame(body):
         raise CorruptionError(f"{what} is damaged: its CRC-32C does not match")
+
     with suppress(ValueError):
         match cbor2.loads(body):
             case [1, 1, bytes(), int(), int(sent_ms), list(commands)]:
@@ -70,6 +72,7 @@ def commands_of(message: Message) -> list[bytes]:
                 return []  # a barrier, a mark, a checksum
             case [version, *_] if version != 1:
                 raise unknown_format(what, f"DSML/{version}", "DSML/1")
+
     return [_REJECTED]
 
 
@@ -167,6 +170,7 @@ class FirstStream:
             )
         except NotFoundError:
             return []
+
         record: object = message.data
         with suppress(ValueError, TypeError):
             match record := _decode(message.data or b""):
@@ -174,6 +178,7 @@ class FirstStream:
                     if stream_id != self._metadata[FIRST_ID_KEY]:
                         return []  # of a deleted stream with the same name
                     return [Base(Position(*at[:3]), name) for _, at, name, _, _ in archives]
+
         raise unknown_format(f"the record in the bucket {bucket!r}", record, "nats-snapshots/1")
 
     async def download(self, archive: str, path: Path, timeout_s: float) -> None:
@@ -216,7 +221,8 @@ class FirstStream:
 
 
 def _count(spool: Path, start: Position, term: int) -> Iterator[EntryBlock]:
-    index, time_ms = start.index, start.time_ms
+    index = start.index
+    time_ms = start.time_ms
     for stored_ms, commands in map(cbor2.loads, read_blocks(spool)):
         time_ms = max(time_ms, stored_ms)
         if commands:

@@ -28,7 +28,8 @@ from dengine_sm.plugin_support import LoginBackoff, TlsFiles, lookups
 PING_S = 1.0
 _QUEUED_S = 0.1
 """A ping that takes longer has waited in a queue, and so may an answer."""
-_LONGEST_S, _STABLE_S = 3600, 5.0
+_LONGEST_S = 3600
+_STABLE_S = 5.0
 _SHORTEST_WAIT_S = 0.2
 _LARGE_BYTES = 32 << 10
 _RATES = 16e3, 2e6
@@ -123,7 +124,9 @@ class Link(Client):
     async def _process_connect_init(self) -> None:
         """Log in, and note whether the server has refused."""
         assert self._transport is not None
-        greeting, transport, line = self._server_info, self._transport, b""
+        greeting = self._server_info
+        transport = self._transport
+        line = b""
         read_line = transport.readline
 
         # The library raises the same error for a proxy that refuses in place of the greeting, and
@@ -143,6 +146,7 @@ class Link(Client):
             raise
         finally:
             vars(transport).pop("readline", None)
+
         if self.is_connected:
             self._refusal, self._logged_in_s = "", time.monotonic()
         else:  # with TLS 1.3, a server that refuses the certificate may only close the connection
@@ -207,6 +211,7 @@ class Link(Client):
         async with asyncio.timeout(timeout_s):
             name = server.uri.hostname or ""
             self._transport = await lookups.race(name, connect_to, TcpTransport.close)
+
         return None
 
     async def _close(self, status: int, do_cbs: bool = True) -> None:
@@ -230,7 +235,8 @@ class Link(Client):
 
     async def note_loss(self) -> None:
         """End all waits: their answers went to the connection that is gone."""
-        self.losses, self._active_until_s = self.losses + 1, 0.0
+        self.losses = self.losses + 1
+        self._active_until_s = 0.0
         self._inbox_denial = ""
         for woken in self._waiting:
             _wake(woken)
@@ -274,28 +280,34 @@ class Link(Client):
     ) -> Msg | None:
         """Wait a few times as long as the last request of this kind took, plus transfers."""
         self.require_connection()
-        began_s, is_large = time.monotonic(), len(payload) > _LARGE_BYTES
+        began_s = time.monotonic()
+        is_large = len(payload) > _LARGE_BYTES
         sending_s = len(payload) / self._rate
         if is_large:  # nothing shows how far it has come
             self._active_until_s = max(self._active_until_s, began_s + sending_s)
+
         wait_s = min(self._waits_s.get(kind, _SHORTEST_WAIT_S), most_s)
         self._large_requests += is_large
         try:
             answer = await self._exchange(subject, payload, headers, wait_s + sending_s)
         finally:
             self._large_requests -= is_large
+
         if answer is None:
             self._waits_s[kind] = 1.5 * wait_s
             if is_large:
                 self._rate = max(self._rate / 4, _RATES[0])
             return None
+
         if answer.headers and answer.headers.get("Status") == NO_RESPONDERS_STATUS:
             raise NoRespondersError
+
         took_s = time.monotonic() - began_s
         self._waits_s[kind] = max(4 * took_s, 0.9 * wait_s, _SHORTEST_WAIT_S)
         if is_large:
             self._rate = min(max(len(payload) / (2 * took_s + 1e-3), _RATES[0]), _RATES[1])
             self._active_until_s = time.monotonic()
+
         return answer
 
     async def _exchange(
@@ -329,13 +341,15 @@ class Link(Client):
         losses = self.losses
         await self._wait_for_any([answer], seconds)
         if not answer.done() and losses == self.losses and self.is_connected:
-            began_s, ping = time.monotonic(), asyncio.ensure_future(self._ping())
+            began_s = time.monotonic()
+            ping = asyncio.ensure_future(self._ping())
             try:
                 await self._wait_for_any([answer, ping], _LONGEST_S)
             finally:
                 ping.cancel()
             if time.monotonic() - began_s > _QUEUED_S and losses == self.losses:
                 await self._wait_for_any([answer], seconds)
+
         return answer.done()
 
     async def _wait_for_any(self, futures: list[asyncio.Future[Any]], seconds: float) -> None:

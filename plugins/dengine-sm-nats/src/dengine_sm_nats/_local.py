@@ -27,19 +27,22 @@ class ThreeServers:
     """The `LocalServers` of this log."""
 
     def __init__(self, directory: Path, port: int) -> None:
-        self._directory, self._port = directory, port
+        self._directory = directory
+        self._port = port
         self._processes: list[subprocess.Popen[bytes]] = []
 
     def start(self) -> Iterator[tuple[subprocess.Popen[bytes], Mapping[str, str]]]:
         """Start the servers, and yield their addresses."""
-        directory, addresses = self._directory, self.options()
+        directory = self._directory
+        addresses = self.options()
         configure = configure_server
         if (directory / "servers/cluster-name").exists() and not (directory / "server-0").exists():
             configure = _configure_first_layout
         for number in range(_SERVERS):
             config = configure(directory, number, _SERVERS, self._port)
             self._processes.append(process := start_server(config))
-            url, monitoring = addresses["servers"][number], addresses["monitoring"][number]
+            url = addresses["servers"][number]
+            monitoring = addresses["monitoring"][number]
             yield process, {"name": config.stem, "url": url, "monitoring": monitoring}
 
     def options(self) -> Mapping[str, Any]:
@@ -93,6 +96,7 @@ def _configure_first_layout(directory: Path, number: int, count: int, port: int)
         except BlockingIOError:
             text = f"{directory}: an earlier release runs a cluster there; stop it first"
             raise StorageError(text, path=directory) from None
+
     cluster = json.dumps(config.with_name("cluster-name").read_text().strip())
     user = f'{{ user: local, password: "{secrets.token_hex(16)}" }}'
     config.write_text(

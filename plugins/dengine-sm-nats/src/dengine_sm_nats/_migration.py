@@ -83,6 +83,7 @@ class Migration:
             await self._refuse_other_stream(info)
         if is_published and not declared_format(info.config):
             raise two_histories(f"a snapshot of the stream {self._name!r}")
+
         try:
             if not is_published:
                 with storage_errors(self._work, "migrate the stream"):
@@ -110,13 +111,16 @@ class Migration:
                 f"the stream {self._name!r} has the format 'nats-log/1' of release d706cf8; start "
                 "a node to migrate it, or choose another name in log.options.stream"
             )
+
         logger.warning("migrating the stream %r from 'nats-log/1' to %r", self._name, LOG.name)
-        old, end = FirstStream(self.servers, info), info.state.last_seq
+        old = FirstStream(self.servers, info)
+        end = info.state.last_seq
         last = None if declared_format(info.config) else await self._convert(old, end)
         await self.store.open_blobs()
         fence = await self._fence()
         if last is None or fence != end + 1:
             last = await self._convert(old, fence - 1)
+
         await self._state.publish(fence)
         logger.warning("the stream %r is migrated, up to entry %d", self._name, last.index)
 

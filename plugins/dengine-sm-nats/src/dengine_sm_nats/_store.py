@@ -57,7 +57,8 @@ class NatsStore:
     """A `LogStore` on NATS JetStream; a record's tag is its timestamp in nanoseconds."""
 
     def __init__(self, options: NatsLogOptions) -> None:
-        self._options, self._name = options, options.stream
+        self._options = options
+        self._name = options.stream
         self._blobs = f"{options.stream}-snapshots"
         self.name = f"the stream {self._name!r}"
         self.own_log_hint = "name another stream as the URL's path, as in nats://HOST/STREAM"
@@ -78,7 +79,9 @@ class NatsStore:
         """Connect and change nothing; `open` includes this."""
         if self._is_connected:
             return
-        self.servers, self._is_connected = Servers(self._options), True
+
+        self.servers = Servers(self._options)
+        self._is_connected = True
         self._reader, self._reading = None, asyncio.Lock()
         self._member: tuple[Member, float] | None = None
         """The last announcement, and its time."""
@@ -88,7 +91,9 @@ class NatsStore:
         """The key that was sent last, and the lane as it was before."""
         self._vouched = self._last_read = (Place(), 0)
         """Places that the stream had, each with the connection that showed it."""
-        self._room_bytes, self._barriers, self._records = 0.0, 0, 0
+        self._room_bytes = 0.0
+        self._barriers = 0
+        self._records = 0
         self._failed_uploads = FailedUploads(self.servers, self._blobs)
         await self.servers.open()
         await self.servers.refuse_unknown(self._blobs, SNAPSHOTS)
@@ -108,6 +113,7 @@ class NatsStore:
             tag = await self.servers.ask("identify the stream", lambda: self._tag(place.position))
             if tag == place.tag:
                 info = await self.servers.pin(info, identity)
+
         self._stream, text = self._note(info), identity_of(info)
         if identity in ("", text):
             await self.open_blobs()
@@ -142,6 +148,7 @@ class NatsStore:
         """Store a record once."""
         if kind != "log":
             return (await self.servers.publish(f"{self._name}.{kind}", data, key=key))[0]
+
         while True:
             is_repeated = self._attempt is not None and self._attempt[0] == key
             if self._attempt is None or not is_repeated:
@@ -150,16 +157,20 @@ class NatsStore:
                 await self._take_room(len(data), self.max_bytes / 10 if is_of_start else 0)
                 # Without an answer the lane is given up: the message may still arrive there.
                 self._attempt, self._lane = (key, *(self._lane or await self._new_lane())), None
+
             _, subject, last = self._attempt
             sequence, is_copy = await self.servers.publish(subject, data, after=last, key=key)
             if is_copy:
                 return sequence
+
             if sequence > last:
                 self._lane = subject, sequence
                 return sequence
+
             # The lane's last message was purged.
             if is_repeated and (await self._info()).state.first_seq > after.position + 1:
                 raise PurgedError("the message may have been stored and purged")
+
             self._attempt = self._lane = None
 
     async def _new_lane(self) -> tuple[str, int]:
@@ -193,6 +204,7 @@ class NatsStore:
         async with self._reading:
             reader = await self._reader_after(after.position, is_new=not is_next)
             messages = await reader.read(lambda: self._check(after))
+
         records = [
             Record(one.sequence, one.stored_ns, one.kind, one.data, one.stored_ms)
             for one in messages
@@ -239,9 +251,11 @@ class NatsStore:
                 await self._barrier(place)
             text += ": the server lags, or the servers have lost what was acknowledged"
             raise StoreUnavailableError(text, is_in_doubt=False)
+
         with translated():
             if place.tag and await self._tag(place.position) not in (None, place.tag):
                 raise DataLossError(f"message {place.position} is another one")
+
         self._vouched = place, losses
 
     async def _tag(self, sequence: int) -> int | None:
@@ -287,6 +301,7 @@ class NatsStore:
         async for chunk in chunks:
             last = await add(chunk)
             first = first or last
+
         last = await add(b"")  # there may be no chunks
         return [upload, first or last, last]
 
@@ -304,11 +319,13 @@ class NatsStore:
                         return
         except CorruptionError as exc:
             raise PurgedError(f"no server has all chunks of {upload!r}") from exc
+
         raise CommitLogError("the download of a snapshot was interrupted")
 
     async def trim_blobs(self, reference: Any) -> None:
         """Purge what precedes an upload, except the manifest."""
-        first, (_, version) = reference[1], await self.read_manifest()
+        first = reference[1]
+        (_, version) = await self.read_manifest()
         only = f"{self._blobs}.chunk.*" if 0 < version < first else None
         with translated():
             await self.servers.js.purge_stream(self._blobs, seq=first, subject=only)
@@ -341,6 +358,7 @@ class NatsStore:
                     if reader is None or member.position >= reader.next_sequence:
                         reader = await self._reader_after(member.position)
                     await reader.attach()
+
         cluster = (await self._info()).cluster
         if self._options.replicas > 1 and not (cluster and cluster.leader):
             raise StoreUnavailableError("no server leads the stream", is_in_doubt=False)
@@ -357,6 +375,7 @@ class NatsStore:
         """Return the nodes with a consumer; before the first announcement, with the time of one."""
         with translated():
             answer = await self.servers.api("CONSUMER.NAMES", self._name, {})
+
         names = answer.get("consumers") or []
         # One by one: a list of all waits for servers that are gone.
         consumers = [one for one in await asyncio.gather(*map(self._consumer, names)) if one]
@@ -364,10 +383,12 @@ class NatsStore:
         members = {}
         for one in sorted(consumers, key=lambda one: str(one.created)):
             metadata = one.config.metadata or {}
-            address, start = metadata.get("address"), int(metadata.get("position", 0))
+            address = metadata.get("address")
+            start = int(metadata.get("position", 0))
             if (name := one.config.description) and address is not None and name != "a migration":
                 position = max(start, one.delivered.stream_seq if one.delivered else 0)
                 members[name] = Member(name, address, position, elapsed_ms)
+
         if self._member is not None and (own := self._member[0]).name:
             members[own.name] = own._replace(elapsed_ms=0)
         return list(members.values())
@@ -387,9 +408,11 @@ class NatsStore:
 
     async def measure_space(self) -> Space | None:
         """Return the fullest of the two streams, the account, and the monitored servers."""
-        js, addresses = self.servers.js, self._options.monitoring
+        js = self.servers.js
+        addresses = self._options.monitoring
         with translated():
             streams = await self._info(), await js.stream_info(self._blobs)
+
         spaces = [
             Space(one.state.bytes, one.config.max_bytes or 0, f"max_bytes of {one.config.name!r}")
             for one in streams
@@ -402,10 +425,12 @@ class NatsStore:
             if tier is not account:  # its usage counts all replicas, but its limit only one
                 limit *= self._options.replicas
             spaces.append(Space(tier.get("storage", 0), limit, "max_file of the account"))
+
         asked = (asyncio.to_thread(monitor, one, "/jsz") for one in addresses)
         for server in await asyncio.gather(*asked):
             limit = server.get("config", {}).get("max_storage", 0)
             spaces.append(Space(server.get("storage", 0), limit, "max_file_store of a server"))
+
         limited = (one for one in spaces if one.limit_bytes > 0)
         return max(limited, key=lambda one: one.used_bytes / one.limit_bytes, default=None)
 

@@ -34,6 +34,7 @@ def url_options(url: str) -> dict[str, Any]:
         raise ValueError("expected a URL that begins with nats:// or nats+tls://")
     if "#" in rest:
         raise ValueError(f"the URL has a '#'; {_ESCAPE}")
+
     location, _, query = rest.partition("?")
     # NATS's own tools list whole URLs, each with the scheme and the credentials.
     *others, last = location.split(f",{scheme}://")
@@ -44,19 +45,23 @@ def url_options(url: str) -> dict[str, Any]:
     logins = {login for login, _, _ in addresses if login}
     if len(logins) > 1:
         raise ValueError("the servers of the URL have different credentials; expected the same")
+
     for login in logins:
         user, colon, password = map(unquote, login.partition(":"))
         options |= {"user": user, "password": password} if colon else {"token": user}
+
     if stream := unquote(path.removesuffix("/")):
         if not re.fullmatch(r"[A-Za-z0-9_-]+", stream):
             raise ValueError(
                 f"the URL's path names the stream: expected letters, digits, '-' and '_'; {_ESCAPE}"
             )
         options["stream"] = stream
+
     for name, value in _parameters(query):
         if name in options:
             raise ValueError(f"the URL gives {name} twice")
         options[name] = value
+
     return options
 
 

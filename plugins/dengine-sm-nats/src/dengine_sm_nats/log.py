@@ -46,7 +46,8 @@ class NatsLog(SharedLog):
         return super().max_append_bytes + HEADER_BYTES
 
     async def _open_store(self) -> Identity:
-        store, metadata = self.store, self._metadata
+        store = self.store
+        metadata = self._metadata
         store.elapsed_ms = self._clock.elapsed_ms
         await store.connect()
         if (self._directory / "IDENTITY").exists() or await self._has_first_format():

@@ -88,9 +88,11 @@ class Reader:
         address: str = "",
     ) -> None:
         self.next_sequence = next_sequence
-        self._servers, self._stream = servers, str(stream.config.name)
+        self._servers = servers
+        self._stream = str(stream.config.name)
         self._identity = identity_of(stream)
-        self._name, self._address = name, address
+        self._name = name
+        self._address = address
         self._arrived: list[Msg] = []
         self._woken: asyncio.Future[None] | None = None
         self._subscription: Subscription | None = None
@@ -111,7 +113,8 @@ class Reader:
 
     def close(self, error: Exception | None = None) -> None:
         """End the reading, with an error if there is one."""
-        self._is_closed, self._end = True, error
+        self._is_closed = True
+        self._end = error
         self._wake()
 
     def announce(self, address: str, name: str | None = None) -> None:
@@ -163,6 +166,7 @@ class Reader:
         wanted = self._name, self._address, client.losses
         if self._made_for == wanted:
             return
+
         client.require_connection()
         await self.release()
         self._wanted = self._ahead = 0
@@ -192,12 +196,18 @@ class Reader:
         except APIError as exc:  # also at a limit: consumers of nodes that are gone expire
             text = f"cannot make a consumer: {exc.description or 'no server answered'}"
             raise StoreUnavailableError(text, is_in_doubt=False) from exc
-        self._server, self._made_for = made.cluster.leader if made.cluster else None, wanted
+
+        self._server = made.cluster.leader if made.cluster else None
+        self._made_for = wanted
 
     async def release(self) -> None:
         """Delete the consumer, without waiting: its server may be gone."""
-        consumer, subscription, client = self._consumer, self._subscription, self._servers.client
-        self._consumer, self._subscription, self._made_for = "", None, None
+        consumer = self._consumer
+        subscription = self._subscription
+        client = self._servers.client
+        self._consumer = ""
+        self._subscription = None
+        self._made_for = None
         with suppress(*FAILURES):
             if subscription is not None:
                 await subscription.unsubscribe()
@@ -223,12 +233,15 @@ class Reader:
             self._on_hole()
         if not self._wanted:
             await self._request()
+
         if not (self._arrived or self._is_closed):
             self._woken = asyncio.get_running_loop().create_future()
             if not await self._servers.client.wait(self._woken, self._silence_s):
                 self._silence_s = min(2 * self._silence_s, _SILENCE_S[1])
                 raise StoreUnavailableError("the consumer has fallen silent", is_in_doubt=False)
-        arrived, self._arrived[:] = self._arrived[:], []
+
+        arrived = self._arrived[:]
+        self._arrived[:] = []
         messages = []
         for msg in arrived:
             headers = msg.headers or {}
@@ -236,16 +249,20 @@ class Reader:
                 if status != "100" and not self._note_end(status, headers):
                     break
                 continue
+
             metadata = msg.metadata
             sequence = metadata.sequence.stream
             if sequence != self.next_sequence:
                 self._ahead = sequence
                 break
-            stored_ms, has_key = int(metadata.timestamp.timestamp() * 1000), _KEY in headers
+
+            stored_ms = int(metadata.timestamp.timestamp() * 1000)
+            has_key = _KEY in headers
             messages.append(Message(sequence, msg.subject, msg.data, stored_ms, msg.reply, has_key))
             self.next_sequence += 1
             self._wanted -= 1
             self._holes, self._silence_s = 0, _SILENCE_S[0]
+
         if self._made_for is None and not messages:
             raise StoreUnavailableError("the consumer has ended", is_in_doubt=False)
         return messages
@@ -282,6 +299,7 @@ class Reader:
                 "down; if none has them, a node with an empty data directory starts from the "
                 "newest snapshot"
             )
+
         server = self._server
         if self._holes > 1:
             logger.warning(
@@ -290,4 +308,5 @@ class Reader:
                 server,
                 missing,
             )
+
         raise StoreUnavailableError(f"server {server} did not deliver {missing}", is_in_doubt=False)

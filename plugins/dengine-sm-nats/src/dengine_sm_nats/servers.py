@@ -127,6 +127,7 @@ class Servers:
         if options.credentials and not os.access(options.credentials, os.R_OK):
             text = f"log.options.credentials: cannot read {options.credentials}"
             raise CommitLogError(text, is_lasting=True)
+
         creds = CredsFile(options.credentials) if options.credentials else None
         self.client.tls_files = tls = _tls_files(options)
         reasons: set[str] = set()
@@ -165,6 +166,7 @@ class Servers:
             while not connecting.done():  # it sometimes swallows a cancellation
                 connecting.cancel()
                 await asyncio.wait([connecting], timeout=_PAUSE_S)
+
         if connecting.cancelled() or connecting.exception():
             if not connecting.cancelled():
                 reasons.add(type(connecting.exception()).__name__)  # its text may quote an address
@@ -175,18 +177,21 @@ class Servers:
                 f"{', '.join(sorted(reasons)) or 'no answer'}",
                 is_lasting=refused.done(),
             )
+
         version = self.client.connected_server_version
         if (version.major, version.minor, version.patch) < _OLDEST_VERSION:
             expected = ".".join(map(str, _OLDEST_VERSION))
             raise CommitLogError(
                 f"nats-server {version}: expected {expected} or newer", is_lasting=True
             )
+
         if self.client.max_payload < _LEAST_PAYLOAD_BYTES:
             raise CommitLogError(
                 f"the servers' max_payload is {self.client.max_payload} bytes; expected at least "
                 f"{_LEAST_PAYLOAD_BYTES}",
                 is_lasting=True,
             )
+
         if options.require_sync:
             await self._refuse_lazy()
 
@@ -206,12 +211,15 @@ class Servers:
                     f"{self._development_advice()}",
                     is_lasting=True,
                 )
+
             if answers.count(True) > self._options.replicas // 2:
                 return
+
             if None in pages and len(pages) - pages.count(None) <= self._options.replicas // 2:
                 refusing = _shown(addresses[pages.index(None)])
                 text = f"log.options.monitoring: {refusing} refuses the login; check its password"
                 raise CommitLogError(text, is_lasting=True)
+
             if not addresses or time.monotonic() > deadline_s:
                 raise CommitLogError(
                     f"log.options.monitoring: {answers.count(True)} of {len(addresses)} addresses "
@@ -219,6 +227,7 @@ class Servers:
                     "the servers. In a URL, add 'monitoring=http://HOST:8222,...'; "
                     f"'require_sync=false' skips the check{self._development_advice()}"
                 )
+
             await asyncio.sleep(_PAUSE_S)
 
     def _development_advice(self) -> str:
@@ -287,11 +296,13 @@ class Servers:
             await self._check_format(await self.info(name), expected)
 
     async def _check_format(self, info: StreamInfo, expected: StreamFormat) -> None:
-        name, declared = str(info.config.name), declared_format(info.config)
+        name = str(info.config.name)
+        declared = declared_format(info.config)
         if declared not in (None, expected.name):
             raise unknown_format(f"the stream {name!r}", declared, expected.name)
         if declared or (expected is LOG and is_from_first_release(info.config)):
             return
+
         used = (await self.info(name, ">")).state.subjects or {}
         known = expected.subjects_of(name)
         if used and not any(fnmatchcase(one, pattern) for one in used for pattern in known):
@@ -349,6 +360,7 @@ class Servers:
                 if is_lasting or (self._options.replicas == 1 and not self.client.is_clustered):
                     raise MissingLogError(f"cannot open the stream {name!r}: {text}") from None
                 raise NatsError(text) from None
+
             end = info.state.last_seq
             if end < read and created == identity_of(info):
                 raise NatsError(f"it ends at message {end}, but this node has read {read}: {_LOST}")
@@ -361,6 +373,7 @@ class Servers:
             free.add("allow_direct")
             is_fenced = declared_format(info.config) is not None
             config.subjects = format.subjects_of(name) if is_fenced else info.config.subjects
+
         observed = info.config.as_dict()
         allowed = {field: (value,) for field, value in config.as_dict().items()} | _SAFE
         wrong = [
@@ -370,10 +383,12 @@ class Servers:
         ]
         if (replicas := info.config.num_replicas) != config.num_replicas:
             wrong.append(f"to use it as it is, set 'replicas={replicas}' in the URL or the options")
+
         if wrong:
             raise CommitLogError(
                 f"the stream {name!r} cannot hold the log: {'; '.join(wrong)}", is_lasting=True
             )
+
         return info
 
     async def _make(self, config: StreamConfig, format: StreamFormat) -> StreamInfo:
@@ -390,6 +405,7 @@ class Servers:
             if exc.err_code != _MAX_BYTES_REQUIRED:
                 raise
             info = await self.js.add_stream(config, max_bytes=self._options.max_bytes)
+
         return await self.pin(info, str(info.created)) if format is LOG else info
 
     async def pin(self, info: StreamInfo, identity: str) -> StreamInfo:
@@ -443,6 +459,7 @@ class Servers:
             headers[Header.MSG_ID.value] = f"{key:x}"
         if not self.client.is_connected:
             raise StoreUnavailableError(self.client.absence, is_in_doubt=False)
+
         try:
             ack = await self.js.publish(subject, data, timeout=_ATTEMPT_S, headers=headers)
         except NoStreamResponseError as exc:
@@ -456,11 +473,13 @@ class Servers:
             if isinstance(exc, APIError):
                 if exc.err_code == _WRONG_LAST_SEQUENCE and after is not None:
                     return int(str(exc.description).rpartition(" ")[2]), False
+
                 text = f"the servers refused a message on {subject!r}: {exc.description}"
                 is_record = subject.startswith(f"{self._options.stream}.")
                 if "maximum bytes exceeded" in text:
                     kind = self.full_error if is_record else _NoStorageError
                     raise kind(f"{text}, so the stream is full; raise its max_bytes") from exc
+
                 if exc.err_code in (*_ACCOUNT_FULL, _SERVER_FULL):
                     text += f", so their storage is full; {_LIMITS}"
                     # One full server does not show that the other replicas lack a command.
@@ -468,10 +487,12 @@ class Servers:
                     if exc.err_code == _SERVER_FULL and is_replicated:
                         raise StoreUnavailableError(text) from exc
                     raise _NoStorageError(text) from exc
+
                 if exc.err_code in _NOT_STORED:
                     raise CommitLogError(text, is_lasting=exc.err_code == _TOO_LARGE) from exc
             text = f"the servers did not report the outcome of a message ({exc})"
             raise StoreUnavailableError(text) from exc
+
         if not ack.seq:
             raise StoreUnavailableError("an earlier copy of a message is not committed yet")
         return ack.seq, bool(ack.duplicate)

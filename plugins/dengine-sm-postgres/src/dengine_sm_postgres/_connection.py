@@ -81,7 +81,8 @@ class Connection:
     """
 
     def __init__(self, pgconn: PGconn) -> None:
-        self.pid, self.version = pgconn.backend_pid, pgconn.server_version // 10_000
+        self.pid = pgconn.backend_pid
+        self.version = pgconn.server_version // 10_000
         self.is_closed = False
         self.prepares = False
         """Whether statements get names, which saves planning them again."""
@@ -90,7 +91,8 @@ class Connection:
         self.on_close: Callable[[], None] = lambda: None
         self.used_s = 0.0
         """When it last became idle, by the monotonic clock."""
-        self._pgconn, self._loop = pgconn, asyncio.get_running_loop()
+        self._pgconn = pgconn
+        self._loop = asyncio.get_running_loop()
         self._owner = os.getpid()
         self._names: dict[str, bytes] = {}
         self._results: list[PGresult] = []
@@ -184,6 +186,7 @@ class Connection:
                     self._answer.set_result(None)
                     self._answer = None
                 break
+
             while notification := pgconn.notifies():
                 self.on_notification(notification.be_pid)
         except psycopg.Error as exc:
@@ -280,10 +283,12 @@ def _private_key(parameters: Mapping[str, str]) -> Iterator[dict[str, str]]:
 
 async def _establish(pending: PGconn | PGcancelConn, poll: Callable[[], int]) -> bool:
     """Drive libpq's handshake, in which each step may use another socket; tell if it succeeded."""
-    loop, ready = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    ready = asyncio.Event()
     status: int = pq.PollingStatus.WRITING
     while status in (pq.PollingStatus.READING, pq.PollingStatus.WRITING):
-        is_reading, descriptor = status == pq.PollingStatus.READING, pending.socket
+        is_reading = status == pq.PollingStatus.READING
+        descriptor = pending.socket
         ready.clear()
         (loop.add_reader if is_reading else loop.add_writer)(descriptor, ready.set)
         try:
@@ -291,4 +296,5 @@ async def _establish(pending: PGconn | PGcancelConn, poll: Callable[[], int]) ->
         finally:
             (loop.remove_reader if is_reading else loop.remove_writer)(descriptor)
         status = poll()
+
     return status == pq.PollingStatus.OK

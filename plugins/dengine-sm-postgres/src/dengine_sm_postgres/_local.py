@@ -48,7 +48,8 @@ class LocalServer:
     """
 
     def __init__(self, directory: Path, port: int) -> None:
-        self.directory, self.port = directory, port
+        self.directory = directory
+        self.port = port
         self.process: subprocess.Popen[bytes] | None = None
         self._programs = programs()
         self._account: dict[str, Any] = {}
@@ -141,6 +142,7 @@ class LocalServer:
                 start_new_session=True,
                 **self._account,
             )
+
         deadline_s = time.monotonic() + _START_S
         while self.process.poll() is None and time.monotonic() < deadline_s:
             with suppress(OSError):  # not by its port, which another server may have
@@ -148,6 +150,7 @@ class LocalServer:
                 if pid == str(self.process.pid) and "ready" in map(str.strip, lines):
                     return
             time.sleep(0.02)
+
         self.stop()
         reason = (self.directory / "log").read_text(errors="replace")[-500:].strip()
         raise DEngineError(f"PostgreSQL has not started in {self.directory}: {reason}")
@@ -177,6 +180,7 @@ class LocalServer:
             for one in processes:
                 with suppress(psutil.Error):
                     one.send_signal(number)
+
             if number == signal.SIGSTOP:
                 for one in processes:
                     _wait_for_status(one, psutil.STATUS_STOPPED)
@@ -211,13 +215,15 @@ class LocalPair:
 
     def __init__(self, directory: Path, port: int) -> None:
         programs()
-        self._directory, self._port = directory, port
+        self._directory = directory
+        self._port = port
         self._servers: list[LocalServer] = []
 
     def start(self) -> Iterator[tuple[subprocess.Popen[bytes], Mapping[str, str]]]:
         """Start the primary, then the standby."""
         if os.getuid() == 0 and {one.name for one in self._directory.iterdir()} <= {"LOCK"}:
             self._directory.chmod(0o711)  # for `nobody`; all that it will hold is private
+
         for port, name in enumerate(("primary", "standby"), self._port + 10):
             primary = next(iter(self._servers), None)
             self._servers.append(server := LocalServer(self._directory / name, port))
@@ -226,6 +232,7 @@ class LocalPair:
                 server.start(synchronous_standby_names="*", wal_keep_size="64MB")
             else:
                 server.start(primary_conninfo=server.following(primary))
+
             assert server.process is not None
             url = f"postgresql://dengine@127.0.0.1:{port}/postgres"
             yield server.process, {"name": name, "url": url}

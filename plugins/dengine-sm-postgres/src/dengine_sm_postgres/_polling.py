@@ -14,7 +14,9 @@ _HURRIED_POLL_S, _CONTENDED_POLL_S = 0.001, 0.01
 """The least time between the beginnings of two polls; a busy log is read in batches."""
 _APPENDING_S, _APPENDED_S = 0.03, 0.005
 """On a busy log, a poll waits so long for the answer to an append, and then for the next append."""
-_FIRST_PAUSE_S, _POOLED_PAUSE_S, _IDLE_PAUSE_S = 0.03, 0.1, 1.0
+_FIRST_PAUSE_S = 0.03
+_POOLED_PAUSE_S = 0.1
+_IDLE_PAUSE_S = 1.0
 
 
 class PollSchedule:

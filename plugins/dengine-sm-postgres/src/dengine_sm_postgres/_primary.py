@@ -69,13 +69,22 @@ _END_ABANDONED = f"""SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activi
 
 The server has no timeout for that state. Their transactions are rolled back, and then repeated.
 """
-_PROBE_S, _STALLED_S, _IDLE_PROBE_S = 0.1, 0.25, 5.0
-_FIRST_LIMIT_S, _EXAMINED_STALL_S, _REPORTED_STALL_S, _REPORT_AGAIN_S = 5.0, 1.0, 2.0, 60.0
-_CONNECT_S, _FIRST_CONNECT_S, _PROBE_LIMIT_S = 3.0, 10.0, 3.0
+_PROBE_S = 0.1
+_STALLED_S = 0.25
+_IDLE_PROBE_S = 5.0
+_FIRST_LIMIT_S = 5.0
+_EXAMINED_STALL_S = 1.0
+_REPORTED_STALL_S = 2.0
+_REPORT_AGAIN_S = 60.0
+_CONNECT_S = 3.0
+_FIRST_CONNECT_S = 10.0
+_PROBE_LIMIT_S = 3.0
 _AFTER_POOLER_S = 2.0
 _STALL_LOGIN_S = 1.0
 """The time between the logins at a server while statements stall. Each login starts a process."""
-_CONNECTIONS, _IDLE_CONNECTIONS, _SURPLUS_S = 5, 2, 2.0
+_CONNECTIONS = 5
+_IDLE_CONNECTIONS = 2
+_SURPLUS_S = 2.0
 
 Logins = defaultdict[tuple[str, Address], LoginBackoff]
 
@@ -110,10 +119,13 @@ class Primary:
         timeout_s: float,
         logins: Logins,
     ):
-        self.name, self._servers, self._listen = "", servers, listen
+        self.name = ""
+        self._servers = servers
+        self._listen = listen
         self._timelines: dict[int, int] = {}
         """The highest of each system. pg_upgrade makes a new system, which begins with 1."""
-        self._system, self.has_found_log = 0, False
+        self._system = 0
+        self.has_found_log = False
         self.stall = ""
         """Why commits stall, if a probe has seen them wait for a standby; a caller resets it."""
         self._problems: dict[str, dict[Address, Exception | None]] = {one: {} for one in servers}
@@ -188,7 +200,9 @@ class Primary:
 
     def _use(self, name: str) -> None:
         self._condemn_all()
-        self.name, self.stall, self._next_login_s = name, "", 0.0
+        self.name = name
+        self.stall = ""
+        self._next_login_s = 0.0
         (self._found.set if name else self._found.clear)()
         self._raise_alarm()
 
@@ -198,7 +212,8 @@ class Primary:
 
     def _report(self, text: str) -> None:
         """Log a warning, unless a similar one was logged a moment ago."""
-        kind, now_s = re.sub(r"[\d, ]+", "", text), time.monotonic()
+        kind = re.sub(r"[\d, ]+", "", text)
+        now_s = time.monotonic()
         self._reported_s = {
             one: at_s for one, at_s in self._reported_s.items() if now_s - at_s < _REPORT_AGAIN_S
         }
@@ -216,18 +231,21 @@ class Primary:
 
     async def _connect(self, name: str, address: Address | None = None) -> Connection:
         """Connect, unless the server has refused a login a moment ago."""
-        is_for_statement, address = address is None, address or self._addresses[name]
+        is_for_statement = address is None
+        address = address or self._addresses[name]
         (logins := self._logins[name, address]).check()
         if name == self.name and address == self._addresses[name]:
             self._last_login_s = time.monotonic()
             self._next_login_s = self._last_login_s + _STALL_LOGIN_S
             self._is_probe_next = is_for_statement
+
         try:
             connection = await self._reach(name, address)
         except _FAILURES as exc:
             is_known = isinstance(exc, ServerError)
             logins.note(exc if is_known or is_unknown_refusal(exc) else None, is_known=is_known)
             raise
+
         logins.note(None)
         return connection
 
@@ -242,17 +260,20 @@ class Primary:
         The first may be only slow. But if its packets were dropped, TCP's back-off would keep it
         waiting long after the network has healed.
         """
-        server, began_s = self._servers[name], time.monotonic()
+        server = self._servers[name]
+        began_s = time.monotonic()
         distance_s = self._distances_s.get(name)
         usual_s = max(_CONNECT_S, 3 * (distance_s or 0))
         limit_s = self._first_connect_s if distance_s is None else usual_s
         if (given_s := int(server.get("connect_timeout", 0))) > 0:
             limit_s = max(given_s, 2)  # as in libpq before 17
+
         attempts: list[asyncio.Task[Connection]] = []
         try:
             while (left_s := began_s + limit_s - time.monotonic()) > 0:
                 if len(attempts) > 1:
                     self._abandon(attempts.pop())
+
                 attempts.append(asyncio.create_task(connect(server | address._asdict())))
                 wait_s = usual_s if left_s > usual_s + 1 else left_s + 0.01
                 done, _ = await asyncio.wait(
@@ -263,6 +284,7 @@ class Primary:
                     connection, took_s = first.result(), time.monotonic() - began_s
                     self._distances_s[name] = min(took_s, distance_s or took_s)
                     return connection
+
             raise TimeoutError(f"no answer within {limit_s:.0f} s (connect_timeout)")
         finally:
             for attempt in attempts:
@@ -319,6 +341,7 @@ class Primary:
                     for one in addresses:
                         if one not in probes:
                             probes[one] = asyncio.create_task(self._ask_address(name, one))
+
                 if self._is_quiet():
                     due_s = _SURPLUS_S if name == self.name else asked_s + _IDLE_PROBE_S - now_s
                     await asyncio.wait([self._alarm], timeout=min(due_s, _SURPLUS_S))
@@ -345,6 +368,7 @@ class Primary:
         # Nothing may suspend between this check and the login, or a statement takes the same turn.
         if self._login_wait_s(name, address) > 0:
             return
+
         try:
             await self._probe(name, address)
         except _FAILURES as exc:
@@ -381,6 +405,7 @@ class Primary:
                 raise _NotPrimaryError("it is a standby")
             if read_only_by and read_only_by not in _OF_THE_CLIENT:
                 raise _NotPrimaryError(_READ_ONLY)
+
             timeline = await self._optional(name, connection, _TIMELINE)
             system = await self._optional(name, connection, _SYSTEM)
             if self._is_direct(name) and pid != connection.pid:
@@ -392,13 +417,16 @@ class Primary:
             raise
         finally:
             connection.close()
+
         if read_only_by:
             await self._admit_reader(name)
+
         self._was_writable |= not read_only_by
         highest = self._timelines.setdefault(system, timeline)
         timeline = timeline or highest
         if timeline < highest:
             raise _NotPrimaryError(f"it was deposed: its timeline is {timeline}, not {highest}")
+
         self._timelines[system], self._addresses[name] = timeline, address
         self._needs_transactions |= is_isolated
         if not self.name or (system == self._system and timeline > highest):
@@ -454,8 +482,10 @@ class Primary:
 
     async def _examine_pooler(self, name: str, address: Address, listener: Connection) -> None:
         """Stop listening unless a notification reaches an idle client, as in session mode."""
-        channel, sender = f"dengine_{secrets.token_hex(8)}", await self._connect(name, address)
-        heard, is_session = asyncio.Event(), False
+        channel = f"dengine_{secrets.token_hex(8)}"
+        sender = await self._connect(name, address)
+        heard = asyncio.Event()
+        is_session = False
 
         def hear(is_listener: bool, pid: int) -> None:
             nonlocal is_session
@@ -469,12 +499,14 @@ class Primary:
             await _ask(sender, f"NOTIFY {channel}")
             with suppress(TimeoutError):
                 await asyncio.wait_for(heard.wait(), 0.5 + self._distances_s[name])
+
             if not is_session:
                 self._report(
                     f"{name} pools transactions, so this node polls for the writes of others every "
                     "0.1 s; set pgbouncer = true in [log.options] or in the URL to accept that"
                 )
                 self._listen = None
+
             self._pooled.add(name)
             await _ask(listener, f"UNLISTEN {channel}")
         except ServerError as exc:
@@ -528,8 +560,11 @@ class Primary:
             return await self._attempt(sql, arguments)
 
     async def _attempt(self, sql: str, arguments: tuple[Any, ...]) -> list[Any]:
-        name, connection, began_s = self.name, None, time.monotonic()
-        is_repeated, limit_s = sql in self._limits_s, self._limits_s.get(sql, _FIRST_LIMIT_S)
+        name = self.name
+        connection = None
+        began_s = time.monotonic()
+        is_repeated = sql in self._limits_s
+        limit_s = self._limits_s.get(sql, _FIRST_LIMIT_S)
         limit = asyncio.timeout(limit_s)
         alarm = asyncio.get_running_loop().call_later(_STALLED_S, self._raise_alarm)
         try:
@@ -537,22 +572,26 @@ class Primary:
                 self._busy[limit] = began_s
                 if is_repeated:  # only a new connection tells a slow statement from a dead link
                     self._close_idle()
+
                 if (connection := self._take_idle()) is None:
                     limit.reschedule(None)
                     connection = await self._open(name)
                     limit.reschedule(asyncio.get_running_loop().time() + limit_s)
                     await self._configure(name, connection)
+
                 if self._listen and (self._listening is None or self._listening.is_closed):
                     self._listening, connection.on_notification = connection, self._notify
                     channel, connection.on_close = self._listen
                     await connection.execute(f"LISTEN {channel}")
                     connection.on_close()  # nobody has listened until now
+
                 if self._needs_transactions and not self._is_direct(name):
                     await connection.execute(for_transaction(connection.version))
                     rows = await connection.fetch(sql, *arguments)
                     await connection.execute("COMMIT")
                 else:
                     rows = await connection.fetch(sql, *arguments)
+
             if name != self.name:
                 raise ConnectionError("the commit is not confirmed")
         except BaseException as exc:
@@ -572,9 +611,11 @@ class Primary:
             raise self._failure(name, exc, is_in_doubt=connection is not None) from None
         finally:
             alarm.cancel()
+
         del self._busy[limit]
         if is_repeated:
             self._limits_s.pop(sql, None)
+
         # The listener is used first, so that its silent death is noticed like any other.
         # Then comes the one that was used last, so that the others can be given back.
         is_under_listener = bool(self._idle) and self._idle[-1] is self._listening
@@ -594,31 +635,39 @@ class Primary:
 
     def _failure(self, name: str, error: Exception, *, is_in_doubt: bool) -> Exception:
         """Learn from an error, and return the one for the caller."""
-        text, state = _text(name, error), _state(error)
+        text = _text(name, error)
+        state = _state(error)
         if state in _OWN:
             return _OWN[state](text)
+
         if self._may_be_rotation(error):  # the connections that this node has still work
             self._report(text)
             return StoreUnavailableError(text, is_in_doubt=is_in_doubt)
+
         if state == _DISK_FULL:
             advice = "enlarge its disk, or VACUUM the log's tables after history was deleted"
             return _DiskFullError(f"{text}; the database is full: {advice}")
+
         if _is_lasting(error):
             return self._refusal(text, [error])
         if _is_unknown(error):
             return StoreUnavailableError(text, is_in_doubt=is_in_doubt)
+
         self._needs_transactions |= state in _OF_SETTINGS
         if is_reader := state == "25006" and not self._was_writable:
             text += f"; {_READ_ONLY} for this role, which suits only readonly=True"
             is_in_doubt = False
+
         if isinstance(error, TimeoutError) and not str(error):
             text = self.stall or text
+
         if state == "53300":  # the connections that this node has still work
             self._report(f"{text}; a node uses up to {_CONNECTIONS + 1}")
         elif not is_in_doubt and is_unknown_refusal(error) and self._has_connections():
             self._report(text)  # a proxy may limit the connections in words of its own
         elif name == self.name and not isinstance(error, TimeoutError):
             self._use("")
+
         return StoreUnavailableError(text, is_in_doubt=is_in_doubt, is_lasting=is_reader)
 
     def _has_connections(self) -> bool:

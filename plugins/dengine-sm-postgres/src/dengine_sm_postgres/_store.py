@@ -45,7 +45,8 @@ class PostgresStore:
 
     def __init__(self, options: PostgresLogOptions) -> None:
         self.name = f"the PostgreSQL log {options.schema!r}"
-        self._options, self._servers = options, servers_of(options.dsn)
+        self._options = options
+        self._servers = servers_of(options.dsn)
         self._primary: Primary | None = None
         self._logins = Logins(LoginBackoff)
         """The back-offs for the next `open`."""
@@ -94,7 +95,8 @@ class PostgresStore:
 
     async def open(self, identity: str) -> Identity:
         """Find the primary, and there the log; make it for a new node."""
-        options, self._changed = self._options, asyncio.Event()
+        options = self._options
+        self._changed = asyncio.Event()
         self._ready: dict[Place, Record] = {}
         """Records that came with other answers, by the place before them."""
         self._last, self._has_hint = 0, True
@@ -102,7 +104,8 @@ class PostgresStore:
         be a later one, as after a notification.
         """
         self._schedule, self._own_keys = PollSchedule(), deque[int](maxlen=16)
-        self._sharing, self._has_checked_ids = asyncio.Lock(), False
+        self._sharing = asyncio.Lock()
+        self._has_checked_ids = False
         self._answers: dict[str, tuple[float, list[Any]]] = {}
         """By query: when it began, and its rows."""
         self._blobs = Blobs(self._checked, options.timeout_s)
@@ -117,11 +120,13 @@ class PostgresStore:
         except StoreUnavailableError:
             self._logins = logins  # the node opens the store again in a moment
             raise
+
         if identity and not found:
             raise MissingLogError(
                 f"{self.name} does not exist, but this node has data of it: the database has "
                 "lost what was acknowledged, or is another"
             )
+
         if not found:
             await self._fetch(creation())
         elif not found.keys() >= {"log", "records", "blob_ids"}:
@@ -130,8 +135,10 @@ class PostgresStore:
                 "and was left unchanged. Choose another in log.options.schema",
                 is_lasting=True,
             )
+
         if faults := [f"{name} {found[name]}" for name in _OWN if found.get(name)]:
             raise CommitLogError(f"{self.name} is not safe: {'; '.join(faults)}", is_lasting=True)
+
         rows = await self._fetch("SELECT format FROM {s}.log WHERE EXISTS (TABLE {s}.records)")
         if not rows:
             raise CommitLogError(
@@ -139,15 +146,18 @@ class PostgresStore:
                 "alone; copy the rows too, or drop the schema to begin a new log",
                 is_lasting=True,
             )
+
         [(format,)] = rows
         if format != _FORMAT:
             raise CommitLogError(
                 f"{self.name} has the format {format!r:.80}; upgrade this plugin", is_lasting=True
             )
+
         await self._fetch(upgrade())
         for name, risk in await self._fetch(_RISKS):
             if name != "full_page_writes" or not options.allow_fsync_off:
                 logger.warning("%s: %s is off; %s", self.name, name, risk)
+
         [row] = await self._fetch(
             "SELECT identity, created_s, {s}.verify(identity, 0, 0), {s}.confirm() FROM {s}.log "
             "WHERE {heard}"
@@ -206,14 +216,17 @@ class PostgresStore:
             if self._poll is not None:
                 self._poll[1].cancel()
             raise
+
         records = []
         while record := self._ready.get(after):
             records.append(record)
             after = Place(*record[:2])
+
         if records:
             self._ready.clear()
             is_foreign = any(one.tag not in self._own_keys for one in records)
             self._schedule.note_records(time.monotonic(), is_foreign=is_foreign)
+
         return records
 
     async def _wait_for_records(self, after: Place) -> None:
@@ -225,17 +238,21 @@ class PostgresStore:
                 pause_s = self._schedule.pause_s(time.monotonic(), has_sessions=has_sessions)
                 if self._has_hint:
                     pause_s = min(pause_s, self._schedule.notified_pause_s(time.monotonic()))
+
                 if pause_s > 0 and self._last <= after.position:
                     timer = asyncio.get_running_loop().call_later(pause_s, self._changed.set)
                     await self._changed.wait()
                     timer.cancel()
                     continue
+
                 self._poll = after, asyncio.create_task(self._ask(after, has_sessions))
                 self._poll[1].add_done_callback(self._wake)
+
             place, poll = self._poll
             if not poll.done():
                 await self._changed.wait()
                 continue
+
             self._poll = None
             if place == after and not poll.cancelled():
                 poll.result()  # raises its error
@@ -243,7 +260,8 @@ class PostgresStore:
 
     async def _ask(self, after: Place, has_sessions: bool) -> None:
         is_long = self._schedule.begin_poll(time.monotonic()) and has_sessions
-        self._last, self._has_hint = 0, False
+        self._last = 0
+        self._has_hint = False
         last = await self._call(_AWAIT if is_long else _READ, after)
         if last > after.position and after not in self._ready:
             raise PurgedError(f"the records after {after.position} were trimmed")

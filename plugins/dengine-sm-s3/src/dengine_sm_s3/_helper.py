@@ -99,7 +99,8 @@ def _perform(store: Any, action: str, name: str, data: bytes) -> Iterator[bytes]
         yield from map(bytes, store.get(name).stream(min_chunk_size=64 << 10))
     elif action == "list":
         # obstore lists whole folders only, so this stops at the first page that leaves the prefix.
-        folder, offset = name.rpartition("/")[0], data.decode()
+        folder = name.rpartition("/")[0]
+        offset = data.decode()
         for page in store.list(folder or None, offset=offset or None, chunk_size=1000):
             names = [one["path"] for one in page]
             yield "".join(f"{one}\n" for one in names if one.startswith(name)).encode()

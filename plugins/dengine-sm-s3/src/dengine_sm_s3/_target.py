@@ -20,7 +20,8 @@ from dengine_sm_s3._url import Settings, settings_of
 
 Words = list[str | bool]
 
-_PROBE, _ABSENT = ".conditional-writes", ".absent"
+_PROBE = ".conditional-writes"
+_ABSENT = ".absent"
 _REQUESTS_AT_ONCE = 16
 _NO_BUCKET = "NoSuchBucket|ContainerNotFound"
 _REFUSED = re.compile("status code: 40[13]|InvalidCertificate")
@@ -44,6 +45,7 @@ class _Helper:
                 one, other = socket.socketpair()
                 self.idle.append(ours.enter_context(one))
                 descriptors.append(theirs.enter_context(other).fileno())
+
             self.process = subprocess.Popen(  # noqa: S603 - this package's own program
                 [_python(), "-P", _helper.__file__, *map(str, descriptors)],
                 pass_fds=descriptors,
@@ -54,6 +56,7 @@ class _Helper:
                 start_new_session=True,  # Ctrl-C must not end it before the last upload
             )
             ours.pop_all()
+
         # The sockets close once no request holds the helper: another thread may be reading one.
         self.release = weakref.finalize(self, _release, self.owner, self.process, [*self.idle])
         self.release.atexit = False  # a node that closes at exit still uploads
@@ -194,18 +197,21 @@ class ObjectStoreTarget:
         timeout_s = self._settings.timeout_s + len(data) / _SLOWEST_BYTES_PER_S
         if action == "delete" and data:  # servers take seconds for a thousand names
             timeout_s *= 3
+
         try:
             (outcome, *error), answer = self._exchange([action, name, is_plain], data, timeout_s)
         except TimeoutError:
             raise TargetUnavailableError(f"{failed}: no answer in {timeout_s:.3g} s") from None
         except OSError as exc:
             raise TargetUnavailableError(f"{failed}: the helper process failed: {exc}") from None
+
         if outcome == "error":
             kind, text = map(str, error)
             error_class = _error_class(self._settings.scheme, action, kind, text)
             failure = error_class(f"{failed}: {self._reason(text)}")
             failure.is_lasting = action not in self._allowed and bool(_REFUSED.search(text))
             raise failure
+
         self._allowed.add(action)
         return answer
 
@@ -221,6 +227,7 @@ class ObjectStoreTarget:
             helper.kill()  # nothing else ends the request; the callers of the others retry
             peer.close()
             raise
+
         helper.idle.append(peer)
         return message[0], b"".join(parts)
 

@@ -29,14 +29,17 @@ def settings_of(url: str) -> Settings:
         raise ValueError(f"the URL must have no credentials; {_NO_SECRETS}")
     if parts.scheme not in ("s3", "gs", "az") or not re.fullmatch(r"[\w.-]+", parts.netloc, re.A):
         raise ValueError("expected s3://BUCKET/PREFIX; name a server with ?endpoint=https://HOST")
+
     prefix = unquote(parts.path, errors="strict").strip("/")
     is_odd = {"", ".", ".."} & {*prefix.split("/")} or not prefix.isprintable()
     if "#" in url or (prefix and is_odd):
         raise ValueError("the prefix must have no '#', '//', '.', '..' or control character")
+
     parameters = _parameters(parts.scheme, parts.query)
     timeout = parameters.get("timeout_s", "10")
     if not re.fullmatch(r"[0-9]*\.?[0-9]+", timeout) or not 0 < float(timeout) <= 3600:
         raise ValueError("timeout_s: expected a number of seconds in (0, 3600]")
+
     environment = _s3_environment(parameters) if parts.scheme == "s3" else dict(os.environ)
     return Settings(parts.scheme, parts.netloc, prefix, float(timeout), environment)
 
@@ -64,11 +67,13 @@ def _s3_environment(parameters: dict[str, str]) -> dict[str, str]:
     }
     if "AWS_PROFILE" in found and "AWS_ACCESS_KEY_ID" not in found:
         raise ValueError(f"AWS_PROFILE is set, but profiles are not supported; {_NO_SECRETS}")
+
     endpoints = [parameters.get("endpoint"), *(found.pop(one, "") for one in _ENDPOINT_VARIABLES)]
     if endpoint := next(filter(None, endpoints), ""):
         if not re.fullmatch(r"(?i)https?://[^\s@?#/][^\s@?#]*", endpoint):
             raise ValueError("endpoint: expected https://HOST[:PORT] or http://, without a user")
         found["AWS_ENDPOINT_URL"] = endpoint.rstrip("/")
+
     if "region" in parameters:
         found["AWS_REGION"] = parameters["region"]
     return found

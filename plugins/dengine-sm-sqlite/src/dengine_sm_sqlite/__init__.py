@@ -160,22 +160,27 @@ class SQLiteReader:
     def __init__(
         self, connect: Callable[[], sqlite3.Connection], setup: str, path: Path | None = None
     ) -> None:
-        self._connect, self._setup, self._path = connect, setup, path
+        self._connect = connect
+        self._setup = setup
+        self._path = path
         self._idle = _Idle()
 
     def _borrow(self) -> _Borrowed:
         if self._idle.is_closed:
             raise sqlite3.ProgrammingError("the reader is closed")
+
         try:
             return self._idle.pop()
         except IndexError:
             pass
+
         with _disk_errors(self._path), ExitStack() as on_failure:
             borrowed = _Borrowed(self._connect())
             on_failure.callback(borrowed.connection.close)
             # This takes a lock, so it runs only now that the connection has an owner.
             borrowed.connection.execute(self._setup)
             on_failure.pop_all()
+
         return borrowed
 
     def get(self, key: bytes) -> bytes | None:
@@ -208,6 +213,7 @@ class SQLiteEngine(Engine):
         if sqlite3.sqlite_version_info < _OLDEST:
             text = f"backend 'sqlite' needs SQLite 3.32 or newer, found {sqlite3.sqlite_version}"
             raise PluginError(text, name="sqlite")
+
         self._tuning = options or SQLiteOptions()
         self._setup = f"PRAGMA cache_size = -{self._tuning.cache_bytes >> 10}"  # KiB
         self._path = directory / "state.sqlite"
@@ -234,6 +240,7 @@ class SQLiteEngine(Engine):
         copied, has_ended = self._read_note()
         if has_ended and self._stamp.shows_write_since(copied):
             raise CorruptionError(f"{self._path}: another program has written to it")
+
         with _disk_errors(self._path), ExitStack() as on_failure:
             # The file stays open, so that `close` needs no free descriptor for its checkpoint.
             self._notes = on_failure.enter_context(open(self._checkpoint, "r+b", buffering=0))
@@ -244,12 +251,15 @@ class SQLiteEngine(Engine):
                 self._writes = int.from_bytes(_get(self._writer, _WRITES) or b"", "big")
                 if self._writes < copied:
                     raise CorruptionError(f"{self._log}: lacks writes that a checkpoint copied")
+
                 (page_bytes,) = self._writer.execute("PRAGMA page_size").fetchone()
                 if has_ended and self._path.stat().st_size % page_bytes:
                     # SQLite would read zeros for the rest of the last page.
                     raise CorruptionError(f"{self._path}: was cut")
+
                 if not skips_check:
                     self._check_pages(self._writer)
+
                 self._copied = copied if has_ended else -1
                 self._stamp.accept(self._copied)
                 self._copy_log()
@@ -262,7 +272,9 @@ class SQLiteEngine(Engine):
                     text = f"{exc} by another program, or: {os.strerror(errno.ENOLCK)}"
                     raise OSError(errno.ENOLCK, text) from exc
                 raise
+
             on_failure.pop_all()
+
         self._reader = SQLiteReader(
             lambda: self._connect("ro", _WRITER_WAIT_S), self._setup, self._path
         )
@@ -310,7 +322,8 @@ class SQLiteEngine(Engine):
 
     def _limit_log(self) -> None:
         """Start the log anew when it is large, which takes a moment when no view reads from it."""
-        size, limit = self._log.stat().st_size, self._tuning.checkpoint_bytes
+        size = self._log.stat().st_size
+        limit = self._tuning.checkpoint_bytes
         if size <= limit:
             self._waits_at = 4 * limit
         elif size <= self._waits_at:
@@ -328,6 +341,7 @@ class SQLiteEngine(Engine):
         """Run a checkpoint, as far as no view needs the pages that it replaces."""
         if self._copied == self._writes:
             return
+
         self._note(0)
         self._stamp.look()
         try:
@@ -392,6 +406,7 @@ class SQLiteEngine(Engine):
                 self._writer.execute("BEGIN")
                 self._writer.executemany(_PUT, changed)
                 self._writer.executemany("DELETE FROM rows WHERE key = ?", deleted)
+
         self._writes += 1
 
 

@@ -18,7 +18,8 @@ class Stamp:
     """The record of one database. A missing or outdated one only costs a check at a start."""
 
     def __init__(self, database: Path) -> None:
-        self._database, self._file = database, database.with_name("stamp")
+        self._database = database
+        self._file = database.with_name("stamp")
         self._known = [0, 0, 0]
         """The status as recorded; 0 for a part that another program has changed."""
 

@@ -291,6 +291,7 @@ def remove(options: PeersLogOptions, host: str, as_json: bool) -> None:
     future = "With an empty directory, that host joins again"
     if host not in options.hosts:
         future = "Keep that host off"
+
     text = (
         f"removed the member of {host}. {future}. If it has a successor, start that with the new "
         "list, and then restart the others with that list."

@@ -102,6 +102,7 @@ async def ask(address: str, context: ssl.SSLContext, timeout_s: float) -> Greeti
         return Silence(f"its keeper cannot be reached on port {port} ({cause})")
     except ValueError:
         return Silence(f"its greeting has more than {MOST_BYTES} bytes")
+
     return _parsed(line)
 
 

@@ -148,6 +148,7 @@ def run_supervised(options: PeersLogOptions) -> None:
             if is_only and not was_supervised:  # applications have to go on starting the keeper
                 directory.supervised.unlink()
             raise
+
     keeper.run(logging.StreamHandler())
 
 

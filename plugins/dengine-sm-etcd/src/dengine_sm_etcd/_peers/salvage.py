@@ -127,6 +127,7 @@ async def _until_writable(cluster: Cluster, launch: Launch, etcd: Etcd) -> None:
                         await make_room(cluster, launch.host, launch.quota_bytes)
                         return
                 await asyncio.sleep(_POLL_S)
+
     raise StorageError(
         f"the copy of this member does not start: {etcd.cause}. Try another surviving host, or "
         "seed the new cluster from a backup"
