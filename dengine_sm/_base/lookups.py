@@ -140,10 +140,12 @@ async def race(
     attempts: list[asyncio.Task[T]] = []
     try:
         while untried or not all(task.done() for task in attempts):
-            if untried:
-                attempts.append(asyncio.create_task(attempt(untried.pop(0))))
-
             running = [task for task in attempts if not task.done()]
+            if untried:
+                # An eager task may be done already, and then has to end the wait at once.
+                attempts.append(asyncio.create_task(attempt(untried.pop(0))))
+                running.append(attempts[-1])
+
             wait_s = _HEAD_START_S if untried else None
             await asyncio.wait(running, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
+import sys
 from contextlib import asynccontextmanager
 
 import pytest
@@ -243,6 +244,23 @@ async def test_the_families_alternate_and_the_last_failure_is_raised(monkeypatch
     with pytest.raises(ConnectionRefusedError, match="::3"):
         await lookups.race(name, attempt)
     assert tried == ["::1", SOUND, "::2", "::3"]
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs eager tasks")
+async def test_an_eager_attempt_may_fail_without_waiting(monkeypatch):
+    name = name_for(monkeypatch, "::1", SOUND)
+    loop = asyncio.get_running_loop()
+
+    async def attempt(ip):
+        if ip != SOUND:
+            raise OSError("this host has no IPv6")
+        return ip
+
+    loop.set_task_factory(asyncio.eager_task_factory)
+    try:
+        assert await lookups.race(name, attempt) == SOUND
+    finally:
+        loop.set_task_factory(None)
 
 
 async def test_the_attempts_of_a_released_plugin_do_not_overlap(monkeypatch):
