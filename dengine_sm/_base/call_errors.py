@@ -1,4 +1,4 @@
-"""The errors of calls that cannot succeed. A client needs them without `application/`."""
+"""The errors of calls that cannot succeed. A client can use them without `application/`."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ def as_wrong_call(error: ClientError) -> ClientError:
     """Turn an `INVALID_ARGUMENT` error into an `InvalidCallError`; return any other unchanged."""
     if error.code != "INVALID_ARGUMENT" or isinstance(error, TypeError):
         return error
-    wrong = InvalidCallError(str(error), code=error.code, outcome_known=error.outcome_known)
-    return lasting_like(error, wrong)
+    invalid_call = InvalidCallError(str(error), code=error.code, outcome_known=error.outcome_known)
+    return lasting_like(error, invalid_call)
 
 
 def is_lasting(error: object) -> bool:

@@ -103,7 +103,10 @@ class LogClock:
         self._shown_at_boot_ms = self._elapsed_at_boot_ms
         """Like `_elapsed_at_boot_ms`, but for the time that the entries alone have shown."""
         self._reached_ms = 0
-        """An elapsed time that another node's commands may have seen; no margin hides it."""
+        """An elapsed time that another node's commands may have seen already.
+
+        Subtracting `margin_ms` from the elapsed time never gives less than this.
+        """
         self._wall_at_boot_ms = source.wall_ms() - source.boot_ms()
 
     def observe(self, time_ms: int, elapsed_ms: int, *, has_paused: bool = False) -> None:
@@ -127,7 +130,8 @@ class LogClock:
 
         If the writer's clock counted as right, a timer that was due there has to be due here too.
         """
-        # A larger cut is not followed, or the clocks would stay ahead of the log.
+        # The clock does not follow a stamp that is further ahead, or the nodes' clocks would stay
+        # ahead of the log.
         if stamped_ms - elapsed_ms <= _CONFIRMED_MS:
             self._reached_ms = max(self._reached_ms, stamped_ms)
         self.follow(self._reached_ms)

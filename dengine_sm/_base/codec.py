@@ -68,12 +68,14 @@ def decode_any(data: bytes) -> Any:
 
 
 def _refuse(data: bytes, error: Exception) -> NoReturn:
-    """Raise ValueError for malformed bytes, and `MemoryError` if they may well be valid.
+    """Raise `ValueError` for malformed bytes, or `MemoryError` if they may well be valid.
 
-    cbor2 reports both alike, and a command that only one host rejects makes its state diverge.
+    cbor2 reports both cases alike. They have to be told apart, because a command that only one host
+    rejects makes that host's state diverge.
     """
     if isinstance(_first_cause(error), MemoryError):
-        # Bytes that need more than any valid ones must not be able to stop every host.
+        # This raises `MemoryError` only if memory is too short even for valid bytes of this length.
+        # Bytes that need more than that must not be able to stop every host.
         require_memory(_DECODED_PER_BYTE * len(data) + _SPARE_BYTES)
     raise ValueError(f"not CBOR: {error}") from error
 

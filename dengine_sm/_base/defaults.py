@@ -92,7 +92,7 @@ def keeps_defaults(cls: type[T]) -> type[T]:
     """
 
     def get_state(self: Any) -> dict[str, object]:
-        return {one.name: marked(getattr(self, one.name)) for one in attrs.fields(type(self))}
+        return {field.name: marked(getattr(self, field.name)) for field in attrs.fields(type(self))}
 
     def set_state(self: Any, state: dict[str, object]) -> None:
         for field in attrs.fields(type(self)):

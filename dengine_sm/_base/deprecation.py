@@ -60,8 +60,11 @@ def warn(what: str, advice: str) -> None:
     """Warn that `what` is deprecated, at the nearest caller outside this package."""
     frame = sys._getframe()
     level = 1
-    inner = ("dengine_sm", "contextlib")  # contextlib calls this package's context managers
-    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in inner:
+    inner_packages = (
+        "dengine_sm",
+        "contextlib",
+    )  # contextlib calls this package's context managers
+    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in inner_packages:
         frame = frame.f_back
         level = level + 1
     warnings.warn(f"{what} is deprecated; {advice}", DeprecationWarning, stacklevel=level)
@@ -78,7 +81,7 @@ def old_names(
     *,
     removed: Mapping[str, str] | None = None,
 ) -> None:
-    """Make a module answer for names that it had in earlier releases.
+    """Give a module the names that it had in earlier releases, which then warn or raise.
 
     Args:
         module: the module's `__name__`.
@@ -86,7 +89,7 @@ def old_names(
         removed: the advice for each name that raises `ImportError`. `from x import y` would
             discard the message of an `AttributeError`.
     """
-    earlier = vars(sys.modules[module]).get("__getattr__")
+    earlier_getattr = vars(sys.modules[module]).get("__getattr__")
 
     def find(name: str) -> Any:
         if deprecated and name in deprecated:
@@ -101,8 +104,8 @@ def old_names(
             return pkgutil.resolve_name(target)
         if removed and name in removed:
             raise ImportError(removal(f"{module}.{name}", removed[name]), name=module)
-        if earlier:
-            return earlier(name)
+        if earlier_getattr:
+            return earlier_getattr(name)
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
 
     vars(sys.modules[module])["__getattr__"] = find
@@ -138,7 +141,7 @@ def old_members(
     *,
     removed: Mapping[str, str] | None = None,
 ) -> None:
-    """Make a class answer for members that it had in earlier releases, with a warning.
+    """Give a class the members that it had in earlier releases, which then warn or raise.
 
     `deprecated` maps each old name to its replacement and the advice for the warning. The
     replacement is the name of a current member, a function or property, or `"module:name"` of one.
@@ -163,10 +166,10 @@ def old_parameters(
         convert: gets the dropped keywords of a call, if any, and may change the other keywords.
     """
     renamed, dropped = renamed or {}, dropped or {}
-    old = {*renamed, *dropped}
+    old_keywords = {*renamed, *dropped}
 
     def translate(what: str, keywords: dict[str, Any]) -> dict[str, Any]:
-        if old.isdisjoint(keywords):
+        if old_keywords.isdisjoint(keywords):
             return keywords
 
         for name in sorted(renamed.keys() & keywords):
@@ -224,4 +227,4 @@ def _widened(
     for name, value in defaults.items():
         default = None if value is signature.empty else value
         parameters.append(inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default))
-    return signature.replace(parameters=sorted(parameters, key=lambda one: one.kind))
+    return signature.replace(parameters=sorted(parameters, key=lambda parameter: parameter.kind))

@@ -25,11 +25,11 @@ def new_stamp(paths: list[Path]) -> Stamp | None:
         for path in paths:
             # A file with another hard link may be written unnoticed, as a database that is still
             # mapped into memory is.
-            if (found := path.lstat()).st_nlink != 1:
+            if (stat := path.lstat()).st_nlink != 1:
                 return None
             # The time is set back, because a write in the same tick of the clock would not change
             # it.
-            os.utime(path, ns=(found.st_atime_ns, found.st_mtime_ns - _COARSEST_NS))
+            os.utime(path, ns=(stat.st_atime_ns, stat.st_mtime_ns - _COARSEST_NS))
         return stamp_of(paths)
     return None
 
@@ -39,7 +39,8 @@ def stamp_of(paths: Iterable[Path]) -> Stamp:
 
     The result changes when a file is written, but not when the files' folder is moved.
     """
-    found = ((path.name, path.lstat()) for path in paths)
+    stats = ((path.name, path.lstat()) for path in paths)
     return frozenset(
-        (name, one.st_ino, one.st_size, one.st_mtime_ns, one.st_ctime_ns) for name, one in found
+        (name, stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns)
+        for name, stat in stats
     )

@@ -46,7 +46,9 @@ class _Uninherited:
 
     def _drop(self) -> None:
         self.lock = threading.RLock()
-        numbers = [number for one in self.descriptors if (number := one.fileno()) >= 0]
+        numbers = [
+            number for descriptor in self.descriptors if (number := descriptor.fileno()) >= 0
+        ]
         self.descriptors.clear()
         if numbers:
             # The descriptors are redirected to /dev/null and not closed. Their Python objects close
@@ -68,10 +70,10 @@ def drop_inherited() -> None:
 
 def uninherited(create: Callable[[], D]) -> D:
     """Open a descriptor that is closed in every forked child; `create` must not block."""
-    known = _uninherited()
-    with known.lock:
+    registry = _uninherited()
+    with registry.lock:
         descriptor = create()
-        known.descriptors.add(descriptor)
+        registry.descriptors.add(descriptor)
     return descriptor
 
 

@@ -1,8 +1,8 @@
 """Reads the names of snapshot formats, such as `kv/3`: the name of a machine, and a version.
 
 Stored data records nothing else about its machine, so tools that run without the code ask
-`kind_of`. A custom machine whose `snapshot_format` looks built-in is stored with a prefix, so that
-they cannot mistake it. Only this module knows the built-in names.
+`kind_of`. If a custom machine's `snapshot_format` looks built-in, it is stored with a prefix, so
+that those tools cannot mistake it. Only this module knows the built-in names.
 
     kv/3                every key-value backend: `rows.cbor`, blocks of rows in key order
     machine NAME/2      a `Machine` on any backend: `rows.cbor`; its log holds effects

@@ -35,14 +35,14 @@ class _Tracer:
         # manual describes the two functions that change it.
         if task := loop and asyncio.current_task(loop):
             asyncio._leave_task(task.get_loop(), task)
-
         vars(origin)["_asyncio"] = loop, task, sys.get_asyncgen_hooks()
+
         loop, task, hooks = vars(target).get("_asyncio", (None, None, (None, None)))
         asyncio._set_running_loop(loop)
         if task:
             asyncio._enter_task(task.get_loop(), task)
-
         sys.set_asyncgen_hooks(*hooks)
+
         if self._earlier is not None:
             self._earlier(event, greenlets)
 
@@ -98,7 +98,6 @@ def stay_in(pid: int) -> None:
 
     Under gevent, a node's greenlets live on in a child, where they would write into the parent's
     log.
-
     Raising an exception would be no better, since `finally` blocks would remove the parent's
     sockets.
     """

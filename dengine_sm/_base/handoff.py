@@ -52,7 +52,7 @@ class Handoff(Generic[T]):
 
     async def wait(self) -> None:
         """Return when the outcome has come, and other coroutines have had a turn."""
-        # This precedes the check, so that a later reply wakes the loop.
+        # `_awaited` is set before `is_done` is checked, so that a later reply wakes the loop.
         self._awaited = self._awaited or (asyncio.get_running_loop(), asyncio.Event())
         await (asyncio.sleep(0) if self.is_done else self._awaited[1].wait())
 

@@ -19,7 +19,7 @@ _diverted: set[Hashable] | None = None
 
 @contextmanager
 def diverting_import_output(*, is_on: bool = True) -> Iterator[None]:
-    """Let `importing` take effect during a block, or keep it from that."""
+    """Turn `importing` on for a block, or off if `is_on` is false."""
     global _diverted
 
     before = _diverted
@@ -32,9 +32,10 @@ def diverting_import_output(*, is_on: bool = True) -> Iterator[None]:
 
 @contextmanager
 def importing(what: Hashable) -> Iterator[None]:
-    """Send the standard output of a block to standard error, if this first imports `what`.
+    """Send the standard output of a block to standard error, if it is the first to import `what`.
 
-    A later block is left alone, because it may run in a thread while the command prints its result.
+    A later block for the same `what` is left alone, because it may run in a thread while the
+    command prints its result.
     """
     if _diverted is None or what in _diverted or sys.stderr is None:
         yield
@@ -50,7 +51,10 @@ def importing(what: Hashable) -> Iterator[None]:
 
 
 def _is_own_stdout() -> bool:
-    """Tell whether `sys.stdout` is that of the process. It then stays, as a plugin may keep it."""
+    """Tell whether `sys.stdout` writes to the standard output of the process.
+
+    If so, `importing` does not replace that object, because a plugin may keep a reference to it.
+    """
     with suppress(AttributeError, OSError, ValueError):
         return sys.stdout.fileno() == _STDOUT
     return False
@@ -61,14 +65,12 @@ def _diverted_descriptor() -> Iterator[None]:
     """Divert the output of Python, of native code and of child processes."""
     _flush_python_output()
     original = os.dup(_STDOUT)
-
     try:
         os.dup2(_STDERR, _STDOUT)
         yield
     finally:
         _flush_python_output()
         _flush_native_output()
-
         os.dup2(original, _STDOUT)
         os.close(original)
 

@@ -116,11 +116,11 @@ def boolean(text: str) -> bool:
 
 def size_bytes(text: str) -> int:
     """Read a size; `64MB` counts in powers of 1000, and `64MiB` in powers of 1024."""
-    found = re.fullmatch(rf"({_NUMBER}) *(?:([kmgt])(i?))?b?", unquote(text).lower())
-    if not found:
+    match = re.fullmatch(rf"({_NUMBER}) *(?:([kmgt])(i?))?b?", unquote(text).lower())
+    if not match:
         raise ValueError(f"expected a size such as 4096, 64MB or 1GiB, observed {text!r:.80}")
-    power = " kmgt".index(found[2] or " ")
-    return int(Decimal(found[1]) * (1024 if found[3] else 1000) ** power)
+    power = " kmgt".index(match[2] or " ")
+    return int(Decimal(match[1]) * (1024 if match[3] else 1000) ** power)
 
 
 def duration(
@@ -142,13 +142,13 @@ def duration(
     sign = -1 if clean.startswith("-") else 1
     clean = re.sub("^[-+]", "", clean)
     for pattern, readings in _AMBIGUOUS.items():
-        if found := re.fullmatch(pattern, clean.lower() if is_wait else clean):
-            raise AmbiguousError(f"{text!r:.80} may mean {readings.format(*found.groups())}")
+        if match := re.fullmatch(pattern, clean.lower() if is_wait else clean):
+            raise AmbiguousError(f"{text!r:.80} may mean {readings.format(*match.groups())}")
 
-    if not is_wait and (found := _MINUTES_OR_MONTHS.search(clean)) and clean[0] not in "Pp":
-        number = Decimal(found[1] or found[2])
+    if not is_wait and (match := _MINUTES_OR_MONTHS.search(clean)) and clean[0] not in "Pp":
+        number = Decimal(match[1] or match[2])
         reading = f"{number * 31}d" if is_retention else f"{number}m"
-        clean = clean[: found.start()] + reading + clean[found.end() :]
+        clean = clean[: match.start()] + reading + clean[match.end() :]
         warning = "the M in %s may mean minutes or months, and is read as %s; write m, or days"
         warn_once(logger.name, warning, repr(text), reading)
 
@@ -206,22 +206,22 @@ def _variable(found: re.Match[str]) -> str:
 
 def items(text: str) -> list[str]:
     """Split a list at commas and spaces."""
-    return [unquote(one) for one in re.split(r"[,\s]+", unquote(text)) if one]
+    return [unquote(item) for item in re.split(r"[,\s]+", unquote(text)) if item]
 
 
 def scheme(text: str) -> str:
     """Return the scheme of a URL in lower case; empty for `HOST:PORT`."""
-    name, found, _ = unquote(text).partition("://")
-    return name.lower() if found else ""
+    name, separator, _ = unquote(text).partition("://")
+    return name.lower() if separator else ""
 
 
 def address(text: str) -> str:
     """Return the `HOST:PORT` in an address or a URL; raise ValueError for any other text."""
-    found = _URL.fullmatch(unquote(text))
-    if not found or int(found[2]) > 65535 or not _is_host(found[1]):
+    match = _URL.fullmatch(unquote(text))
+    if not match or int(match[2]) > 65535 or not _is_host(match[1]):
         shown = re.sub(r"[^/]*@", "...@", text)  # without a password
         raise ValueError(f"expected HOST:PORT such as 127.0.0.1:9081, observed {shown!r}")
-    return f"{found[1]}:{found[2]}"
+    return f"{match[1]}:{match[2]}"
 
 
 def _is_host(name: str) -> bool:

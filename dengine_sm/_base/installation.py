@@ -24,7 +24,7 @@ _CORE = "dengine-sm"
 BUILT_IN_MODULE = "dengine_sm.builtin"
 _BUILT_IN = ("file", "memory", "embedded")
 _UNREADABLE = OSError, TypeError, ValueError
-"""What `importlib.metadata` raises for a file that is missing, cut short or no text."""
+"""What `importlib.metadata` raises for a file that is missing, is truncated or is not text."""
 
 
 def bundled_plugins() -> tuple[str, ...]:
@@ -60,13 +60,13 @@ def installed_entry_points(group: str) -> EntryPoints:
 def _entry_points(group: str, _cache_key: object) -> EntryPoints:
     points = [EntryPoint(name, BUILT_IN_MODULE, group) for name in _BUILT_IN]
     seen = {"dengine_sm"}  # the core's own entry points are the built-in ones above
-    for distribution, own in _by_precedence(group):
+    for distribution, its_points in _by_precedence(group):
         if (name := _name_and_version(distribution)[0]) in seen:
             continue
         seen.add(name)
-        for point in own:
+        for point in its_points:
             # A renamed distribution may still be installed under its old name.
-            rivals = [one.value for one in points if one.name == point.name]
+            rivals = [earlier.value for earlier in points if earlier.name == point.name]
             if not (point.value in rivals or (rivals and _is_leftover(distribution))):
                 points.append(point)
 
@@ -79,17 +79,17 @@ def _by_precedence(group: str) -> list[tuple[Distribution, EntryPoints]]:
     If a distribution is installed twice, the copy that Python imports comes first. That is the
     first copy on `sys.path`, or within one directory the newer version, whose files are there.
     """
-    found = [
-        (one, (entry_points_of(one) or EntryPoints()).select(group=group))
-        for one in distributions()
+    pairs = [
+        (distribution, (entry_points_of(distribution) or EntryPoints()).select(group=group))
+        for distribution in distributions()
     ]
-    directories = [metadata_path(one).parent for one, points in found if points]
+    directories = [metadata_path(distribution).parent for distribution, points in pairs if points]
 
     def rank(one: Distribution) -> tuple[bool, int, list[int]]:
         numbers = [-int(number) for number in re.findall("[0-9]+", _name_and_version(one)[1])]
         return _is_leftover(one), directories.index(metadata_path(one).parent), [*numbers, 1]
 
-    return sorted((pair for pair in found if pair[1]), key=lambda pair: rank(pair[0]))
+    return sorted((pair for pair in pairs if pair[1]), key=lambda pair: rank(pair[0]))
 
 
 def _is_leftover(distribution: Distribution) -> bool:
@@ -144,8 +144,8 @@ def _file_versions() -> Iterator[tuple[str, int, int]]:
             paths += (f"{root}/{name}/entry_points.txt" for name in names)
         for path in paths:
             with suppress(OSError):
-                found = os.stat(path)
-                yield path, found.st_mtime_ns, found.st_size
+                stat = os.stat(path)
+                yield path, stat.st_mtime_ns, stat.st_size
 
 
 def install_command(*, plugin: str = "", extra: str = "") -> str:
@@ -159,12 +159,16 @@ def install_command(*, plugin: str = "", extra: str = "") -> str:
     # The command for a plugin also names the core, or pip might look for the core on an index.
     wanted = {_CORE: "", f"{_CORE}-{plugin}": extras} if plugin else {_CORE: extras}
     origin = _origin()
-    arguments = [word for one in wanted.items() for word in _arguments(origin, *one)]
+    arguments = [
+        word for requirement in wanted.items() for word in _arguments(origin, *requirement)
+    ]
     return shlex.join(["pip", "install", *arguments])
 
 
 def _origin() -> dict[str, Any]:
-    records = (one.read_text("direct_url.json") for one in distributions(name=_CORE))
+    records = (
+        distribution.read_text("direct_url.json") for distribution in distributions(name=_CORE)
+    )
     with suppress(*_UNREADABLE):
         return dict(json.loads(next(filter(None, records), "{}")))
     return {}
@@ -195,7 +199,8 @@ def _arguments(origin: dict[str, Any], name: str, extras: str) -> list[str]:
 def target_packages() -> dict[str, str]:
     """Map the path of each package or module from `pip install --target` to its distribution.
 
-    Only the file RECORD tells these from an author's own files, which may be in the same folder.
+    Only the file RECORD tells such packages from an author's own files, which may be in the same
+    folder.
     """
     return _recorded_in(*sys.path)
 
@@ -205,13 +210,17 @@ def target_distribution(file: str) -> str:
     if not (packages := target_packages()):
         return ""
     path = Path(os.path.abspath(file))
-    return next(filter(None, (packages.get(str(one)) for one in (path, *path.parents))), "")
+    return next(
+        filter(None, (packages.get(str(ancestor)) for ancestor in (path, *path.parents))), ""
+    )
 
 
 @functools.cache
 def _recorded_in(*folders: str) -> dict[str, str]:
     packages: dict[str, str] = {}
-    for folder in (Path(os.path.abspath(one)) for one in folders if "-packages" not in str(one)):
+    for folder in (
+        Path(os.path.abspath(entry)) for entry in folders if "-packages" not in str(entry)
+    ):
         with suppress(OSError):
             for record in folder.glob("*.dist-info/RECORD"):
                 names = {*re.findall(r"(?m)^\w[^/,\n]*", record.read_text("utf-8", "replace"))}

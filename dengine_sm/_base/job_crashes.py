@@ -7,7 +7,7 @@ from contextvars import ContextVar
 
 
 class JobCrashes:
-    """The crashes that a test has not seen yet; any thread may use it.
+    """Collects the crashes of tasks and timers that a test has not seen yet. It is thread-safe.
 
     Args:
         intended: the classes of the exceptions that jobs raise on purpose.
@@ -16,7 +16,10 @@ class JobCrashes:
     def __init__(self, *intended: type[Exception]) -> None:
         self._intended = intended
         self._unseen: dict[tuple[str, type[BaseException]], BaseException] = {}
-        """The first crash of each job and class, so that one outage of many tasks raises once."""
+        """The first crash for each job name and exception class.
+
+        An outage that makes many tasks of one function fail therefore raises only once.
+        """
         self._lock = threading.Lock()
 
     def is_crash(self, error: BaseException) -> bool:

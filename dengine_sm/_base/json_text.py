@@ -77,7 +77,7 @@ def dumps(data: Any, *, ensure_ascii: bool = False, default: Any = None) -> str:
     write = partial(dumps, ensure_ascii=ensure_ascii, default=default)
     if isinstance(data, list):
         return f"[{', '.join(map(write, data))}]"
-    return f"{{{', '.join(f'{write(key)}: {write(one)}' for key, one in data.items())}}}"
+    return f"{{{', '.join(f'{write(key)}: {write(value)}' for key, value in data.items())}}}"
 
 
 def _escaped(found: re.Match[str]) -> str:

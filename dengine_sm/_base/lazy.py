@@ -21,9 +21,9 @@ def import_on_use(package: str, *sources: str) -> None:
 
     def find(name: str) -> Any:
         for source in sources if name in members.get("__all__", ()) else ():
-            if name in (found := vars(importlib.import_module(f"dengine_sm.{source}"))):
-                members[name] = found[name]
-                return found[name]
+            if name in (source_members := vars(importlib.import_module(f"dengine_sm.{source}"))):
+                members[name] = source_members[name]
+                return source_members[name]
         is_module_name = name.isidentifier() and not name.startswith("__")
         if is_module_name and importlib.util.find_spec(f"{package}.{name}"):
             return importlib.import_module(f"{package}.{name}")

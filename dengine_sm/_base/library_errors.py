@@ -24,12 +24,12 @@ def is_error(raised: BaseException) -> bool:
     """Tell whether an exception is an error, and not an exit, a cancellation or an interruption."""
     if isinstance(raised, Exception):
         return True
-    packages = {str(one.__module__).partition(".")[0] for one in type(raised).__mro__}
+    packages = {str(base.__module__).partition(".")[0] for base in type(raised).__mro__}
     return not (isinstance(raised, _EXITS) or packages & _SCHEDULERS or _is_from_handler(raised))
 
 
 def raise_catchable(raised: BaseException) -> NoReturn:
-    """Raise an exception again; wrap an error that is no `Exception` in a `LibraryError`."""
+    """Raise an exception again; wrap an error that is not an `Exception` in a `LibraryError`."""
     if isinstance(raised, Exception) or not is_error(raised):
         try:
             raise raised
@@ -42,7 +42,7 @@ def raise_catchable(raised: BaseException) -> NoReturn:
 
 @contextmanager
 def catchable() -> Iterator[None]:
-    """Turn an error of the block that is no `Exception` into a `LibraryError`.
+    """Turn an error of the block that is not an `Exception` into a `LibraryError`.
 
     Where speed matters, call `raise_catchable` from a `try` statement instead.
     """

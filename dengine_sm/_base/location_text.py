@@ -59,10 +59,10 @@ def expanded(text: str) -> str:
     if inputs.scheme(text):
         return _expanded_url(inputs.unquote(text))
     try:
-        found = inputs.path(text)
+        path = inputs.path(text)
     except ValueError as exc:
         raise ConfigError(_refusal(text) if may_hold_password(text) else str(exc)) from None
-    return inputs.unquote(found) if inputs.scheme(found) else found
+    return inputs.unquote(path) if inputs.scheme(path) else path
 
 
 def _expanded_url(url: str) -> str:
@@ -186,5 +186,5 @@ def is_of_a_node(path: Path) -> bool:
 
 
 def has_own_log(path: Path) -> bool:
-    """Tell whether a data directory has the log `embedded`, and so all of its data."""
+    """Tell whether a data directory has the `embedded` log, and therefore holds all of its data."""
     return os.path.exists(path / "log" / "SYNCED")

@@ -27,13 +27,17 @@ from dengine_sm._base.threads import start_in_empty_context
 T = TypeVar("T")
 
 _LONGEST_KEPT_S = 30.0
-"""A lookup also seems slow if the process was paused meanwhile, perhaps for hours."""
+"""The longest time for which an answer is reused.
+
+A slow answer is kept longer than a quick one. But a lookup also seems slow if the process was
+paused meanwhile, perhaps for hours.
+"""
 _HEAD_START_S = 0.25
 """How long an attempt runs before the next one begins beside it. RFC 8305 recommends this value."""
 
 
 class _Lookup:
-    """Runs in a thread of its own, for which the process does not wait at exit."""
+    """One lookup of a host name, in a thread for which the process does not wait at exit."""
 
     def __init__(self, name: str) -> None:
         self.answer: Future[list[str]] = Future()
@@ -49,13 +53,13 @@ class _Lookup:
 
     @property
     def is_current(self) -> bool:
-        """Whether it is under way in this process, or its answer is still fresh."""
+        """Whether the lookup is of this process, and is under way or has a fresh answer."""
         return self._pid == os.getpid() and time.monotonic() < self._expires_s
 
     def _run(self, name: str) -> None:
         began_s = time.monotonic()
         try:
-            found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
+            infos = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
         except Exception as exc:
             self._expires_s = -math.inf
             self.answer.set_exception(exc)
@@ -64,7 +68,7 @@ class _Lookup:
         # A slow answer has to last until the next attempt, and a quick one is hardly kept at all.
         now_s = time.monotonic()
         self._expires_s = now_s + min(2 * (now_s - began_s), _LONGEST_KEPT_S)
-        self.answer.set_result([*dict.fromkeys(_written(one[4]) for one in found)])
+        self.answer.set_result([*dict.fromkeys(_written(info[4]) for info in infos)])
 
 
 _latest: dict[str, _Lookup] = {}
@@ -79,7 +83,7 @@ def _written(address: tuple[object, ...]) -> str:
 
 
 async def addresses_of(host: str) -> list[str]:
-    """Return the IP addresses of a host, and join a lookup of it that is under way.
+    """Return the IP addresses of a host. If a lookup of that host is under way, share its answer.
 
     Raises:
         OSError: the lookup has failed.
@@ -101,7 +105,7 @@ async def connect(host: str, attempt: Callable[[str], Awaitable[T]]) -> T:
     therefore hides the later ones, which `race` avoids.
 
     Raises:
-        OSError: of the lookup, of TLS, or of the last attempt.
+        OSError: the lookup, TLS or the last attempt has failed.
     """
     *others, last = await addresses_of(host)
     for ip in others:
@@ -131,7 +135,7 @@ async def race(
         discard: closes the result of an attempt that has succeeded, but has not won.
 
     Raises:
-        OSError: of the lookup, of TLS, or of the last address.
+        OSError: the lookup, TLS or the attempt at the last address has failed.
     """
     untried = _interleaved(await addresses_of(host))
     if len(untried) == 1:
@@ -172,7 +176,7 @@ def _ends_race(attempt: asyncio.Task[T]) -> bool:
     if not attempt.done():
         return False
 
-    # After an error of TLS the server was reached, and another address would hide the cause.
+    # A TLS error means that the server was reached, and another address would hide the cause.
     error = attempt.exception()
     return isinstance(error, ssl.SSLError) or not isinstance(error, OSError)
 

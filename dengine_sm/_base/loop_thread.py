@@ -309,6 +309,7 @@ class LoopThread:
         timer = timeout_s and loop.call_later(
             limit_of(timeout_s, began_s), settle, [in_time], False
         )
+
         try:
             if timer:
                 self.awaited.add(call)

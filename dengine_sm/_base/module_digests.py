@@ -1,9 +1,9 @@
 """Remembers a digest of the file from which each module of an application was loaded.
 
 A deploy may replace the files while a process runs, and Python keeps no module's source. So each
-file is read at its import. Its times would not do: `chmod` and `touch` change them as an edit does.
-A module that bypasses the import hook, such as the script, is read when a machine's class is
-defined, or at the next `connect`.
+file is read when it is imported. The file's timestamps would not do, because `chmod` and `touch`
+change them as an edit does. A module that bypasses the import hook, such as the script, is read
+when a machine's class is defined, or at the next `connect`.
 """
 
 from __future__ import annotations
@@ -31,12 +31,15 @@ class Loaded(NamedTuple):
     file: str
     digest: str
     read_ns: int
-    """When the module was imported, as the time since the computer booted."""
+    """When the module was imported, as the time since the host booted."""
     origin: object
     """The module's spec, which a reload replaces; for a script, the module itself."""
 
     def is_replaced(self) -> bool:
-        """Tell whether the file has another content; a missing one may have been temporary."""
+        """Tell whether the file's content has changed since it was read.
+
+        A missing file does not count as replaced, because it may have been temporary.
+        """
         try:
             os.stat(self.file)
         except OSError as exc:
@@ -47,14 +50,17 @@ class Loaded(NamedTuple):
 
 _known: dict[str, Loaded] = {}
 _imported: dict[str, Loaded] = {}
-"""The files as they were at their imports, when the modules did not exist yet."""
+"""The files that `note_import` has read, by module name, until `_loaded` moves them to `_known`.
+
+They have no `origin`, because a module does not exist yet when the import hook sees it.
+"""
 
 
 def note_import(name: str, file: object) -> None:
     """Read the file of a module that is being imported, if it may be an application's.
 
-    An installed package may turn out to have the machine, so its sources are read too. Its compiled
-    extensions are not, because those of libraries can be huge.
+    An installed package may turn out to define the machine, so its sources are read too. Its
+    compiled extensions are not, because those of libraries can be huge.
     """
     if not isinstance(file, str) or name.partition(".")[0] == "dengine_sm" or is_frozen():
         return
@@ -62,8 +68,8 @@ def note_import(name: str, file: object) -> None:
         is_wanted = file.endswith((".py", ".pyc"))
     else:
         is_wanted = not file.startswith(_standard_library())
-    if is_wanted and BOOT_CLOCK >= 0 and (found := _digest_of(file)):
-        _imported[name] = Loaded(file, found, boot_time_ns(), None)
+    if is_wanted and BOOT_CLOCK >= 0 and (file_digest := _digest_of(file)):
+        _imported[name] = Loaded(file, file_digest, boot_time_ns(), None)
 
 
 def note_earlier_imports() -> None:
@@ -97,8 +103,8 @@ def modules_of(cls: type) -> dict[str, Loaded]:
         except (AttributeError, KeyError, TypeError):  # a module without a file
             continue
         is_own = top == package or not (is_library or top in (*MAIN, "dengine_sm"))
-        if is_own and (one := _loaded(name, module)):
-            modules[MAIN[0] if name in MAIN else name] = one
+        if is_own and (loaded_file := _loaded(name, module)):
+            modules[MAIN[0] if name in MAIN else name] = loaded_file
 
     return modules
 
@@ -116,12 +122,12 @@ def _loaded(name: str, module: object) -> Loaded | None:
         if (known := _known.get(name)) and known.origin is origin and known.file is file:
             return known
 
-        if found := _digest_of(file):
+        if file_digest := _digest_of(file):
             # A note is used once, since a later module of that name may bypass the import hook.
             if (noted := _imported.pop(name, None)) and noted.file == file:
                 known = Loaded(file, noted.digest, noted.read_ns, origin)
             else:
-                known = Loaded(file, found, boot_time_ns(), origin)
+                known = Loaded(file, file_digest, boot_time_ns(), origin)
             _known[name] = known
             return known
 

@@ -39,7 +39,10 @@ NESTED = ContextVar[Nested | None]("nested query", default=None)
 
 
 def holding(lock: threading.Lock | threading.RLock) -> AbstractContextManager[object]:
-    """Return a lock for a `with` block; a nested query gets it in time, or a `BlockedError`."""
+    """Return a context manager that holds a lock.
+
+    In a nested query, the wait for the lock is limited, and raises `BlockedError` if it times out.
+    """
     return lock if (nested := NESTED.get()) is None else _holding_within(lock, nested.wait_s())
 
 

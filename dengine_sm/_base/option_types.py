@@ -131,7 +131,10 @@ def read_text_type(value: object, type_: Annotation) -> object:
 
 
 def read_table(value: Any, _: Annotation) -> dict[Any, Any]:
-    """Read a `dict` without parameters, which would take a text of two characters for a pair."""
+    """Read a `dict` without parameters.
+
+    Text is refused as an item, because `dict()` would take two characters for a key and a value.
+    """
     if not isinstance(value, Mapping) and any(isinstance(item, str) for item in value):
         raise ValueError(f"expected a table, {observed_text(value)}")
     return dict(value)
@@ -143,7 +146,7 @@ def is_numbered_table(type_: Annotation) -> bool:
 
 
 def read_numbered_table(read: Hook, value: object, type_: Annotation) -> dict[int, object]:
-    """Read a type of which `is_numbered_table` holds."""
+    """Read a mapping with integers as its keys, as `is_numbered_table` recognizes it."""
     if not isinstance(value, Mapping):
         raise ValueError(f"expected a table, {observed_text(value)}")
 
@@ -169,7 +172,7 @@ def is_mixed_union(type_: Annotation) -> bool:
 
 
 def read_union(read: Hook, value: object, type_: Annotation) -> object:
-    """Return a value as the member of a union whose type it has, or else as the first that fits."""
+    """Convert a value to the first member of a union that fits; try the value's own type first."""
     members = typing.get_args(type_)
     if value is None and NoneType in members:
         return None
@@ -191,7 +194,10 @@ def read_union(read: Hook, value: object, type_: Annotation) -> object:
 
 
 def read_object(value: object, type_: Annotation) -> object:
-    """Accept only an object of a type that has no form in a file, as a program can pass it."""
+    """Check a value of a type that no file can express, and that only a program can pass.
+
+    The value is accepted only if it already is an instance of that type.
+    """
     with suppress(TypeError):  # the type is no class
         if isinstance(value, origin_of(type_)):
             return value

@@ -21,9 +21,9 @@ def missing_feature_in(message: str) -> str:
 
 
 def note_need(error: OSError, feature: str, *, may_be_denied: bool = False) -> None:
-    """Add to an error that the file system needs a feature, if it may be about the lack of that.
+    """Add to an error's text that the file system needs `feature`, if it may lack that.
 
-    `may_be_denied` says that some file systems report the lack as a missing permission.
+    `may_be_denied` says that some file systems report the missing feature as a missing permission.
     """
     if error.errno in UNSUPPORTED or (may_be_denied and error.errno == errno.EPERM):
         error.strerror = f"{error.strerror} (this needs a file system with {feature})"
@@ -42,7 +42,7 @@ def needing(feature: str, *, may_be_denied: bool = False) -> Iterator[None]:
 def reason_of(error: OSError, path: Path) -> str:
     """Return the text of an `OSError` with the files that it names, unless it names only `path`."""
     named = (error.filename, error.filename2)
-    files = [os.fsdecode(one) for one in named if isinstance(one, str | bytes | os.PathLike)]
+    files = [os.fsdecode(name) for name in named if isinstance(name, str | bytes | os.PathLike)]
     if not error.strerror or files in ([], [str(path)]):
         return str(error.strerror or error)
     return f"{error.strerror}: {' -> '.join(map(repr, files))}"
