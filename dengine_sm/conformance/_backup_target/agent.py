@@ -64,7 +64,7 @@ class TargetAgent(Agent):
         await asyncio.to_thread(despite_expiry, restore)
 
     async def connect(self, name: str) -> None:
-        """Open the backup `name`, on which the kit then calls the target without a node."""
+        """Open the backup `name`, which later direct calls of the target will use."""
         self._target = Retrying(self._open(name))
 
     async def open_and_list(self, name: str) -> None:

@@ -10,7 +10,7 @@ from dengine_sm.conformance._log_store.trial import random_name
 
 
 class TestTarget(BackupTargetTests):
-    """The checks over the target that `--dengine-sm-backup-target` names."""
+    """The checks, applied to the target that `--dengine-sm-backup-target` names."""
 
     @pytest.fixture
     def open_backup_target(self, request: pytest.FixtureRequest) -> Open:

@@ -60,7 +60,7 @@ _CONTENTS = (b"", b"007", b" a\r\n", b"a\0\0", gzip.compress(b"a", mtime=0), byt
 async def check_life(trial: BaseTrial, open_backup: Open, hide: Callable[[str], str]) -> None:
     """Run the check RESTORE on a random history of steps, and add any finding to the trial."""
     counts = {name: count * trial.effort(1, 3, 15) for name, count in _STEPS.items()}
-    counts |= {f"disturb {call} {one}": 1 for call in _FAULTS for one in _FAULTS[call].split()}
+    counts |= {f"disturb {call} {fault}": 1 for call in _FAULTS for fault in _FAULTS[call].split()}
     # The large steps come last, because they would slow all others.
     history = [*draw_history(trial.rng, counts), *map(Step, ["outage", "large", "restore", "age"])]
     trial.note_reach("steps", len(history))
@@ -81,7 +81,8 @@ class TargetLife(Life):
         self._objects: dict[str, str] = {}
 
     async def live(self, history: Sequence[Step]) -> None:
-        # A fixture may choose a backup's place at its first use, and all forks need the same one.
+        # A fixture may choose where a backup is stored when it is first opened, and all forked
+        # processes must use the same location.
         for name in self._name, self._neighbour:
             (await asyncio.to_thread(self._open, name)).close()
         await super().live(history)
@@ -177,8 +178,9 @@ class TargetLife(Life):
         self._compare_names(prefix, await host.ask("call", "list", prefix))
 
     def _compare_names(self, prefix: str, names: list[str], *unsure: str) -> None:
-        observed = [one for one in names if one not in unsure]
-        expected = sorted(one for one in {*self._objects} - {*unsure} if one.startswith(prefix))
+        """Compare a listing with the expected names; those in `unsure` may or may not be in it."""
+        observed = [name for name in names if name not in unsure]
+        expected = sorted(name for name in {*self._objects} - {*unsure} if name.startswith(prefix))
         require(
             "what list returns",
             expected == observed,
@@ -191,25 +193,28 @@ class TargetLife(Life):
         self.note("two processes create, read, list and delete objects that are alike")
         hosts = [self.witness, await self.victim()]
         for action in "create", "delete", "create", "create", "delete":
-            for at, name in enumerate(self.rng.sample(_ALIKE, len(_ALIKE))):
+            for number, name in enumerate(self.rng.sample(_ALIKE, len(_ALIKE))):
                 self.rng.shuffle(hosts)
                 await self._expect_read(hosts[1], name)
                 if action == "create":
-                    await self._expect_create(hosts[0], name, _CONTENTS[at % len(_CONTENTS)])
+                    await self._expect_create(hosts[0], name, _CONTENTS[number % len(_CONTENTS)])
                 else:
                     await self._expect_delete(hosts[0], name)
                 await self._expect_read(hosts[1], name)
                 await self._expect_list(hosts[1], name[:2])
 
     async def age(self) -> None:
-        names = [layout.range_name(1, at) for at in range(self.trial.effort(1100, 2100, 10_100))]
+        names = [
+            layout.range_name(1, number) for number in range(self.trial.effort(1100, 2100, 10_100))
+        ]
         self.note(f"a backup grows to {len(names)} ranges, as in as many seconds of writes")
 
         async def create(some: list[str]) -> None:
             for name in some:
                 await self._expect_create(self.witness, name, name.encode())
 
-        await together(create(names[at::2]) for at in range(2))
+        await together(create(names[start::2]) for start in range(2))
+
         await self.connect(reader := await self.host())
         for name in names[0], *self.rng.sample(names, 10), names[-1]:
             await self._expect_read(reader, name)
@@ -234,18 +239,21 @@ class TargetLife(Life):
 
         # The target connects and sees the backup before the outage.
         await self._expect_list(host, "")
+
         errors = " or ".join(errno.errorcode[code] for code in codes)
         self.note(f"{method}() runs while every I/O operation fails with {errors}")
         arguments: Any = {"list": [""], "create": [name, b"x"]}.get(method, [name])
         answer = await host.ask("in_outage", codes, self.trial.effort(1, 5, 20), method, *arguments)
         await host.kill()  # this also ends any request that the target has kept for later
+
         stored = await self.witness.ask("call", "read", name)
-        true = {
+        true_answer = {
             "list": sorted(self._objects),
             "read": stored,
             "create": stored != _MISSING and "done",
             "delete": stored == _MISSING and "done",
         }[method]
+
         observed = "it returns, and has had no effect" if answer == "done" else answer
         what = f"{method}() hides an outage"
         if answer == [] and errno.ENOENT in codes and self.trial.profile == "quick":
@@ -253,14 +261,14 @@ class TargetLife(Life):
             what = "outages: list() is empty if the directory vanishes, as on an unmounted disk"
             self.trial.partly_tested(what, "use the profile standard")
         else:
-            require(what, answer in (None, true), "TargetUnavailableError", observed)
+            require(what, answer in (None, true_answer), "TargetUnavailableError", observed)
 
         await self._expect_delete(self.witness, name)
 
     async def disturb(self, scenario: str, fault: str) -> None:
         async def run(disturbed: Disturbed) -> None:
             folder = layout.new_parts_prefix(1, next(self.numbers))
-            names = [layout.part_name(folder, at) for at in range(2)]
+            names = [layout.part_name(folder, number) for number in range(2)]
             await getattr(self, f"_{scenario}")(disturbed, *names)
             await self._expect_list(self.witness, "")
             for name in names:
@@ -339,8 +347,8 @@ class TargetLife(Life):
             expect("what read returns", digest(data), attempt.value)
 
     async def _list(self, disturbed: Disturbed, name: str, other: str) -> None:
-        for one in name, other:
-            await self._expect_create(self.witness, one, b"x")
+        for object_name in name, other:
+            await self._expect_create(self.witness, object_name, b"x")
         attempt = await disturbed("list", name[:-1], rival=partial(self._expect_delete, name=name))
         if attempt.has_returned:
             self._compare_names(name[:-1], attempt.value, name)

@@ -32,7 +32,7 @@ this URL opens the backup target under test.
 
 
 class Retrying:
-    """Calls a target as a node does: again and again while it is unavailable."""
+    """Wraps a target, and retries its calls while it is unavailable, as a node does."""
 
     name = URL
     timeout_s = 30.0
@@ -40,7 +40,9 @@ class Retrying:
     def __init__(self, target: BackupTarget) -> None:
         self.target = target
         if (seeking := optional(target, SupportsListFrom)) is not None:
-            self.list_from = partial(self._repeat, lambda *at: [*seeking.list_from(*at)])
+            self.list_from = partial(
+                self._repeat, lambda *arguments: [*seeking.list_from(*arguments)]
+            )
         if (bulk := optional(target, SupportsBulkDelete)) is not None:
             self.delete_many = partial(self._repeat, bulk.delete_many)
 
@@ -90,8 +92,8 @@ def probe(url: str) -> list[str]:
     """Check that a URL gives a new backup for each scratch name; return the names that it tried.
 
     Raises:
-        PluginError: no plugin takes the URL, or its target breaks the contract.
-        ConfigError: the URL is wrong or out of reach, or selects a backup that may be in use.
+        PluginError: no plugin accepts the URL, or its target breaks the contract.
+        ConfigError: the URL is wrong or unreachable, or selects a backup that may be in use.
     """
     if PLACEHOLDER not in url:
         raise ConfigError(

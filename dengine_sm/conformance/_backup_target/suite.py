@@ -235,9 +235,9 @@ class BackupTargetTests(_LifeTests):
             try:
                 signal.signal(signal.SIGALRM, signal.SIG_DFL)
                 signal.alarm(self.fork_timeout_s)
-                for name, one in ("inherited", target), ("new", opened("shop")):
-                    one.create(name, one.read("before"))
-                    one.close()
+                for name, child_target in ("inherited", target), ("new", opened("shop")):
+                    child_target.create(name, child_target.read("before"))
+                    child_target.close()
                 os._exit(0)
             except BaseException:
                 traceback.print_exc()

@@ -1,4 +1,8 @@
-"""The one parser of commands, queries and answers, which are words, JSON, CBOR or raw bytes."""
+"""The kit's only parser of commands, queries and answers: words, JSON, CBOR or raw bytes.
+
+The kit does not know a machine's format, so it guesses. A *reading* is one way to split the bytes
+into values. A *document* is the JSON or CBOR part of a message, which words may precede.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,8 @@ Path = tuple[Any, ...]
 """The keys and positions that lead from the root of a message's tree to one of its values."""
 
 _WORDS = [
-    re.compile(one) for one in (r"([^\s:,;=|&?\0]+)", r"([^\s\0]+)", r"([^\W_]+)", r"([\w-]+)")
+    re.compile(pattern)
+    for pattern in (r"([^\s:,;=|&?\0]+)", r"([^\s\0]+)", r"([^\W_]+)", r"([\w-]+)")
 ]
 """Ways to split a text. The first is the usual one; the others find ids such as `a:1` and `#1`."""
 _NUMBER = re.compile(r"0|-?[1-9][0-9]{0,30}")
@@ -61,7 +66,7 @@ class Field:
 
     @property
     def form(self) -> str:
-        """How the field is encoded. Words may also precede a document."""
+        """The field's encoding: that of its message, or `words` if it precedes a document."""
         return self.message.form if self.path[0] else "words"
 
     @property
@@ -76,11 +81,12 @@ class Field:
 
     @functools.cached_property
     def _around(self) -> tuple[bytes, ...]:
+        """The encoded message before this field, and after it."""
         marked = self.message.holding(self.path, _MARK).constant
         return marked.partition(ENCODERS[self.form](_MARK))[::2]
 
     def spliced(self, data: bytes) -> bytes:
-        """Return the message with any bytes in this field, also those that no encoder writes."""
+        """Return the message with `data` verbatim in this field, even if that is malformed."""
         return data.join(self._around)
 
     def holding(self, value: Any) -> bytes:
@@ -97,7 +103,8 @@ class Message:
     form: str
     """`words`, `json`, `cbor` or `raw`."""
     tree: list[Any]
-    """Two items: a list of [separator, word], and the document or the pieces of raw bytes after it.
+    """Two items: a list of [separator, word] pairs, and what follows those words, which is a
+    document or a list of pieces of raw bytes.
     """
     reading: int = 0
     """Distinguishes the ways to split the same bytes into fields; 0 is the usual way."""
@@ -106,7 +113,11 @@ class Message:
     def places(self) -> list[Field]:
         """Each value and each container of the message."""
         pairs, document = self.tree
-        words = [Field(self, (0, at, 1), word) for at, one in enumerate(pairs) for word in one[1:]]
+        words = [
+            Field(self, (0, position, 1), word)
+            for position, pair in enumerate(pairs)
+            for word in pair[1:]
+        ]
         if self.form == "words":
             return [*words, Field(self, (0,), pairs)]
         return [*words, *self._places(document, (1,))]
@@ -120,12 +131,12 @@ class Message:
     @functools.cached_property
     def fields(self) -> list[Field]:
         """The places that hold a single value."""
-        return [one for one in self.places if not isinstance(one.value, dict | list)]
+        return [place for place in self.places if not isinstance(place.value, dict | list)]
 
     @functools.cached_property
     def references(self) -> list[Reference]:
         """The values that stand for a part of an earlier answer."""
-        return [one.value for one in self.fields if isinstance(one.value, Reference)]
+        return [field.value for field in self.fields if isinstance(field.value, Reference)]
 
     @functools.cached_property
     def constant(self) -> bytes:
@@ -144,15 +155,18 @@ class Message:
     def encoded(self, resolve: Callable[[Reference], Any]) -> bytes:
         """Return the bytes of this message, with a value in place of each reference."""
         message = self
-        for one in self.fields if self.references else ():
-            if isinstance(one.value, Reference):
-                message = message.holding(one.path, resolve(one.value))
+        for field in self.fields if self.references else ():
+            if isinstance(field.value, Reference):
+                message = message.holding(field.path, resolve(field.value))
         return message.constant
 
     def window(self, at: int, size: int) -> Field:
-        """Return some pieces of raw bytes as one field, unless a reference is among them."""
+        """Return `size` pieces of raw bytes, from position `at`, joined into one field.
+
+        If a reference is among them, the field is only the piece at `at`.
+        """
         pieces = self.tree[1] or [b""]
-        if all(type(one) is bytes for one in pieces[at : at + size]):
+        if all(type(piece) is bytes for piece in pieces[at : at + size]):
             pieces = [*pieces[:at], b"".join(pieces[at : at + size]), *pieces[at + size :]]
         return Field(Message("raw", [[], pieces], size), (1, at), pieces[at])
 
@@ -180,7 +194,7 @@ ENCODERS: dict[str, Callable[[Any], bytes]] = {
 
 
 def converted(value: Any, like: Any, form: str) -> Any:
-    """Return a value with the type of another if that is possible, such as "7" as 7."""
+    """Return `value` converted to the type of `like` if that is possible, such as "7" to 7."""
     if form == "words" or (type(value) is type(like) and form != "raw"):
         return value
     if isinstance(like, bytes):
@@ -199,6 +213,7 @@ def _word(text: str) -> str | int:
 
 
 def _pairs(text: str, words: re.Pattern[str]) -> list[list[Any]]:
+    """Split a text into [separator, word] pairs; any remainder ends the list as [remainder]."""
     *parts, end = words.split(text, _MOST_PIECES)
     pairs: list[list[Any]] = [
         [gap, _word(word)] for gap, word in zip(parts[::2], parts[1::2], strict=True)
@@ -207,17 +222,19 @@ def _pairs(text: str, words: re.Pattern[str]) -> list[list[Any]]:
 
 
 def _document(data: bytes, text: str, is_text: bool) -> Message | None:
-    """Return a message that ends in JSON, or that is CBOR after at most an opcode."""
+    """Parse data that ends in JSON, or is CBOR after an optional one-byte opcode; else None."""
     if bracket := re.search(r"[{\[]", text):
         with suppress(ValueError, RecursionError):
             document = json.loads(text[bracket.start() :])
             return Message("json", [_pairs(text[: bracket.start()], _WORDS[0]), document])
-    for at in () if is_text else (0, 1):
+
+    for start in () if is_text else (0, 1):
         with suppress(Exception):  # not everything that decodes can be encoded
-            value = codec.decode_any(data[at:])
-            is_whole = len(codec.encode(value)) >= len(data) - at  # or it begins so by chance
+            value = codec.decode_any(data[start:])
+            # Other data may begin with valid CBOR by chance.
+            is_whole = len(codec.encode(value)) >= len(data) - start
             if is_whole and isinstance(value, dict | list):
-                return Message("cbor", [[[data[:at]]] * at, value])
+                return Message("cbor", [[[data[:start]]] * start, value])
     return None
 
 
@@ -230,7 +247,7 @@ def readings(data: bytes) -> Iterator[Message]:
         return
 
     if not is_text:
-        pieces = [bytes([one]) for one in data[:_MOST_PIECES]] + [data[_MOST_PIECES:]]
+        pieces = [bytes([byte]) for byte in data[:_MOST_PIECES]] + [data[_MOST_PIECES:]]
         yield Message("raw", [[], [*filter(None, pieces)]])
 
     splits = []
@@ -245,53 +262,70 @@ def fields_of(data: bytes) -> list[Field]:
     first, *others = readings(data)
     if first.form == "raw":
         sizes = product((8, 4, 2, 1), range(MOST_OFFSET))
-        windows = [first.window(at, size) for size, at in sizes if at + size <= len(data)]
+        windows = [
+            first.window(offset, size) for size, offset in sizes if offset + size <= len(data)
+        ]
         return others[0].fields[:8] + windows
 
     fields = first.fields if first.form == "words" else first.places
     # The keys of a nested object are often the caller's data.
-    nested = [one for one in fields if one.path[1:] and one.value and isinstance(one.value, dict)]
-    keys = [Field(first, (*one.path, _FIRST_KEY), next(iter(one.value))) for one in nested]
+    nested = [
+        field
+        for field in fields
+        if field.path[1:] and field.value and isinstance(field.value, dict)
+    ]
+    keys = [Field(first, (*field.path, _FIRST_KEY), next(iter(field.value))) for field in nested]
     # Another reading finds the numbers in words such as `add(5)` and `/add/5`.
-    numbers = [one for other in others for one in other.fields if type(one.value) is int]
-    distinct: dict[object, Field] = {}
-    for one in (sorted(fields + keys, key=lambda one: len(one.path)) + numbers)[:MOST_FIELDS]:
-        distinct.setdefault(one.spliced(b"\0") if numbers else one, one)
+    numbers = [field for other in others for field in other.fields if type(field.value) is int]
 
+    distinct: dict[object, Field] = {}
+    for field in (sorted(fields + keys, key=lambda field: len(field.path)) + numbers)[:MOST_FIELDS]:
+        distinct.setdefault(field.spliced(b"\0") if numbers else field, field)
     return [*distinct.values()]
 
 
 def has_more_fields(data: bytes) -> bool:
     """Tell whether a message is so long or so deep that `fields_of` leaves some fields out."""
     first = next(readings(data))
-    is_deep = any(len(one.path) == _MOST_DEPTH for one in {*first.places} - {*first.fields})
+    is_deep = any(
+        len(container.path) == _MOST_DEPTH for container in {*first.places} - {*first.fields}
+    )
     return is_deep or len(first.places) > (MOST_OFFSET + 1 if first.form == "raw" else MOST_FIELDS)
 
 
 @functools.lru_cache(maxsize=4096)
 def values_of(answer: bytes) -> list[tuple[object, Any]]:
     """Return the values in an answer that may be an id or a token, each with its name, if any."""
-    found: list[tuple[object, Any]] = []
+    named_values: list[tuple[object, Any]] = []
     messages = readings(answer) if len(answer) <= _MOST_ANSWER_BYTES else ()
     for message in messages:
         if message.form == "raw":
-            found.append((None, answer))
+            named_values.append((None, answer))
             with suppress(Exception):
-                found += [(None, one) for one in [codec.decode_any(answer)] if one is not None]
+                named_values += [
+                    (None, decoded) for decoded in [codec.decode_any(answer)] if decoded is not None
+                ]
             for size in (size for size in (1, 2, 4, 8, 16) if size <= len(answer)):
                 for part in (answer[:size], answer[1 : size + 1], answer[-size:]):
-                    found.append((None, part))
-            found += [(None, int.from_bytes(answer[-8:], one)) for one in ("big", "little")]
+                    named_values.append((None, part))
+            named_values += [
+                (None, int.from_bytes(answer[-8:], order)) for order in ("big", "little")
+            ]
             break
 
-        own = [(one.name, one.value) for one in message.fields]
-        own += [
-            (None, key) for one in message.places if type(one.value) is dict for key in one.value
+        in_reading = [(field.name, field.value) for field in message.fields]
+        in_reading += [
+            (None, key)
+            for place in message.places
+            if type(place.value) is dict
+            for key in place.value
         ]
-        known = [value for _, value in found]
-        found += [one for one in own if one[1] not in known]
+        known = [value for _, value in named_values]
+        named_values += [pair for pair in in_reading if pair[1] not in known]
 
-    return [one for one in found if type(one[1]) in (int, float, str, bytes)][:_MOST_VALUES]
+    return [pair for pair in named_values if type(pair[1]) in (int, float, str, bytes)][
+        :_MOST_VALUES
+    ]
 
 
 def _replaced(tree: Any, path: Path, value: Any) -> Any:

@@ -75,7 +75,9 @@ def with_odd_texts(field: Field) -> list[bytes]:
         return []
     if field.form == "words" or isinstance(field.value, bytes):
         return [*map(field.holding, ODD_KEYS)]
-    return [field.holding(one) for one in _ODD_TEXTS if field.form == "json" or "\udc80" not in one]
+    return [
+        field.holding(text) for text in _ODD_TEXTS if field.form == "json" or "\udc80" not in text
+    ]
 
 
 def mutants_of(field: Field) -> list[bytes]:
@@ -90,7 +92,7 @@ def _extremes(size: int) -> list[bytes]:
     """Return the extreme integers and floats of `size` bytes, in both byte orders."""
     values = [b"\xff" * size, bytes(size), b"\x7f".ljust(size, b"\xff"), b"\x80".ljust(size, b"\0")]
     values += [struct.pack(">d", math.inf)] if size == 8 else []
-    return list(dict.fromkeys(one for value in values for one in (value, value[::-1])))
+    return list(dict.fromkeys(ordered for value in values for ordered in (value, value[::-1])))
 
 
 def _reshaped(value: Any) -> Iterator[Any]:
@@ -107,7 +109,7 @@ def _lookalikes(value: bytes) -> Sequence[str]:
     """Return extreme numbers or dates as texts, if `value` is a text that looks like one."""
     text = value.decode("latin-1")
     if day := _DAY.match(text):
-        return [*(one + text[day.end() :] for one in _DAYS), *_INSTANTS]
+        return [*(extreme + text[day.end() :] for extreme in _DAYS), *_INSTANTS]
     return _NUMERALS if _NUMERAL.fullmatch(text) else ()
 
 

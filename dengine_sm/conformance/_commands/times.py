@@ -7,9 +7,9 @@ from datetime import UTC, datetime, timedelta
 FIRST_TIME_MS = 1_700_000_000_000
 DAY_MS = 86_400_000
 GAPS_MS = (0, 0, 0, 0, 1, 9, 10, 1000, 61_000, 3_600_000, DAY_MS)
-"""The times that pass between two ordinary commands."""
+"""The durations that may pass between two ordinary commands."""
 WAITS_MS = (1, 1000, 61_000, 3_600_000, DAY_MS, 1 << 32, 366 * DAY_MS)
-"""The times that pass where a history waits on purpose, so that something expires."""
+"""The durations for which a history waits on purpose, so that something in the state expires."""
 
 _UNITS_MS = {"day": DAY_MS, "hour": 3_600_000, "minute": 60_000, "second": 1000}
 

@@ -12,6 +12,9 @@ from typing import Any
 from dengine_sm.conformance._commands import messages
 from dengine_sm.conformance._commands.messages import ENCODERS, Field, converted, readings
 
+# `application/_hosted/conformance/pools.py` has its own awkward names, amounts and dates for a
+# `Machine`: `resembling`, `_AMOUNTS` and `_EDGES_OF_THE_CALENDAR`. Their values differ from these,
+# so consider both files when you add one.
 _NAMES = ["Zo\u00eb", "bob", "\u6771\u4eac", "carol", "dave", "erin", "zed", "ab", "abc", "mia"]
 _COUNTS = [1, 2, 10, 3, 9, 0, 7, 11, 100, 4, 20, 256, 1000, 70_000]
 _AMOUNTS = ["0.10", "0.20", "19.99", "1.00", "0.70", "2.675", "0.00", "1234567.89"]
@@ -24,7 +27,7 @@ def ordinary_fields(command: bytes) -> list[Field]:
     message = next(readings(command))
     if message.form == "raw":
         return message.fields[1 : messages.MOST_OFFSET]
-    fields = [one for one in message.fields if type(one.value) in (str, bytes, int, float)]
+    fields = [field for field in message.fields if type(field.value) in (str, bytes, int, float)]
     has_verb = len(fields) > 1 and fields[0].form == "words" and text_of(fields[0]).isalpha()
     return fields[has_verb : messages.MOST_FIELDS]
 
@@ -54,13 +57,18 @@ def similar_to(text: str) -> list[str]:
         others = [f"{parts[1]}{count:0{len(parts[2])}}{parts[3]}" for count in _COUNTS] + _NAMES[:1]
     else:
         letters = "abcdefghijkl".upper() if text[:1].isupper() else "abcdefghijkl"
-        others = [*_NAMES[:4], text.swapcase(), *(one + text[1:] for one in letters), *_NAMES[4:]]
+        others = [
+            *_NAMES[:4],
+            text.swapcase(),
+            *(letter + text[1:] for letter in letters),
+            *_NAMES[4:],
+        ]
 
-    return [one for one in dict.fromkeys(others) if one != text]
+    return [other for other in dict.fromkeys(others) if other != text]
 
 
 def other_spellings(field: Field) -> list[bytes]:
-    """Return the field's command with other spellings of its value, the most likely first.
+    """Return variants of the field's command that spell its value differently, likeliest first.
 
     A machine may take these for the same name: another case, leading zeros, spaces around it, no
     punctuation, decomposed letters, and a number as a text or the reverse.
@@ -81,9 +89,9 @@ def other_spellings(field: Field) -> list[bytes]:
         unicodedata.normalize("NFD", text),
     ]
     values: list[object] = [
-        one.encode() if isinstance(field.value, bytes) else one
-        for one in texts
-        if one and one != text
+        spelling.encode() if isinstance(field.value, bytes) else spelling
+        for spelling in texts
+        if spelling and spelling != text
     ]
 
     if field.form != "words" and re.fullmatch("-?[0-9]{1,15}", text):
@@ -93,27 +101,27 @@ def other_spellings(field: Field) -> list[bytes]:
 
 
 def separators_in(constants: Iterable[object]) -> list[str]:
-    """Return the punctuation in the short texts of some code, which may join names with it."""
-    texts = (one for one in constants if isinstance(one, str) and len(one) <= 2)
+    """Return the punctuation in some code's short string constants, which may separate names."""
+    texts = (constant for constant in constants if isinstance(constant, str) and len(constant) <= 2)
     return sorted({char for text in texts for char in text if not char.isalnum()})
 
 
 def with_separators(
     examples: Sequence[bytes], separators: Sequence[str]
 ) -> Iterator[tuple[int, bytes, str]]:
-    """Yield the examples with a separator within a name, each with its position and that name.
+    """Yield (position of an example, variant, name), where the variant has a separator in the name.
 
     Code that joins names into one key may split such a key in the wrong place.
     """
     names: dict[str, tuple[int, Field]] = {}
-    for place, example in enumerate(examples):
+    for position, example in enumerate(examples):
         for field in ordinary_fields(example):
             if field.form != "raw" and isinstance(field.value, str | bytes):
-                names.setdefault(text_of(field), (place, field))
+                names.setdefault(text_of(field), (position, field))
 
-    for name, (place, field) in names.items():
+    for name, (position, field) in names.items():
         for separator in separators:
-            yield place, holding_text(field, f"{name}{separator}{name}"), name
+            yield position, holding_text(field, f"{name}{separator}{name}"), name
 
 
 def shape_of(text: str) -> str:
@@ -122,12 +130,18 @@ def shape_of(text: str) -> str:
 
 
 def alike(text: str) -> list[str]:
-    """Return other values of the same shape, those of the same length first; none for zero."""
-    others = (one for one in similar_to(text) if shape_of(one) == shape_of(text) and text != "0")
-    return sorted(others, key=lambda one: (len(one) != len(text), one == "0"))
+    """Return similar values with the same `shape_of`, those of the same length first.
+
+    The list is empty for "0".
+    """
+    others = (
+        other for other in similar_to(text) if shape_of(other) == shape_of(text) and text != "0"
+    )
+    return sorted(others, key=lambda other: (len(other) != len(text), other == "0"))
 
 
 def _typed(field: Field, text: str) -> Any:
+    """Return `text` converted to the field's type, or unchanged if that is not possible."""
     kind: Any = {"raw": int, "words": str}.get(field.form, type(field.value))
     with suppress(ValueError):  # a number cannot take every text
         return converted(text if kind is bytes else kind(text), field.value, field.form)
@@ -140,7 +154,10 @@ def holding_text(field: Field, text: str) -> bytes:
 
 
 def with_texts(command: bytes, new_for: Callable[[str], str | None]) -> bytes:
-    """Return a command in which each field holds what `new_for` returns for its text, if any."""
+    """Return a command with the text of each ordinary field replaced by `new_for(text)`.
+
+    A field stays unchanged if `new_for` returns None or an empty text.
+    """
     message = None
     for field in ordinary_fields(command):
         if new := new_for(text_of(field)):
@@ -155,7 +172,7 @@ def renamed(command: bytes, old: str, new: str) -> bytes:
 
 def values_in(commands: Iterable[bytes]) -> list[str]:
     """Return the distinct values in the fields of commands."""
-    return [*{text_of(field): None for one in commands for field in ordinary_fields(one)}]
+    return [*{text_of(field): None for command in commands for field in ordinary_fields(command)}]
 
 
 def varied(examples: Sequence[bytes]) -> list[bytes]:
@@ -171,7 +188,11 @@ def varied(examples: Sequence[bytes]) -> list[bytes]:
                 text = text_of(field := rng.choice(fields))
                 # A value from another example makes commands use the same item, as in a transfer to
                 # oneself.
-                met = [one for one in known if one[:1].isdigit() == text[:1].isdigit()]
-                command = holding_text(field, rng.choice([*similar_to(text)[:8], *met[:8]]))
+                from_examples = [
+                    value for value in known if value[:1].isdigit() == text[:1].isdigit()
+                ]
+                command = holding_text(
+                    field, rng.choice([*similar_to(text)[:8], *from_examples[:8]])
+                )
         variants.append(command)
     return [*examples] * (1 + _MOST_VARIANTS // len(examples)) + variants

@@ -43,7 +43,7 @@ class StoreAgent(Agent):
         return StoreClient(self._trial, self._trial.subject.create(name), name, "store")
 
     async def connect(self, name: str) -> str:
-        """Open the log on which later direct calls of the store work, and return its identity."""
+        """Open the log that later direct calls of the store will use, and return its identity."""
         self._client = await self._new_client(name).open()
         return self._client.identity.text
 

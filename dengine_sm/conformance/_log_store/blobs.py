@@ -52,9 +52,10 @@ async def _blobs(trial: StoreTrial, connections: Sequence[StoreClient]) -> None:
         expect(what, digest(data), digest(await reader.read_blob(reference)))
 
     largest = first.store.max_record_bytes // 2
-    many = [1000] * 12 * trial.scale
-    old = await together([write(first, 1), write(second, *many), write(third, *many)])
+    many_sizes = [1000] * 12 * trial.scale
+    old = await together([write(first, 1), write(second, *many_sizes), write(third, *many_sizes)])
     old.append(await write(first, 10, int(min(largest, first.store.max_bytes / 8)), 1))
+
     with suppress(_UploadError):
         await second.write_blob(_failing_chunks)
         raise MismatchError("write_blob whose chunks raise", "their error", "a reference")
@@ -67,7 +68,7 @@ async def _blobs(trial: StoreTrial, connections: Sequence[StoreClient]) -> None:
         await compare("a blob, read by another node", *blob)
 
     kept = [await write(second, 500, 500, 500)]
-    kept += await together([write(first, *many), write(third, *many)])
+    kept += await together([write(first, *many_sizes), write(third, *many_sizes)])
     # Publish before the trim, as a node does, so that the manifest is newer than the oldest blob
     # that is kept.
     await first.publish(b"kept")
@@ -84,6 +85,7 @@ async def _blobs(trial: StoreTrial, connections: Sequence[StoreClient]) -> None:
     newer: list[tuple[Any, bytes]] = []
 
     async def overtaken() -> AsyncIterator[bytes]:
+        """Yield two chunks; between them, another writer finishes a blob and trims up to it."""
         yield b"before "
         newer.append(await write(second, 100))
         await second.call("trim_blobs", newer[-1][0])
@@ -108,18 +110,25 @@ async def _manifest(trial: StoreTrial, connections: Sequence[StoreClient]) -> No
         return (*await connection.call("read_manifest"),)
 
     for turn in range(6 * trial.scale):
-        values = [b"\0\xff %d %s" % (turn, one.label.encode()) for one in connections]
+        values = [b"\0\xff %d %s" % (turn, connection.label.encode()) for connection in connections]
         outcomes = await together(
-            swap(one, value, versions[-1]) for one, value in zip(connections, values, strict=True)
+            swap(connection, value, versions[-1])
+            for connection, value in zip(connections, values, strict=True)
         )
         expect("the manifest after a race for one version", outcomes[:1] * len(values), outcomes)
         data, version = outcomes[0]
         require("the manifest after a race", data in values, f"one of {values}", data)
+
         await first.call("swap_manifest", data, version)
         current = await second.call("read_manifest")
-        for one in version, current[1]:
-            require("version after a swap", one not in versions, f"none of {versions}", one)
-            versions.append(one)
+        for new_version in version, current[1]:
+            require(
+                "version after a swap",
+                new_version not in versions,
+                f"none of {versions}",
+                new_version,
+            )
+            versions.append(new_version)
 
         for stale in versions[0], version, versions[-1] + 1000:
             observed = await swap(second, b"stale", stale)

@@ -75,13 +75,14 @@ class Calls:
         """
         records = await self._records(self._place)
         require("records that no trim covers", records is not None, "all of them", "PurgedError")
-        observed = [(one.position, one.data) for one in own(records or [])]
+        observed = [(record.position, record.data) for record in own(records or [])]
         expect("the records that were acknowledged", sorted(self._unread), observed)
         assert records
         self._unread, self._place = [], place_of(records[-1])
         return records
 
     async def _fill(self) -> tuple[Place, list[Record]]:
+        """Append three records; return the place before the unread records, and those records."""
         start = self._place
         for _ in range(3):
             await self._append(self._witness)
@@ -90,8 +91,8 @@ class Calls:
     async def create(self, disturbed: Disturbed) -> None:
         call = "open", self._trial.new_name(), ""
         attempt = await disturbed(*call, rival=lambda host: host.ask("call", *call))
-        for one in [await self._call(*call)] + [attempt.value] * attempt.has_returned:
-            expect("the identity of a log that two nodes create", attempt.rival, one)
+        for identity in [await self._call(*call)] + [attempt.value] * attempt.has_returned:
+            expect("the identity of a log that two nodes create", attempt.rival, identity)
 
     async def open(self, disturbed: Disturbed) -> None:
         await disturbed("open", self.name, "", rival=self._append)
@@ -135,16 +136,18 @@ class Calls:
         start, records = await self._fill()
         await self._append(self._witness)
         await disturbed("trim", self._place.position, rival=self._append)
+
         places = [start, *map(place_of, records)]
         records += await self._catch_up()
-        for at, place in enumerate(places):
+        for start_index, place in enumerate(places):
             if (left := await self._records(place)) is not None:
-                expect("the records that a trim has left", own(records[at:]), own(left))
+                expect("the records that a trim has left", own(records[start_index:]), own(left))
 
     def _chunks(self) -> list[bytes]:
         return [self._life.rng.randbytes(100) for _ in range(2)]
 
     async def _blob(self, host: Host) -> tuple[Any, bytes]:
+        """Write a blob and publish a manifest; return the blob's reference and its data."""
         chunks = self._chunks()
         reference = await host.ask("call", "write_blob", chunks)
         await host.ask("call", "publish", chunks[0])
@@ -201,8 +204,8 @@ class Calls:
         attempt = await disturbed("swap_manifest", ours, version, rival=rival)
         may_lose = attempt.has_raced or not attempt.has_returned
         winner = theirs if may_lose and attempt.rival == theirs else ours
-        for one in attempt.rival, (await self._call("read_manifest"))[0]:
-            expect("the manifest after two swaps of one version", digest(winner), digest(one))
+        for manifest in attempt.rival, (await self._call("read_manifest"))[0]:
+            expect("the manifest after two swaps of one version", digest(winner), digest(manifest))
 
     async def announce(self, disturbed: Disturbed) -> None:
         await disturbed("announce", "victim", "", self._place.position, 1, rival=self._append)
@@ -219,4 +222,5 @@ class Calls:
 
 
 def _expect_start(what: str, records: list[Record], rows: list[Any]) -> None:
+    """Expect `rows`, the records that a process has returned, to be a prefix of `records`."""
     expect(what, records[: len(rows)], [Record(*row) for row in rows])

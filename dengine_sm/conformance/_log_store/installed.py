@@ -1,4 +1,4 @@
-"""The checks over an installed log, which `dengine-sm conformance --log` gives to pytest.
+"""The test class that `dengine-sm conformance --log` runs on an installed log.
 
 One option must contain `{scratch}`, which stands for a new name: `scratch` and 12 hexadecimal
 digits. The command first opens two scratch logs, and exits with code 3 if both names select the
@@ -18,7 +18,7 @@ from dengine_sm.conformance._log_store.suite import LogStoreTests
 
 
 class TestLog(LogStoreTests):
-    """The checks over the log that `--dengine-sm-commit-log` names."""
+    """The checks, applied to the log that `--dengine-sm-commit-log` names."""
 
     @pytest.fixture
     def store_subject(self, request: pytest.FixtureRequest) -> StoreSubject:

@@ -80,21 +80,25 @@ async def neighbours(trial: StoreTrial) -> None:
     # with "name1" + "2".
     stem = random_name()[:-1]
     keys = [trial.key() for _ in range(36)]
+
     long = _Log(trial, *await trial.new_log(1, trial.new_name(stem + "1")))
     await long.fill(keys[:12])
     short = _Log(trial, *await trial.new_log(1, trial.new_name(stem)))
     await short.fill(keys[:24])
     await long.compare("after another log was made and filled")
     await short.compare("beside an older log")
+
     await short.trim()
     await long.compare("after another log was trimmed")
     await short.fill(keys[24:])  # The manifests of the two logs have had the same version numbers.
     await long.compare("after another log was filled again")
+
     await long.fill(keys[12:])
     # The longer log gets more records, so that its trim covers all positions of the other log.
     await long.fill([trial.key() for _ in range(12)])
     await long.trim()
     await short.compare("after another log was filled and trimmed")
+
     await _members(trial, long, short)
     await long.connection.close()
     await short.compare("after another log was closed")

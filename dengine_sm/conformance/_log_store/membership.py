@@ -32,14 +32,14 @@ async def identity(trial: StoreTrial) -> None:
     require("what open returns", holds, "an Identity with a text", known)
     holds = isinstance(known.created_s, int) and 10**9 < known.created_s < 10**10
     require("created_s", holds, "Unix seconds", known.created_s)
-    for one in others:
-        expect("identity for nodes that make a log at once", known, one.identity)
+    for connection in others:
+        expect("identity for nodes that make a log at once", known, connection.identity)
 
     await first.append(b"data")
     await first.read_all()
     waiting = asyncio.create_task(first.store.read(first.place))
     await asyncio.sleep(0.01)
-    await together(one.close() for one in (first, *others))
+    await together(connection.close() for connection in (first, *others))
     await asyncio.wait([waiting], timeout=trial.timeout_s)
     require("a read during close", not waiting.cancel(), "that it ends", "it still waits")
     if not waiting.cancelled() and not isinstance(error := waiting.exception(), DEngineError):
@@ -48,7 +48,11 @@ async def identity(trial: StoreTrial) -> None:
     for text in known.text, "":
         await first.close()
         expect(f"identity from open({text!r})", known, (await first.open(text)).identity)
-        expect("records after reopening", [b"data"], [r.data for r in own(await first.read_all())])
+        expect(
+            "records after reopening",
+            [b"data"],
+            [record.data for record in own(await first.read_all())],
+        )
 
     missing = trial.connection(trial.new_name())
     for _ in range(2):
@@ -82,17 +86,24 @@ async def members(trial: StoreTrial) -> None:
         return Member(_NODE_NAMES[number], address, position, 10**10 * (turn + 1))
 
     async def agree(active: Sequence[StoreClient], turn: int) -> bool:
-        await together(one.read(one.place) for one in active)  # a node reads all the time
+        """Announce the active nodes, and tell whether each of them lists exactly those nodes."""
+        await together(node.read(node.place) for node in active)  # a node reads all the time
         expected = [member(number, turn) for number in range(len(active))]
-        await together(one.call("announce", expected[n]) for n, one in enumerate(active))
-        for seen in await together(one.call("members") for one in active):
-            if sorted(one[:3] for one in seen) != [one[:3] for one in expected]:
+        await together(
+            node.call("announce", expected[number]) for number, node in enumerate(active)
+        )
+
+        for seen in await together(node.call("members") for node in active):
+            if sorted(listed[:3] for listed in seen) != [announced[:3] for announced in expected]:
                 await asyncio.sleep(0.05)
                 return False
+
             least = expected[0].elapsed_ms
-            for one in seen:
-                holds = one.elapsed_ms == 0 or least <= one.elapsed_ms < least + 600_000
-                require("elapsed_ms", holds, f"0, or {least} plus the time since", one.elapsed_ms)
+            for listed in seen:
+                holds = listed.elapsed_ms == 0 or least <= listed.elapsed_ms < least + 600_000
+                require(
+                    "elapsed_ms", holds, f"0, or {least} plus the time since", listed.elapsed_ms
+                )
 
         return True
 

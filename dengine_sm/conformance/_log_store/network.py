@@ -1,7 +1,7 @@
-"""The check of STORE-12: nodes recover from network faults that no side is told of.
+"""The check of STORE-12: nodes recover from network faults that neither side is notified of.
 
-Each fault has its own node and proxy. They share one log and one outage, so that the check is short
-and a lock that a dead connection holds on the servers stops the other nodes.
+Each fault has its own node and proxy. The nodes share one log and one outage. That keeps the check
+short, and if a dead connection holds a lock on the servers, the lock stops the other nodes.
 """
 
 from __future__ import annotations
@@ -137,6 +137,7 @@ async def faults(trial: StoreTrial) -> None:
     running: dict[str, asyncio.Task[None]] = {}
 
     async def require_work(when: str, limit_s: float) -> None:
+        """Require every running node to complete a new write and read within `limit_s`."""
         since_s = time.monotonic()
         while idle := [fault for fault in running if writers[fault].worked_s < since_s]:
             for task in filter(asyncio.Task.done, running.values()):
@@ -152,13 +153,16 @@ async def faults(trial: StoreTrial) -> None:
     try:
         running |= {fault: asyncio.create_task(writers[fault].run()) for fault in [*_CUTS, _DEAD]}
         await require_work("before any fault, such as", trial.timeout_s)
+
         await together(writers[fault].cut(directions) for fault, directions in _CUTS.items())
         writers[_LATE].proxy.cut(Direction.BOTH)
         running[_LATE], cut_s = asyncio.create_task(writers[_LATE].run()), time.monotonic()
         await asyncio.sleep(trial.cut_s)
+
         is_cut_off = all(writers[fault].worked_s < cut_s for fault in [*_CUTS, _LATE])
         expected = "that all its connections go through the proxy"
         require("create_routed_store", is_cut_off, expected, "a node wrote during a cut")
+
         await writers[_DEAD].cut(Direction.BOTH)
         for writer in writers.values():
             writer.proxy.heal()
@@ -183,9 +187,9 @@ async def _compare(watcher: StoreClient, writers: dict[str, _Writer]) -> None:
     for record in await watcher.read_all():
         if record.kind == "log" and (fields := unpack_commands(record)):
             stored.update(fields[3])
-    expect("commands stored twice", [], [one for one, count in stored.items() if count > 1])
+    expect("commands stored twice", [], [command for command, count in stored.items() if count > 1])
     for fault, writer in writers.items():
-        lost = [one for one in writer.acknowledged if one not in stored]
+        lost = [command for command in writer.acknowledged if command not in stored]
         expect(f"acknowledged commands lost in {fault}", [], lost)
-        kept = [one for one in writer.refused if one in stored]
+        kept = [command for command in writer.refused if command in stored]
         expect(f"refused commands stored in {fault}", [], kept)

@@ -44,6 +44,7 @@ async def nodes(trial: StoreTrial) -> None:
     (first,) = await trial.new_log(1)
     room_bytes = first.store.max_record_bytes - _OVERHEAD_BYTES, first.store.max_bytes / 16
     await first.close()
+
     rounds = trial.effort(1, 4, 20)
     counts = {name: count * rounds for name, count in _STEPS.items()}
     counts |= {
@@ -52,7 +53,9 @@ async def nodes(trial: StoreTrial) -> None:
     }
     if can_fork := trial.subject.can_fork and await _is_shared_by_forks(trial):
         counts |= {"kill": rounds, "disturb append stall": trial.effort(0, 1, 1)}
-        counts |= {f"disturb {call} {one}": 1 for call in FAULTS for one in FAULTS[call].split()}
+        counts |= {
+            f"disturb {call} {fault}": 1 for call in FAULTS for fault in FAULTS[call].split()
+        }
     else:
         remedy = "let create_store reach the same logs in a fork, without the parent's threads"
         trial.partly_tested("kills and rival processes", remedy)

@@ -39,7 +39,7 @@ class Proxy:
         self._cut_for_new = Direction.NONE
 
     def route(self, host: str, port: int) -> int:
-        """Return the port on 127.0.0.1 that leads to a server; call it in the event loop."""
+        """Return the port on 127.0.0.1 that forwards to a server. Call this in the event loop."""
         if (host, port) not in self._ports:
             listener = socket.create_server((_HOST, 0))
             listener.setblocking(False)

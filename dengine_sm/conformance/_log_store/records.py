@@ -75,12 +75,12 @@ def compare_records(what: str, written: Written, records: Sequence[Record]) -> N
 
     Records of the kind "barrier", which a store may add by itself, are ignored.
     """
-    observed = {one.position: (one.kind, one.data) for one in own(records)}
+    observed = {record.position: (record.kind, record.data) for record in own(records)}
     for position in sorted({*written, *observed}):
-        one = written.get(position)
-        other = observed.get(position)
-        if one != other:
-            raise MismatchError(f"record {position} {what}", _described(one), _described(other))
+        ours = written.get(position)
+        theirs = observed.get(position)
+        if ours != theirs:
+            raise MismatchError(f"record {position} {what}", _described(ours), _described(theirs))
 
 
 async def compare_trimmed(reader: StoreClient, written: Written, kept: Record, end: int) -> None:
@@ -88,7 +88,7 @@ async def compare_trimmed(reader: StoreClient, written: Written, kept: Record, e
 
     The log is read up to the position `end`, and compared with `written`.
     """
-    later = {at: one for at, one in written.items() if at > kept.position}
+    later = {position: record for position, record in written.items() if position > kept.position}
     observed = await reader.read_to(end, place_of(kept))
     compare_records(f"after trim({kept.position})", later, observed)
 
@@ -102,8 +102,8 @@ def _described(record: tuple[str, bytes] | None) -> str:
 
 
 def _same(what: str, expected: Sequence[Record], observed: Sequence[Record]) -> None:
-    for one, other in zip_longest(expected, observed):
-        expect(what, one, other)
+    for expected_record, observed_record in zip_longest(expected, observed):
+        expect(what, expected_record, observed_record)
 
 
 async def order(trial: StoreTrial) -> None:
@@ -118,7 +118,7 @@ async def order(trial: StoreTrial) -> None:
 
     async def follow(reader: StoreClient, is_impatient: bool) -> list[Record]:
         seen: list[Record] = []
-        while all(one.data != b"end" for one in seen):
+        while all(record.data != b"end" for record in seen):
             after = place_of(seen[-1]) if seen else Place()
             if is_impatient:
                 await _cancelled(reader.read(after), trial.rng.choice(_PAUSES_S))
@@ -142,16 +142,19 @@ async def order(trial: StoreTrial) -> None:
     largest = int(min(first.store.max_record_bytes, first.store.max_bytes / 4))
     await write_record(first, written, trial.rng.randbytes(largest))
     await write_record(second, written, b"\0")
+
     records = await (await first.another()).read_to(max(written), Place())
     compare_records("as it was appended", written, records)
     for seen in followed:
         _same("a record, as two readers see it", records[: len(seen)], seen)
 
-    for one in records:
-        holds = isinstance(one.tag, int) and 1 <= one.tag < 2**63
-        require(f"tag of record {one.position}", holds, "a number in [1, 2**63)", one.tag)
-        holds = isinstance(one.stored_ms, int) and 10**12 < one.stored_ms < 10**13
-        require(f"stored_ms of record {one.position}", holds, "Unix milliseconds", one.stored_ms)
+    for record in records:
+        holds = isinstance(record.tag, int) and 1 <= record.tag < 2**63
+        require(f"tag of record {record.position}", holds, "a number in [1, 2**63)", record.tag)
+        holds = isinstance(record.stored_ms, int) and 10**12 < record.stored_ms < 10**13
+        require(
+            f"stored_ms of record {record.position}", holds, "Unix milliseconds", record.stored_ms
+        )
 
     for start in trial.rng.sample(range(1, len(followed[0]) - 3), 3):
         for after in place_of(records[start - 1]), Place(start):
@@ -183,7 +186,7 @@ async def idempotence(trial: StoreTrial) -> None:
             await write_record(first, written, b"after a cancelled call")
 
         racing = connections if number % 3 == 2 else [first]
-        position, *more = await together(one.call("append", *call) for one in racing)
+        position, *more = await together(connection.call("append", *call) for connection in racing)
         expect("positions from concurrent appends of one key", [position] * len(more), more)
         require("position for a new key", position not in written, "an unused one", position)
         calls[position], written[position] = call, call[1:3]
@@ -219,6 +222,7 @@ async def durability(trial: StoreTrial) -> None:
         await first.publish(manifest)
         call = trial.key(), "log", b"sent twice", first.place
         written[position := await first.call("append", *call)] = call[1:3]
+
         if trial.subject.restart is None:
             trial.partly_tested(
                 "a crash, since the servers were not killed",
@@ -227,10 +231,11 @@ async def durability(trial: StoreTrial) -> None:
         else:
             await _restart_during_appends(trial.subject.restart, writers, written)
 
-        await together(one.close() for one in connections)
+        await together(connection.close() for connection in connections)
         identity = first.identity
         first, reader, *writers = connections = [await first.another() for _ in connections]
         expect("identity after a restart", identity, first.identity)
+
         records = await reader.read_all()
         compare_records("after a restart", written, records)
         _same("a record that was read before a restart", seen, records[: len(seen)])
@@ -243,7 +248,8 @@ async def _restart_during_appends(
     hook: Callable[[], object], writers: Sequence[StoreClient], written: Written
 ) -> None:
     async def restart(count: int) -> None:
-        while len(written) < count:  # noqa: ASYNC110 - the others are then in the middle of a call
+        # Poll, so that the writers are in the middle of a call when the servers are killed.
+        while len(written) < count:  # noqa: ASYNC110
             await asyncio.sleep(0)
         # The hook is not called in a thread, because a server that is set to end with its parent
         # would end with that thread.
@@ -326,6 +332,7 @@ async def places(trial: StoreTrial) -> None:
 
 
 async def _refused(connection: StoreClient, place: Place, what: str) -> None:
+    """Expect `read` and `tail` to raise `DataLossError` for a place that the log does not have."""
     for method in "read", "tail":
         other = await connection.another()  # a store may stay broken after a loss
         try:
@@ -347,11 +354,12 @@ async def trimming(trial: StoreTrial) -> None:
     await first.call("trim", 0)
     records = await reader.read_all()
     compare_records("after trim(0)", written, records)
+
     has_deleted = False
     for share in 0.2, 0.5, 1:
         kept = records[int(len(records) * share) - 1]
-        for one in writers:
-            one.place = place_of(records[-1])
+        for writer in writers:
+            writer.place = place_of(records[-1])
         await together([first.call("trim", kept.position), _fill(writers, written, 2)])
         await first.call("trim", 1)
         await compare_trimmed(await first.another(), written, kept, max(written))

@@ -1,4 +1,4 @@
-"""The store under test: how the kit gets scratch logs of it, and hides its secrets.
+"""The store under test: how the kit creates scratch logs in it, and hides its secrets.
 
 Reports and `reproduce` lines show option values as `***`, except `{scratch}`, `true` and `false`.
 In error messages, the kit hides values of eight or more characters, options declared with
@@ -42,7 +42,7 @@ class StoreSubject:
     """The store under test."""
 
     create: Callable[[str], LogStore]
-    """Constructs a store for the log of a name."""
+    """A function that takes a log's name, and constructs a store for that log."""
     restart: Callable[[], object] | None = None
     """A function that kills all of the store's servers and starts them again; None if the kit
     cannot do that.
@@ -68,7 +68,9 @@ def installed_log(name: str, options: Sequence[str], scratch: str = "scratch") -
         ConfigError: the options are wrong.
     """
     given, secrets = _split(options), _secrets(name, options)
-    table = parse_options(f"{k}={v.replace(PLACEHOLDER, scratch)}" for k, v in given.items())
+    table = parse_options(
+        f"{key}={value.replace(PLACEHOLDER, scratch)}" for key, value in given.items()
+    )
     try:
         return checked_log(
             installed_spelling(LogBackend, name), NodeConfig(log=LogSection(name, table))
@@ -76,12 +78,12 @@ def installed_log(name: str, options: Sequence[str], scratch: str = "scratch") -
     except ConfigError as exc:
         raise ConfigError(_redacted(str(exc), secrets)) from None
     except ContractViolationError as exc:
-        text, *findings = (_redacted(one, secrets) for one in (str(exc), *exc.findings))
+        text, *findings = (_redacted(message, secrets) for message in (str(exc), *exc.findings))
         raise ContractViolationError(text, name=name, findings=findings) from None
 
 
 def check_url_options(name: str) -> None:
-    """Give wrong URLs to an installed log: it must ignore no part, and show no password.
+    """Check that an installed log ignores no part of a wrong URL, and shows no password.
 
     Raises:
         ContractViolationError: it ignores an unknown parameter, or raises a wrong error.
@@ -114,7 +116,8 @@ def installed_store(name: str, options: Sequence[str]) -> StoreSubject:
     """Return the subject for an installed log.
 
     Raises:
-        PluginError, ConfigError: see `installed_log`; or there is no store, or no scratch name.
+        PluginError, ConfigError: see `installed_log`. `ConfigError` is also raised if the log has
+            no store, or if no option contains `{scratch}`.
     """
 
     def create(scratch: str) -> LogStore:
@@ -162,9 +165,11 @@ def _redacted(text: str, secrets: Iterable[str]) -> str:
 def _secrets(name: str, options: Iterable[str]) -> tuple[str, ...]:
     fields = attrs.fields(find(LogBackend, name).options)
     declared = {field.name for field in fields if field.repr is False}
-    found = set()
+    secrets = set()
     for key, value in _split(options).items():
-        found |= {one for one in value.split(PLACEHOLDER) if key in declared or len(one) >= _LONG}
-        passwords = {one for groups in _PASSWORD.findall(value) for one in groups}
-        found |= passwords | {*map(unquote, passwords)}
-    return tuple(found - {""})
+        secrets |= {
+            part for part in value.split(PLACEHOLDER) if key in declared or len(part) >= _LONG
+        }
+        passwords = {password for groups in _PASSWORD.findall(value) for password in groups}
+        secrets |= passwords | {*map(unquote, passwords)}
+    return tuple(secrets - {""})

@@ -107,7 +107,7 @@ class LogStoreTests:
         """Return the store under test."""
         return StoreSubject(create_store, restart_servers, can_fork=self.can_fork)
 
-    @pytest.mark.parametrize("clause", CHECKS, ids=lambda one: one.lower().replace("-", "_"))
+    @pytest.mark.parametrize("clause", CHECKS, ids=lambda clause: clause.lower().replace("-", "_"))
     def test_clause(
         self,
         clause: str,
@@ -124,7 +124,7 @@ class LogStoreTests:
         plugin = []
         if name := request.config.getoption("--dengine-sm-commit-log"):
             options = shown_options(request.config.getoption("--dengine-sm-commit-log-option"))
-            plugin = ["--log", name, *(f"--option={key}={one}" for key, one in options.items())]
+            plugin = ["--log", name, *(f"--option={key}={value}" for key, value in options.items())]
 
         trial.report_to(request, clause, plugin)
         trial.properties.append(("scratch_logs", trial.names))

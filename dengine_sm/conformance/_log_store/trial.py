@@ -39,7 +39,7 @@ def place_of(record: Record) -> Place:
 
 
 async def together(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
-    """Run calls concurrently; the first error ends the others."""
+    """Run calls concurrently, and return their results. The first error cancels the others."""
     try:
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(call) for call in calls]
@@ -90,7 +90,7 @@ class StoreTrial(BaseTrial):
             fields = exc.args if is_mismatch else ("a call", "no error", describe_error(exc))
             # Hide secrets first: `shown` could cut one in half.
             what, expected, observed = (
-                shown(hide(one if isinstance(one, str) else repr(one))) for one in fields
+                shown(hide(field if isinstance(field, str) else repr(field))) for field in fields
             )
             self.keep([Finding(what, expected, observed, [*map(hide, self.history)])])
         return [*self.findings.values()]
@@ -109,7 +109,7 @@ class StoreTrial(BaseTrial):
         await self.cleanup.aclose()
 
     async def until(self, what: str, call: Callable[[], Awaitable[T]]) -> T:
-        """Repeat a call until it returns something true."""
+        """Repeat a call until its result is truthy, and return that; fail after `timeout_s`."""
         deadline_s = time.monotonic() + self.timeout_s
         while not (result := await call()):
             require(
@@ -127,9 +127,9 @@ class StoreTrial(BaseTrial):
         """Return an unopened connection to the log `name`, which is closed after the check."""
         store = self.subject.create(name)
         check_store(store)
-        made = StoreClient(self, store, name, f"store{next(self._numbers)}")
-        self.cleanup.push_async_callback(made.close)
-        return made
+        client = StoreClient(self, store, name, f"store{next(self._numbers)}")
+        self.cleanup.push_async_callback(client.close)
+        return client
 
     async def new_log(self, count: int, name: str = "") -> list[StoreClient]:
         """Create a scratch log by opening `count` connections at once, and return the connections.
@@ -138,7 +138,7 @@ class StoreTrial(BaseTrial):
         """
         name = name or self.new_name()
         connections = [self.connection(name) for _ in range(count)]
-        await together(one.open() for one in connections)
+        await together(connection.open() for connection in connections)
         if sign := await connections[0].sign_of_use():
             self.refuse(f"{connections[0].store.name} is not new: it has {sign}")
         return connections
@@ -157,7 +157,7 @@ class StoreTrial(BaseTrial):
 
 
 class StoreClient:
-    """Calls a store as `SharedLog` does: again and again while it is unavailable."""
+    """A connection to a store, which retries calls while it is unavailable, as `SharedLog` does."""
 
     def __init__(self, trial: StoreTrial, store: LogStore, name: str, label: str) -> None:
         self.store = store
@@ -280,12 +280,12 @@ class StoreClient:
 
     async def read_to(self, position: int, after: Place) -> list[Record]:
         """Return the records after a place, up to and including a position."""
-        found: list[Record] = []
+        records: list[Record] = []
         while after.position < position:
             what = f"record {after.position + 1} of {position}"
-            found += await self._trial.until(what, partial(self.read, after))
-            after = place_of(found[-1])
-        return [one for one in found if one.position <= position]
+            records += await self._trial.until(what, partial(self.read, after))
+            after = place_of(records[-1])
+        return [record for record in records if record.position <= position]
 
     async def read_all(self) -> list[Record]:
         """Return the whole log."""
@@ -318,11 +318,11 @@ class StoreClient:
 
 def own(records: Iterable[Record]) -> list[Record]:
     """Return the records without the barrier records that a store may add by itself."""
-    return [one for one in records if one.kind != "barrier"]
+    return [record for record in records if record.kind != "barrier"]
 
 
 def probe(subject: StoreSubject) -> list[str]:
-    """Make two scratch logs and write nothing; return their names.
+    """Check that two scratch names give two new logs, without writing; return the names.
 
     Raises:
         ConfigError: the servers refuse, a log is not new, or both names select one log.

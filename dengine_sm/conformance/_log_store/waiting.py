@@ -80,17 +80,19 @@ async def _idle(trial: StoreTrial, reader: StoreClient) -> None:
     finally:
         counting.cancel()
 
-    share = (time.process_time() - cpu_s) / idle_s
+    cpu_share = (time.process_time() - cpu_s) / idle_s
     # A store that waits without asking its servers may be faster than a round trip.
     least_s = min(round_trip_s + _LEAST_WAIT_S, _POLL_S)
     # A busy computer slows most reads, and a sound store may wake for nothing now and then.
-    waits = sum(one < least_s for one in reads_s) < max(5, len(reads_s) / 8)
+    waits = sum(read_s < least_s for read_s in reads_s) < max(5, len(reads_s) / 8)
     observed = f"{len(reads_s)} reads in {idle_s:.1f} s, a busy loop"
     require("read of an idle log", waits, "that it waits for a record, or sleeps", observed)
+
     observed = f"it ran {turns} times in {idle_s:.1f} s"
     require("the event loop during a read", turns > 6 * idle_s, "that it runs", observed)
-    holds = share < trial.busy_share
-    require("CPU time while a read waits", holds, "next to none", f"{share:.0%} of a core")
+
+    holds = cpu_share < trial.busy_share
+    require("CPU time while a read waits", holds, "next to none", f"{cpu_share:.0%} of a core")
 
 
 async def _delay(
@@ -109,7 +111,7 @@ async def _delay(
 
     async def read() -> None:
         deadline_s = time.monotonic() + trial.timeout_s
-        while all(one.data != data for one in await reader.read(reader.place)):
+        while all(record.data != data for record in await reader.read(reader.place)):
             holds = time.monotonic() < deadline_s
             require("a new record", holds, f"it within {trial.timeout_s:g} s", "nothing")
 
