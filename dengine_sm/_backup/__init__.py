@@ -3,11 +3,12 @@
 A node has a `shipper`, whose thread calls the `schedule`. The schedule runs the `rounds`, each of
 which uploads the new log entries with the `writer`. The writer asks `ownership` before it writes.
 Between rounds, `snapshots_and_checks` uploads snapshots and checks the backup, and then `merging`
-and `expiry` delete the objects that newer ones replace. `layout` defines the terms branch, range,
-part, backup mark, fence and closing object.
+and `expiry` delete the objects that newer ones replace. That work between rounds is called upkeep.
+To ship something is to upload it to the backup. `layout` defines the terms branch, range, part,
+backup mark, fence and closing object.
 
-With `auto_restore`, an idle round makes one read, to look for the fence of a successor; `takeover`
-describes the handover.
+With `auto_restore`, an idle round makes one read, to look for the fence of a successor, which is a
+node that takes the backup over. `takeover` describes the handover.
 
 While commits arrive, each round makes one upload and two reads. About once a minute, the node lists
 the backup, and merges the uploads into objects of up to 4 MiB. It deletes an object only after it

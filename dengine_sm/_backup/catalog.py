@@ -41,7 +41,9 @@ class Span:
     @property
     def snapshots(self) -> list[int]:
         """The log indexes of the branch's snapshots, without the snapshots after `fork`."""
-        return [one for one in self.listing.snapshots if self.fork is None or one <= self.fork]
+        return [
+            index for index in self.listing.snapshots if self.fork is None or index <= self.fork
+        ]
 
     @property
     def least_end(self) -> int:
@@ -81,13 +83,13 @@ class Catalog:
     def _once(self, name: str, read: Callable[..., T], *arguments: int) -> T:
         if name not in self._known:
             self._known[name] = read(self._target, *arguments)
-        found: T = self._known[name]
-        return found
+        record: T = self._known[name]
+        return record
 
     def manifest(self, number: int, index: int, copy: int | None = None) -> Manifest:
         """Return the manifest of a listed snapshot; by default, that of its latest upload."""
-        at = number, index, self.listings[number].copies[index][-1] if copy is None else copy
-        return self._once(layout.manifest_name(*at), layout.read_manifest, *at)
+        key = number, index, self.listings[number].copies[index][-1] if copy is None else copy
+        return self._once(layout.manifest_name(*key), layout.read_manifest, *key)
 
     def branch(self, number: int) -> Branch:
         """Return the record that describes a branch, or a copy if it is missing or damaged.
@@ -109,16 +111,20 @@ class Catalog:
             self.damaged[name] = str(error)
 
         oldest = None
-        for found in self._repetitions(number):
-            if found.branch:
-                return found.branch
-            oldest = found if isinstance(found, Manifest) else oldest
+        for holder in self._repetitions(number):
+            if holder.branch:
+                return holder.branch
+            oldest = holder if isinstance(holder, Manifest) else oldest
 
         if oldest is None:
             raise error
         return Branch(number, "", "", oldest.format, oldest.created_ms, oldest.last)
 
     def _repetitions(self, number: int) -> Iterator[layout.Mark | Manifest]:
+        """Yield the readable objects that may hold a copy of a branch's record.
+
+        These are the newest backup mark, and then the manifests, newest first.
+        """
         listing = self.listings[number]
         reads: list[Callable[[], layout.Mark | Manifest]] = [
             partial(self._once, layout.end_name(number, index), layout.read_mark, number, index)
@@ -149,7 +155,9 @@ class Catalog:
     def newest_whole(self, span: Span) -> int | None:
         """Return the log index of a span's newest snapshot that has all of its parts, or None."""
         number = span.branch.number
-        return next((one for one in reversed(span.snapshots) if self.is_whole(number, one)), None)
+        return next(
+            (index for index in reversed(span.snapshots) if self.is_whole(number, index)), None
+        )
 
     @cached_property
     def parts(self) -> set[str]:

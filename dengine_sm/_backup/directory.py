@@ -18,9 +18,9 @@ from dengine_sm.files import is_clutter, sync_path, write_at
 
 
 class DirectoryTarget:
-    """A `BackupTarget` in a directory that exists.
+    """A `BackupTarget` that stores its objects as files in an existing directory.
 
-    The directory is never created, because a missing one may be on a disk that is not mounted.
+    The directory is never created, because if it is missing, its disk may not be mounted.
 
     Objects are written in the folder `.incoming`, and then linked to their names. That folder also
     shows that the backup exists: once this instance has seen the folder, its absence is an outage.
@@ -41,12 +41,12 @@ class DirectoryTarget:
             if not self._has_existed:
                 _make_folders(self._root, self._incoming)
                 self._has_existed = True
-            with tempfile.NamedTemporaryFile(dir=self._incoming) as new:
-                lock(new.fileno(), is_shared=False)  # see `_remove_leftovers`
-                write_at(new.fileno(), data, 0)
-                sync(new.fileno())
+            with tempfile.NamedTemporaryFile(dir=self._incoming) as temporary:
+                lock(temporary.fileno(), is_shared=False)  # see `_remove_leftovers`
+                write_at(temporary.fileno(), data, 0)
+                sync(temporary.fileno())
                 _make_folders(self._root, path.parent)
-                self._link(new.name, path)
+                self._link(temporary.name, path)
 
     def _link(self, source: str, path: Path) -> None:
         try:

@@ -49,8 +49,8 @@ class Downloads:
         """
         wanted = [*islice(names, AT_ONCE)]
         if len(wanted) < AT_ONCE and not self._early:
-            # A few objects are not worth it, since each concurrent request may need a connection or
-            # a process.
+            # A few objects are not worth downloading concurrently, since each concurrent request
+            # may need a connection or a process.
             return
 
         for name in wanted:
@@ -101,8 +101,8 @@ class Downloads:
     def parts(self, parts: layout.Parts) -> Iterator[bytes]:
         """Yield the verified content of each part in order, and download the next parts ahead."""
         names = parts.names()
-        for at, name in enumerate(names):
-            self.begin(names[at : at + AT_ONCE])
+        for position, name in enumerate(names):
+            self.begin(names[position : position + AT_ONCE])
             yield self._take(name)
 
 

@@ -24,6 +24,7 @@ def oldest_retained(
     """Return the branch and the index of the oldest snapshot to keep; None to keep all history."""
 
     def limits() -> Iterator[tuple[float, int]]:
+        """Yield the age and the cumulative size of each snapshot, as `KeptCount` describes."""
         size_bytes = 0
         for start in _snapshots_behind(catalog, branch):
             manifest = catalog.manifest(*start)
@@ -48,8 +49,8 @@ def _snapshots_behind(catalog: Catalog, newest: int) -> Iterator[tuple[int, int]
 
         follows: Sequence[int] = ()
         for index in reversed(catalog.listings[number].snapshots):
-            counts = number < parent or fork is None or index <= fork
-            if counts and catalog.is_whole(number, index):
+            is_in_history = number < parent or fork is None or index <= fork
+            if is_in_history and catalog.is_whole(number, index):
                 yield number, index
                 follows = catalog.manifest(number, index).follows or follows
 
@@ -70,41 +71,52 @@ def before(target: BackupTarget, catalog: Catalog, branch: int, index: int) -> l
     The caller deletes the groups in order, beginning with the manifests. An interrupted deletion
     then leaves no snapshot in the backup whose later log entries are missing.
     """
-    manifests, firsts, later, records = groups = [list[str]() for _ in range(4)]
-    for number, found in catalog.listings.items():
+    manifests, first_ranges, ranges_and_parts, records = groups = [list[str]() for _ in range(4)]
+    for number, listing in catalog.listings.items():
         if number > branch:
             break
 
-        snapshots = found.snapshots
-        parts = found.parts
-        ranges = sorted([*map(layout.Range, found.ranges), *found.merged])
+        snapshots = listing.snapshots
+        parts = listing.parts
+        ranges = sorted([*map(layout.Range, listing.ranges), *listing.merged])
         if number == branch:
-            snapshots = [one for one in snapshots if one < index]
+            snapshots = [snapshot for snapshot in snapshots if snapshot < index]
             # The range with the entry after the snapshot stays, and so does the branch's last
             # range.
-            begun = max((one.first for one in ranges if one.first <= index + 1), default=0)
+            kept_from = max(
+                (log_range.first for log_range in ranges if log_range.first <= index + 1), default=0
+            )
             ranges = [
-                one
-                for one in ranges
-                if 0 < one.last <= index or (not one.last and one.first < begun)
+                log_range
+                for log_range in ranges
+                if 0 < log_range.last <= index
+                or (not log_range.last and log_range.first < kept_from)
             ]
-            parts = [one for one in parts if one[0] < index]
-            if begun in found.ranges and any(at == begun for at, _ in parts):
+            parts = [part for part in parts if part[0] < index]
+            if kept_from in listing.ranges and any(
+                part_index == kept_from for part_index, _ in parts
+            ):
                 with suppress(*LOST):  # some of these parts may belong to a large range that stays
-                    own = layout.parts_of_range(target, branch, begun)
-                    parts = [one for one in parts if one[1] not in own]
+                    needed = layout.parts_of_range(target, branch, kept_from)
+                    parts = [part for part in parts if part[1] not in needed]
 
-        for at in snapshots:
-            manifests += [layout.manifest_name(number, at, copy) for copy in found.copies[at]]
+        for snapshot in snapshots:
+            manifests += [
+                layout.manifest_name(number, snapshot, copy) for copy in listing.copies[snapshot]
+            ]
 
-        firsts += [layout.range_name(number, *one) for one in ranges if one.first == 1]
-        later += [layout.range_name(number, *one) for one in ranges if one.first > 1]
-        later += [name for _, name in parts]
+        first_ranges += [
+            layout.range_name(number, *log_range) for log_range in ranges if log_range.first == 1
+        ]
+        ranges_and_parts += [
+            layout.range_name(number, *log_range) for log_range in ranges if log_range.first > 1
+        ]
+        ranges_and_parts += [name for _, name in parts]
         if number < branch:
-            records += [layout.end_name(number, one) for one in found.ends]
+            records += [layout.end_name(number, end) for end in listing.ends]
             # A writer that was killed may have left its `-saving` object.
-            records += [layout.saving_name(number, one) for one in found.closings]
-            records += [layout.closing_name(number, one) for one in found.closings]
+            records += [layout.saving_name(number, closing) for closing in listing.closings]
+            records += [layout.closing_name(number, closing) for closing in listing.closings]
             records.append(layout.branch_name(number))
 
     return groups

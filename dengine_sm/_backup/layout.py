@@ -196,23 +196,25 @@ class Listing:
     @property
     def reach(self) -> int:
         """The highest log index in the names of the branch's ranges and snapshots, or 0."""
-        return max([0, *self.ranges[-1:], *(one.last for one in self.merged), *self.copies])
+        return max([0, *self.ranges[-1:], *(merged.last for merged in self.merged), *self.copies])
 
     def holding(self, index: int) -> list[Range]:
         """Return the ranges that may hold the entry at `index`; the farthest-reaching is first."""
-        merged = [one for one in self.merged if one.first <= index <= one.last]
-        at = bisect_right(self.ranges, index)
-        shipped = [Range(first) for first in self.ranges[max(0, at - 1) : at]]
-        return sorted(merged, key=lambda one: -one.last) + shipped
+        merged = [
+            candidate for candidate in self.merged if candidate.first <= index <= candidate.last
+        ]
+        position = bisect_right(self.ranges, index)
+        shipped = [Range(first) for first in self.ranges[max(0, position - 1) : position]]
+        return sorted(merged, key=lambda candidate: -candidate.last) + shipped
 
     def after(self, one: Range) -> Range | None:
         """Return the range of log entries that comes after the range `one`, or None.
 
         The result is a guess from the names of the objects, and serves to download ahead.
         """
-        at = bisect_right(self.ranges, one.last or one.first)
+        position = bisect_right(self.ranges, one.last or one.first)
         firsts = [other.first for other in self.merged if other.first > (one.last or one.first)]
-        firsts = firsts[:1] + self.ranges[at : at + 1]
+        firsts = firsts[:1] + self.ranges[position : position + 1]
         return self.holding(min(firsts))[0] if firsts else None
 
 
@@ -271,27 +273,27 @@ def list_branches(target: BackupTarget, prefix: str = "") -> dict[int, Listing]:
 
 def by_branch(names: Iterable[str]) -> dict[int, Listing]:
     """Group sorted object names by branch, oldest branch first; unknown names are left out."""
-    found: dict[int, Listing] = defaultdict(Listing)
+    listings: dict[int, Listing] = defaultdict(Listing)
     for name in names:
         match (parsed := _NAME.fullmatch(name)) and parsed.groups():
             case ("branches", branch, None, None, None):
-                found[int(branch)].has_record = True
+                listings[int(branch)].has_record = True
             case ("log", branch, str(index), None, None):
-                found[int(branch)].ranges.append(int(index))
+                listings[int(branch)].ranges.append(int(index))
             case ("log", branch, str(index), str(last), None) if last.isdecimal():
-                found[int(branch)].merged.append(Range(int(index), int(last)))
+                listings[int(branch)].merged.append(Range(int(index), int(last)))
             case ("ends", branch, str(index), None, None):
-                found[int(branch)].ends.append(int(index))
-            case ("closed", branch, str(index), None, None) if int(branch) in found:
+                listings[int(branch)].ends.append(int(index))
+            case ("closed", branch, str(index), None, None) if int(branch) in listings:
                 # A closing object alone does not make a branch, because the expiry of release 0.5.0
                 # leaves such objects behind.
-                found[int(branch)].closings.append(int(index))
+                listings[int(branch)].closings.append(int(index))
             case ("snapshots", branch, str(index), copy, None) if (copy or "0").isdecimal():
-                found[int(branch)].copies.setdefault(int(index), []).append(int(copy or 0))
+                listings[int(branch)].copies.setdefault(int(index), []).append(int(copy or 0))
             case ("parts", branch, str(index), str(), str()):
-                found[int(branch)].parts.append((int(index), name))
+                listings[int(branch)].parts.append((int(index), name))
 
-    return dict(sorted(found.items()))
+    return dict(sorted(listings.items()))
 
 
 def seal(name: str, content: bytes) -> bytes:
@@ -336,9 +338,9 @@ def read_object(target: BackupTarget, name: str) -> bytes:
     if is_sound and head.startswith(_READABLE):
         return content
 
-    if (other := re.match(rb"backup/[0-9]+(?=\n)", head)) and not head.startswith(_READABLE):
+    if (format_line := re.match(rb"backup/[0-9]+(?=\n)", head)) and not head.startswith(_READABLE):
         raise StorageFormatError(
-            f"{target.name}: the object {name} has the format {other[0].decode()}, expected "
+            f"{target.name}: the object {name} has the format {format_line[0].decode()}, expected "
             f"{FORMAT}; use the release that wrote it; nothing was changed"
         )
 
@@ -358,7 +360,7 @@ class PartStream:
         self._rest = memoryview(b"")
 
     def read(self, size: int, /) -> bytes:
-        """Return at most `size` bytes; none at the end."""
+        """Return at most `size` bytes; the result is empty at the end of the stream."""
         rest = self._rest or memoryview(next(self._contents, b""))
         self._rest = rest[size:]
         return bytes(rest[:size])
@@ -409,7 +411,10 @@ def _fields(value: Any) -> Any:
         return [value.term, value.index]
     if not attrs.has(type(value)):
         return value
-    return {name: _fields(one) for name, one in attrs.asdict(value, recurse=False).items()}
+    return {
+        name: _fields(field_value)
+        for name, field_value in attrs.asdict(value, recurse=False).items()
+    }
 
 
 def encode_range(blocks: Iterable[EntryBlock]) -> bytes:
@@ -443,8 +448,8 @@ def write_range(
     if len(content) > _INLINE_BYTES:
         starts = range(0, len(content), PART_BYTES)
         parts = Parts(new_parts_prefix(branch, first_index), len(starts))
-        for name, at in zip(names := parts.names(), starts, strict=True):
-            write_object(target, name, content[at : at + PART_BYTES])
+        for name, offset in zip(names := parts.names(), starts, strict=True):
+            write_object(target, name, content[offset : offset + PART_BYTES])
         stored = encode(attrs.asdict(parts))
 
     write_object(target, range_name(branch, first_index), stored)
@@ -464,7 +469,7 @@ def _parts_in(stored: bytes) -> list[str]:
 def read_content(target: BackupTarget, name: str) -> tuple[bytes, list[str]]:
     """Download a log range; return its content, and its parts' names if it is stored in parts."""
     if names := _parts_in(content := read_object(target, name)):
-        content = b"".join(read_object(target, one) for one in names)
+        content = b"".join(read_object(target, part) for part in names)
     return content, names
 
 

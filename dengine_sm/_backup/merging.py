@@ -49,21 +49,22 @@ class Merger:
         upload new log entries in between.
         """
         shipped = [Range(first) for first in listing.ranges if self.settled < first <= end][:-1]
-        listed = shipped + [one for one in listing.merged if self.settled < one.first]
+        listed = shipped + [merged for merged in listing.merged if self.settled < merged.first]
         group: dict[Range, Extent] = {}
         covered: list[Range] = []
         size_bytes = reach = 0
-        for one in sorted(listed, key=lambda one: (one.first, -one.last)):
-            if self._name(one) not in self._known.extents:
+
+        for log_range in sorted(listed, key=lambda candidate: (candidate.first, -candidate.last)):
+            if self._name(log_range) not in self._known.extents:
                 yield
-            if (extent := self._known.extent(self._target, self._branch, one)) is None:
+            if (extent := self._known.extent(self._target, self._branch, log_range)) is None:
                 continue
 
             if extent.last <= reach and self._is_covered(extent, group):
-                covered.append(one)  # an interrupted merge has copied it, but not deleted it
+                covered.append(log_range)  # an interrupted merge has copied it, but not deleted it
                 continue
 
-            is_large = not one.last and extent.size_bytes >= LARGE_BYTES
+            is_large = not log_range.last and extent.size_bytes >= LARGE_BYTES
             size_bytes += PART_BYTES if is_large else extent.size_bytes
             if group and (extent.first != reach + 1 or size_bytes > PART_BYTES):
                 self._known.release(self._replace(group, covered))
@@ -71,7 +72,7 @@ class Merger:
                 size_bytes = PART_BYTES if is_large else extent.size_bytes
                 yield
 
-            group[one], reach = extent, extent.last
+            group[log_range], reach = extent, extent.last
 
         self._replace(_youngest(group), covered)
 
@@ -80,7 +81,7 @@ class Merger:
 
     @staticmethod
     def _is_covered(extent: Extent, group: dict[Range, Extent]) -> bool:
-        return any(one.first <= extent.first and extent.last <= one.last for one in group)
+        return any(member.first <= extent.first and extent.last <= member.last for member in group)
 
     def _replace(self, group: dict[Range, Extent], covered: list[Range]) -> str:
         """Merge a group of ranges into one range, and return the name of that range.
@@ -91,7 +92,9 @@ class Merger:
         names, extents = [*map(self._name, group)], [*group.values()]
         kept, replaced = "".join(names[:1]), [*map(self._name, covered)]
         if len(names) > 1:
-            content = layout.join_ranges(self._known.content(self._target, one) for one in names)
+            content = layout.join_ranges(
+                self._known.content(self._target, source) for source in names
+            )
             merged = Range(extents[0].first, extents[-1].last)
             for name in names:
                 self._known.release(name)
@@ -110,11 +113,14 @@ def _youngest(group: dict[Range, Extent]) -> dict[Range, Extent]:
     until one is larger than all chosen ranges together. It is empty if fewer than `LEAST_SHIPMENTS`
     ranges were never merged.
     """
-    if len(shipped := [one for one in group if not one.last]) < LEAST_SHIPMENTS:
+    if len(shipped := [log_range for log_range in group if not log_range.last]) < LEAST_SHIPMENTS:
         return {}
+
     items, size_bytes = [*group.items()], 0
-    at = len(items)
-    while at and (items[at - 1][0] >= shipped[0] or items[at - 1][1].size_bytes <= size_bytes):
-        at -= 1
-        size_bytes += items[at][1].size_bytes
-    return dict(items[at:])
+    start = len(items)
+    while start and (
+        items[start - 1][0] >= shipped[0] or items[start - 1][1].size_bytes <= size_bytes
+    ):
+        start -= 1
+        size_bytes += items[start][1].size_bytes
+    return dict(items[start:])

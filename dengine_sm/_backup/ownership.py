@@ -15,8 +15,8 @@ At a start, `decide` gives these results:
 - A clone of the volume counts as the writer, even without the setting. The first of the two to
   upload a commit keeps the backup.
 - A writer that was rolled back, as by `recover` or a volume snapshot, starts and reports an error.
-  So does one that was replaced; it notices that at its next upload, or within about a minute.
-  With `auto_restore`, it notices that within an interval, and hands the backup over.
+  So does a writer that was replaced, which notices the takeover at its next upload, or within about
+  a minute. With `auto_restore`, it notices that within an interval, and hands the backup over.
 """
 
 from __future__ import annotations
@@ -266,11 +266,11 @@ def _for_takeover(note: Note, newest: Branch, end: tuple[int, ...], format: str 
             "take over, stop it, and restore again, or move the directory again"
         )
 
-    # 0.5.0 stored a custom machine without the prefix that `format` may have.
-    own = () if format is None else (format, as_declared(format))
-    if own and without_version(newest.format) not in map(without_version, own):
+    # Release 0.5.0 stored a custom machine's format without the prefix that `format` may have.
+    local_formats = () if format is None else (format, as_declared(format))
+    if local_formats and without_version(newest.format) not in map(without_version, local_formats):
         reason = f"the backup has the format {newest.format!r}"
-        if not (is_built_in(newest.format) or is_built_in(own[0])):
+        if not (is_built_in(newest.format) or is_built_in(local_formats[0])):
             reason += (
                 "; if the class was renamed, restore again, and start it once with "
                 f"snapshot_format = {as_declared(newest.format)!r} before it uses readable_formats"

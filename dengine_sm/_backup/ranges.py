@@ -61,7 +61,7 @@ class KnownRanges:
 
     def keep_only(self, names: Container[str]) -> None:
         """Forget every range whose name is not in `names`."""
-        for name in [one for one in self.extents if one not in names]:
+        for name in [cached for cached in self.extents if cached not in names]:
             self.forget(name)
 
     def extent(self, target: BackupTarget, branch: int, one: layout.Range) -> Extent | None:

@@ -127,6 +127,10 @@ class InContinuousBackup:
         return names
 
     def _show(self, names: Sequence[str], number: int | None) -> None:
+        """Take `names` as the backup's listing, and select the history of the branch `number`.
+
+        If `number` is None, the current branch is selected.
+        """
         self._listings = layout.by_branch(names := self._settled(names))
         self.catalog = Catalog(self._target, self._listings, self._known)
         self.numbers = [*self._listings]
@@ -192,7 +196,7 @@ class InContinuousBackup:
 
     def other_branches(self) -> str:
         """Return a hint that names the other branches with data; empty if there are none."""
-        others = _some([one for one in self._with_data() if one != self.branch.number])
+        others = _some([number for number in self._with_data() if number != self.branch.number])
         return others and (
             f"this is branch {self.branch.number}, opened at {shown(self.branch.time_ms)}. The "
             f"backup also has branch {others}; 'verify' and 'restore' take --branch NUMBER"
@@ -200,7 +204,7 @@ class InContinuousBackup:
 
     def branch_at(self, index: int) -> layout.Branch:
         """Return the branch in this history to which a log index belongs."""
-        return [one.branch for one in self._spans if one.branch.start.index <= index][-1]
+        return [span.branch for span in self._spans if span.branch.start.index <= index][-1]
 
     def parent_at(self, index: int) -> int:
         """Choose the parent for a new branch that begins after `index`, and return its number.
@@ -208,8 +212,10 @@ class InContinuousBackup:
         The parent is the newest branch that adds anything to the history: a snapshot, or log
         entries up to `index`. Empty branches are skipped.
         """
-        adding = [one for one in self._spans if one.branch.start.index < index or one.snapshots]
-        return (adding[-1] if adding else self._spans[0]).branch.number
+        contributing = [
+            span for span in self._spans if span.branch.start.index < index or span.snapshots
+        ]
+        return (contributing[-1] if contributing else self._spans[0]).branch.number
 
     def starts(self) -> list[LogId]:
         """Return the states from which the log can be replayed, oldest first.
@@ -233,19 +239,23 @@ class InContinuousBackup:
             name = layout.manifest_name(number, max(indexes, default=self.branch.start.index))
             text = f"{self.name}: the object {name} is missing, so branch {number} has no snapshot"
             text += ". Its first upload may not have finished, or a lifecycle rule has deleted it"
-            earlier = [one for one in self._with_data() if one < first.branch.number]
-            if any(self._listings[one].copies or self._listings[one].holding(1) for one in earlier):
+            earlier = [other for other in self._with_data() if other < first.branch.number]
+            if any(
+                self._listings[other].copies or self._listings[other].holding(1)
+                for other in earlier
+            ):
                 text += f"; --branch {earlier[-1]} has an earlier state"
             raise ObjectMissingError(text)
 
         return [LogId(0, index) for index in indexes]
 
     def _has_expired(self, index: int) -> bool:
+        """Tell whether the start at `index` has lost a part, or the log range that follows it."""
         if spans := self._snapshots.get(index):
             with suppress(*LOST):
-                if all(self.catalog.missing_parts(one.branch.number, index) for one in spans):
+                if all(self.catalog.missing_parts(span.branch.number, index) for span in spans):
                     return True
-        later = (one for one in self._spans if one.fork is None or index < one.fork)
+        later = (span for span in self._spans if span.fork is None or index < span.fork)
         return not next(later).listing.holding(index + 1)
 
     def unbroken(self, starts: list[LogId], last: int) -> list[LogId]:
@@ -254,7 +264,7 @@ class InContinuousBackup:
         A replay fails if the snapshot or a later log entry is missing or damaged. A warning then
         says which history is left out.
         """
-        reached = [one for one in starts if one.index <= last]
+        reached = [start for start in starts if start.index <= last]
         for start, following in zip(reversed(reached[:-1]), reversed(reached), strict=False):
             try:
                 for block in self.blocks(start):
@@ -368,27 +378,33 @@ class InContinuousBackup:
         errors = dict[layout.Range, Exception | None]()
         listing = span.listing
         prefix = f"log/{number:08}/"
+
         for is_relisted in (False, *[True] * _RETRIES):
             # A listing during a merge may lack both the merged range and its sources.
-            if is_relisted and (found := layout.list_branches(self._target, prefix).get(number)):
-                listing.merged = sorted({*listing.merged, *found.merged})
-                listing.ranges = sorted({*listing.ranges, *found.ranges})
+            if is_relisted and (relisted := layout.list_branches(self._target, prefix).get(number)):
+                listing.merged = sorted({*listing.merged, *relisted.merged})
+                listing.ranges = sorted({*listing.ranges, *relisted.ranges})
 
-            for one in [one for one in listing.holding(index) if one not in errors]:
-                self._downloads.begin(self._from(span, one))
+            for log_range in [
+                candidate for candidate in listing.holding(index) if candidate not in errors
+            ]:
+                self._downloads.begin(self._from(span, log_range))
                 try:
-                    content = self._downloads.range(layout.range_name(number, *one))
+                    content = self._downloads.range(layout.range_name(number, *log_range))
                 except LOST as exc:
-                    errors[one] = exc
+                    errors[log_range] = exc
                     continue
-                if (blocks := layout.decode_range(content, one.first))[-1].last_id.index >= index:
+                if (blocks := layout.decode_range(content, log_range.first))[
+                    -1
+                ].last_id.index >= index:
                     return blocks
-                errors[one] = None
+                errors[log_range] = None
 
         missing = f"{self.name}: the object {layout.range_name(number, index)} is missing"
         raise next(filter(None, errors.values()), ObjectMissingError(missing))
 
     def _from(self, span: Span, one: layout.Range | None) -> Iterator[str]:
+        """Yield the names of the range `one` and of the span's later ranges, to download ahead."""
         while one and (span.fork is None or one.first <= span.fork):
             yield layout.range_name(span.branch.number, *one)
             one = span.listing.after(one)
@@ -399,8 +415,8 @@ class InContinuousBackup:
         The writer deletes a manifest before the objects that its snapshot needs. So while the
         manifest exists, a missing object is damage and not expiry.
         """
-        if start.index not in self._snapshots:  # a takeover reads on from any position
-            if not (earlier := [one for one in self.starts() if one.index <= start.index]):
+        if start.index not in self._snapshots:  # a takeover resumes reading at any log index
+            if not (earlier := [state for state in self.starts() if state.index <= start.index]):
                 raise self._expired()
             start = earlier[-1]
 

@@ -1,4 +1,4 @@
-"""The one retry policy: repeat a request to an unavailable target until a deadline."""
+"""The backup's retry policy: repeat a request to an unavailable target until a deadline."""
 
 from __future__ import annotations
 

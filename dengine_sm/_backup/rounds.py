@@ -45,7 +45,7 @@ logger = logging.getLogger("dengine_sm.backup")
 class Abandoned(BaseException):
     """Ends the backup's thread for this run of the node.
 
-    It is no `Exception`, so that no retry loop catches it.
+    It does not derive from `Exception`, so that no retry loop catches it.
     """
 
 
@@ -78,8 +78,10 @@ class Rounds:
         self._interval_s = interval_s
         self.patience_s = BRIEF_S
         """For how long a request is repeated before it counts as an outage."""
+
         self._loop = asyncio.get_running_loop()
         self._pid = os.getpid()
+
         self.format = ""
         """The format of the state machine, which the shipper sets before the first round."""
         self.writer: BranchWriter | None = None
@@ -88,11 +90,13 @@ class Rounds:
         """
         self._branch: Branch | None = None
         self.known = KnownRanges()
+
         self.shipped = self.reached = 0
         """`reached` is the last log index that is known to be uploaded. `shipped` is the last log
         index that is confirmed to be restorable, which the node's status reports. It may be lower,
         for example until the branch's first snapshot is uploaded.
         """
+
         self.refusal = ""
         """Why the directory may not write the backup; no retry changes that."""
         self._has_handed_over = False
@@ -101,12 +105,14 @@ class Rounds:
         """The present errors by subject. The subject "log" is the upload of the log, "upkeep" is
         the work between rounds, and "loss" is an object that has vanished from the backup.
         """
+
         self.is_stopping = False
         """Whether the node accepts no more commands, and stops."""
         self.caught_up_s = note.behind_since_ms / 1000 or clock.wall()
         self.due_s = -math.inf
         """When the next upload of the log is due, on the backup's clock."""
         self._busy_since_s = math.inf
+
         self.first_round: asyncio.Future[None] = self._loop.create_future()
         """Is done when the first round has ended, whether it succeeded or failed."""
         self.abandoned = threading.Event()
@@ -222,12 +228,13 @@ class Rounds:
         began_s = self._clock.wall()
         is_new = self.writer is None
         writer = self.writer or self._reopen()
-        waits = bool(self.waiting(writer.end))
+        has_new_commands = bool(self.waiting(writer.end))
         gate = self._node.gate
-        ships = is_new or is_urgent or (is_due if waits else is_check)
-        if ships or is_check:
+        must_upload = is_new or is_urgent or (is_due if has_new_commands else is_check)
+
+        if must_upload or is_check:
             writer.require_own()
-            if ships:
+            if must_upload:
                 self._copy_log(writer)
 
             if (
@@ -242,13 +249,13 @@ class Rounds:
             if self.is_stopping and is_urgent and gate:
                 self._close(writer, gate)
 
-        if ships or is_check or (is_due and gate):
+        if must_upload or is_check or (is_due and gate):
             self._confirm(writer)
 
         if writer.is_restorable and not self.has_failed("loss"):
-            if ships or is_check:
+            if must_upload or is_check:
                 self.shipped = writer.end
-            if ships or not waits:
+            if must_upload or not has_new_commands:
                 self.caught_up_s = began_s
             if not self._errors:
                 self._remember(behind_since_ms=0)
@@ -302,15 +309,15 @@ class Rounds:
             if writer.is_restorable:  # otherwise a successor restores an earlier branch
                 # A stopping node has taken its snapshot by now, or has left that to the next
                 # primary worker.
-                is_at_hand = not self.is_stopping or self._stored_snapshot(writer.end) is not None
-                writer.close(offers_snapshot=self.hands_over_state and is_at_hand)
+                can_offer = not self.is_stopping or self._stored_snapshot(writer.end) is not None
+                writer.close(offers_snapshot=self.hands_over_state and can_offer)
 
     @property
     def hands_over_state(self) -> bool:
         """Whether this node leaves a snapshot for the instance that takes the backup over.
 
-        A custom machine needs it, since the successor's code may give replayed commands other
-        results.
+        A custom machine needs that snapshot, since the successor's code may give replayed commands
+        other results.
         """
         return self._node.gate is not None and not is_built_in(self.format)
 
@@ -330,11 +337,12 @@ class Rounds:
         ).result(saving_s(self._interval_s))
 
     def _reopen(self) -> BranchWriter:
-        files = self._node.data_dir / "log"
+        log_dir = self._node.data_dir / "log"
         last = self._node.log.last_log_id.index
-        source = Source(files, self.note, self.format, last, self._new_start, self._node.settings)
+        source = Source(log_dir, self.note, self.format, last, self._new_start, self._node.settings)
         if self._node.gate:
             source = attrs.evolve(source, interval_s=self._interval_s)
+
         now_ms = int(self._clock.wall() * 1000)
         writer = self.writer = BranchWriter.open(self.target, source, self._branch, now_ms)
         self._branch, self.reached = writer.branch, writer.end
@@ -343,6 +351,7 @@ class Rounds:
         return writer
 
     def _new_start(self) -> LogId:
+        """Return the log entry after which a new branch begins; see `Source.new_start`."""
         if self._node.log.first_index == 1 and (self._node.is_new or not self.waiting(0)):
             return LogId.ZERO
         self._busy_since_s = math.inf

@@ -52,10 +52,12 @@ class Schedule:
         self._node = node
         self._rounds = rounds
         self._clock = clock
+
         self.wake = threading.Event()
         """Is set to wake the backup's thread before the time that the last `step` has returned."""
         self._flushes: deque[tuple[bool, Future[Exception | None]]] = deque()
         self._is_flushing = self._is_uploading = self._owes_expiry = False
+
         self._keeper: Keeper | None = None
         self._merging: Iterator[None] | None = None
         """A merge of small log ranges that is under way, or None. Each `next` does one step of it,
@@ -65,6 +67,7 @@ class Schedule:
         """When the next check is due, and when uploads of snapshots, checks and merges may resume
         after a failure.
         """
+
         self._closing_s = math.inf
         """When the node began to stop; infinity while it runs."""
         self.is_checked = False
@@ -114,7 +117,9 @@ class Schedule:
         self._is_flushing = bool(flushes)
         if is_last or flushes or now >= self._due_s():
             try:
-                error = self._ship(now, is_last or bool(flushes), any(one for one, _ in flushes))
+                error = self._ship(
+                    now, is_last or bool(flushes), any(erases for erases, _ in flushes)
+                )
             except Abandoned:
                 return None
             for _, done in flushes:
@@ -127,7 +132,7 @@ class Schedule:
 
         A failure loses no commit, because that node then replays the log.
         """
-        rounds, since = self._rounds, self._node.log.bytes_since
+        rounds, bytes_since = self._rounds, self._node.log.bytes_since
 
         def while_awaited(request: Callable[[], T]) -> T:
             rounds.require_wanted()
@@ -138,7 +143,7 @@ class Schedule:
 
         try:
             if writer.snapshot < writer.end:
-                log_bytes = since(writer.snapshot or writer.branch.start.index)
+                log_bytes = bytes_since(writer.snapshot or writer.branch.start.index)
                 snapshot = while_awaited(partial(rounds.last_snapshot, writer.end))
                 target = rounds.target.through(while_awaited)
                 Keeper(target, rounds, writer, self._clock.wall).upload(snapshot, log_bytes)
@@ -159,23 +164,23 @@ class Schedule:
     def _ship(self, now: float, is_urgent: bool, erases: bool) -> Exception | None:
         """Upload the log, and then maintain the backup; return the error, or None."""
         rounds = self._rounds
-        may_keep = erases or now >= self._retry_s
+        may_do_upkeep = erases or now >= self._retry_s
         # The snapshot is looked up before the round, so that the round uploads the log up to it.
         snapshot, index = self._newest()
-        is_wanted = self._closing_s == math.inf or self.is_overdue or not self.is_checked
-        is_check = may_keep and now >= self._check_due_s and is_wanted
+        is_check_wanted = self._closing_s == math.inf or self.is_overdue or not self.is_checked
+        is_check = may_do_upkeep and now >= self._check_due_s and is_check_wanted
         try:
             writer = rounds.run(now, is_urgent or index > rounds.reached, is_check)
         except Exception as exc:
             return exc
 
-        if not may_keep:
+        if not may_do_upkeep:
             return None
         if not writer.is_restorable:  # the round may have taken the branch's first snapshot
             snapshot, index = self._newest()
 
-        first = writer.branch.start.index + writer.has_start
-        if not max(first, writer.snapshot + 1) <= index <= writer.end:
+        least_index = writer.branch.start.index + writer.has_start
+        if not max(least_index, writer.snapshot + 1) <= index <= writer.end:
             snapshot = None
 
         try:
@@ -250,7 +255,7 @@ class Schedule:
         if self._owes_expiry:
             return keeper.expire(self._node.kept_count)
         # A writer that was replaced deletes nothing after its last snapshot, so its successor has
-        # to.
+        # to delete the expired history.
         is_owed = is_first and self._rounds.hands_over_state
         return is_owed and keeper.expire(partial(self._node.kept_count, is_extra=True))
 
@@ -262,12 +267,12 @@ class Schedule:
 
     def _upload(self, keeper: Keeper, snapshot: PublishedSnapshot) -> None:
         index = snapshot.metadata.last_included.index
-        since = self._node.log.bytes_since
+        bytes_since = self._node.log.bytes_since
         self._rounds.fence(0)
         previous = self._writer(keeper).snapshot or keeper.branch.start.index
         self._is_uploading = True
         try:
-            keeper.upload(snapshot, since(previous) - since(index))
+            keeper.upload(snapshot, bytes_since(previous) - bytes_since(index))
         finally:
             self._is_uploading = False
 
@@ -319,6 +324,7 @@ class Schedule:
         return snapshot, snapshot.metadata.last_included.index if snapshot else 0
 
     def _is_late(self) -> bool:
+        """Tell whether the node has been stopping for longer than `BRIEF_CLOSE_S`."""
         return self._clock.now() > self._closing_s + BRIEF_CLOSE_S
 
     def _between_requests(self) -> None:
@@ -330,13 +336,15 @@ class Schedule:
         rounds = self._rounds
         now = self._clock.now()
         rounds.require_wanted()
+
         # The next primary worker need not wait for the upload of a snapshot, unless the snapshot is
         # overdue or a restore needs it.
         is_late = self._is_late()
-        may_wait = self.is_checked and not self._is_renewing
+        can_postpone = self.is_checked and not self._is_renewing
         is_announced = rounds.writer is not None and rounds.writer.is_saving
-        gives_up = is_late and may_wait and bool(rounds.shipped) and not is_announced
+        gives_up = is_late and can_postpone and bool(rounds.shipped) and not is_announced
         is_urgent = gives_up or (is_late and not self._has_shipped_rest)
+
         if is_urgent or now >= rounds.due_s:
             with suppress(Exception):  # the round has reported its error
                 rounds.run(now, is_urgent)

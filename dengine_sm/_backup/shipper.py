@@ -83,9 +83,9 @@ def checked_target(config: NodeConfig, has_own_log: bool) -> str:
         name = target.name
 
     if not inputs.scheme(name):
-        one = Path(name).resolve()
-        other = Path(config.node.data_dir).resolve()
-        if one.is_relative_to(other) or other.is_relative_to(one):
+        backup_dir = Path(name).resolve()
+        data_dir = Path(config.node.data_dir).resolve()
+        if backup_dir.is_relative_to(data_dir) or data_dir.is_relative_to(backup_dir):
             raise ConfigError(
                 f"backup: {name} overlaps the data directory, and would be lost with it; expected "
                 "a directory of its own on another disk, or a URL"
@@ -134,17 +134,17 @@ class Shipper:
         """
         path = self._node.data_dir
         where = self._section.target
-        old = await in_thread(read_note, path)
+        old_note = await in_thread(read_note, path)
         if self._section.is_off:
-            if old.target:
-                logger.warning("%s: is no longer backed up to %s", path, old.target)
-                await in_thread(write_note, path, old.with_target(""))
+            if old_note.target:
+                logger.warning("%s: is no longer backed up to %s", path, old_note.target)
+                await in_thread(write_note, path, old_note.with_target(""))
             return
 
-        if not (where or old.target):
+        if not (where or old_note.target):
             return
 
-        note, name, is_new = old, old.target, self._node.is_new
+        note, name, is_new = old_note, old_note.target, self._node.is_new
         if where:
             self._target = open_target(where)
             name = shown_target(where, self._target.name)
@@ -153,8 +153,10 @@ class Shipper:
             note = Note(name)
             await self._refuse_lost_disk(note)
 
-        place = await in_thread(self._place) or old.place
-        self._is_first = is_new or (bool(where) and (name, place) != (old.target, old.place))
+        place = await in_thread(self._place) or old_note.place
+        self._is_first = is_new or (
+            bool(where) and (name, place) != (old_note.target, old_note.place)
+        )
         if self._is_first:
             token = note.token or secrets.token_hex(16)
             note = attrs.evolve(note.with_target(name), token=token, place=place)
@@ -167,7 +169,7 @@ class Shipper:
                     START_S,
                 )
 
-        if note != old:
+        if note != old_note:
             await in_thread(write_note, path, note)
 
         rounds = self._rounds = Rounds(
@@ -202,6 +204,7 @@ class Shipper:
         return self._target
 
     async def _ask(self, ask: Callable[[BackupTarget], T], note: Note, timeout_s: float) -> T:
+        """Call `ask(target)` in a daemon thread; raise `TimeoutError` after `timeout_s`."""
         answer = in_daemon(lambda: ask(self._opened(note)), "dengine-sm-backup")
         try:
             await self._clock.wait(timeout_s, answer)
@@ -212,6 +215,7 @@ class Shipper:
             answer.cancel()
 
     async def _refuse_lost_disk(self, note: Note) -> None:
+        """Refuse to start on an empty directory if the target has a backup or cannot be read."""
         path = self._node.data_dir
         cause = None
         has_objects = partial(has_backup, clock=self._clock)
@@ -224,7 +228,7 @@ class Shipper:
         if (decision := decide(note, seen, empty_dir=path)).verdict is Verdict.REFUSE:
             raise lasting_like(cause, DataLossError(decision.reason, path=path)) from cause
 
-        # A first start looks exactly like a lost disk beside a wrong or unmounted target.
+        # A first start cannot be told from a lost disk whose target is wrong or not mounted.
         logger.warning(
             "%s: is empty, and %s has no backup, so a new, empty service starts. To forbid that, "
             "pass create=False to connect, or set [node] require_data",

@@ -62,7 +62,7 @@ class Keeper:
     Args:
         target: the backup. It may upload new log entries before it makes a request.
         rounds: the rounds that upload the log to the branch.
-        writer: of the branch, at present.
+        writer: the branch's present writer.
         wall: returns seconds since 1970.
     """
 
@@ -83,6 +83,7 @@ class Keeper:
         """The `BranchWriter`, and the last log index that it had uploaded, when `check` last listed
         the backup. Deletions rely on that listing, so they stop if the writer is replaced.
         """
+
         self._catalog = Catalog(target, {})
         self.count = 0
         """How many objects the last check has listed."""
@@ -119,10 +120,10 @@ class Keeper:
             target.delete_many(parts.names())
             raise
 
-        found = layout.list_branches(target, layout.manifest_name(self._number, last.index))
-        copy = found[self._number].copies[last.index][-1] + 1 if found else 0
-        facts = time_ms, int(self._wall() * 1000), snapshot.size_bytes, parts, log_bytes
-        manifest = Manifest(last, metadata.format, *facts, self.branch, self._follows)
+        listings = layout.list_branches(target, layout.manifest_name(self._number, last.index))
+        copy = listings[self._number].copies[last.index][-1] + 1 if listings else 0
+        fields = time_ms, int(self._wall() * 1000), snapshot.size_bytes, parts, log_bytes
+        manifest = Manifest(last, metadata.format, *fields, self.branch, self._follows)
         self._records.pop(layout.manifest_name(self._number, last.index, copy), None)
         layout.write_manifest(target, self._number, manifest, copy)
 
@@ -130,7 +131,7 @@ class Keeper:
         """List the backup, and find out whether its newest state can be restored.
 
         Args:
-            writer: of the branch, at present.
+            writer: the branch's present writer.
             is_hurried: returns True if the node is stopping and cannot wait. The check then ends
                 early, and assumes that the remaining log ranges are intact.
 
@@ -145,9 +146,9 @@ class Keeper:
         if (newest := max(listings, default=0)) > self._number:
             raise taken_over(self._target, newest)
 
-        if not (own := listings.setdefault(self._number, layout.Listing())).has_record:
+        if not (own_listing := listings.setdefault(self._number, layout.Listing())).has_record:
             layout.write_branch(self._target, self.branch)
-            own.has_record = True
+            own_listing.has_record = True
 
         self._records[layout.branch_name(self._number)] = self.branch
         self._catalog = Catalog(self._target, listings, self._records)
@@ -156,7 +157,8 @@ class Keeper:
         )
 
     def _notice_vanished(self, names: set[str]) -> None:
-        if gone := sorted(one for one in self._watched - names if not one.startswith("ends/")):
+        """Warn of objects that have vanished since the last check, and prune the caches."""
+        if gone := sorted(name for name in self._watched - names if not name.startswith("ends/")):
             text = "%s: %d objects have vanished, such as %s; does a lifecycle rule delete them?"
             logger.warning(text, self._target.name, len(gone), gone[0])
         self._watched = names if len(names) <= _MOST_WATCHED else set()
@@ -165,6 +167,7 @@ class Keeper:
             del self._records[name]
 
     def _health(self, spans: list[Span], is_hurried: Callable[[], bool]) -> Health:
+        """Tell whether the newest state of `spans` can be restored, and if a snapshot is due."""
         first = spans[0].branch
         fork = spans[0].fork
         self._follows = () if fork is None else (first.number, fork)
@@ -182,13 +185,13 @@ class Keeper:
         is_old = bool(self._end) and self._wall() - created_ms / 1000 > SNAPSHOT_AGE_S
         wants_snapshot = is_old or index < self._writer.snapshot
         known = self._rounds.known
-        began = len(self._rounds.known.extents)
+        known_before = len(self._rounds.known.extents)
         for span in spans:
             while index < (self._end if span.fork is None else span.fork):
                 if not (last := self._reach(span, index + 1)):
                     name = layout.range_name(span.branch.number, index + 1)
                     return Health(f"the object {name} is missing or damaged")
-                if len(known.extents) > began and is_hurried():
+                if len(known.extents) > known_before and is_hurried():
                     return Health("", wants_snapshot)
                 index = last if span.fork is None else min(last, span.fork)
 
@@ -202,7 +205,7 @@ class Keeper:
         inherited = sum(
             index < first <= (span.fork or 0)
             for span in spans[:-1]
-            for first in (*span.listing.ranges, *(one.first for one in span.listing.merged))
+            for first in (*span.listing.ranges, *(merged.first for merged in span.listing.merged))
         )
         unread = sum(
             layout.range_name(self._number, first) not in self._rounds.known.extents
@@ -219,10 +222,10 @@ class Keeper:
         """Find an intact log range with the entry at `index`; return its last index, or 0."""
         known = self._rounds.known
         number = span.branch.number
-        for one in span.listing.holding(index):
-            if one.last and layout.range_name(number, *one) not in known.extents:
-                return one.last
-            extent = known.extent(self._target, number, one)
+        for log_range in span.listing.holding(index):
+            if log_range.last and layout.range_name(number, *log_range) not in known.extents:
+                return log_range.last
+            extent = known.extent(self._target, number, log_range)
             if extent and extent.last >= index and self._catalog.parts.issuperset(extent.parts):
                 return extent.last
         return 0
@@ -255,24 +258,28 @@ class Keeper:
         """Delete all history before the snapshot at `index` in this branch.
 
         A merged range that has entries on both sides of the index is rewritten without the older
-        ones.
+        entries.
         """
         listing = self._catalog.listings[self._number]
         known = self._rounds.known
         if index not in listing.copies or not self._catalog.is_whole(self._number, index):
             raise StorageError("the newest snapshot is not shipped yet")
 
-        if mixed := [one for one in listing.holding(index + 1) if one.last and one.first <= index]:
-            blocks = layout.read_range(self._target, self._number, *mixed[0])
-            later = [one[max(0, index + 1 - one.first_index) :] for one in blocks]
-            rest = layout.Range(index + 1, mixed[0].last)
+        if straddling := [
+            log_range
+            for log_range in listing.holding(index + 1)
+            if log_range.last and log_range.first <= index
+        ]:
+            blocks = layout.read_range(self._target, self._number, *straddling[0])
+            later = [block[max(0, index + 1 - block.first_index) :] for block in blocks]
+            rest = layout.Range(index + 1, straddling[0].last)
             content = layout.encode_range(map(EntryBlock.of, filter(None, later)))
             if rest not in listing.merged or not known.extent(self._target, self._number, rest):
                 known.create(self._target, self._number, rest, content)
-            listing.merged = sorted({*listing.merged, rest} - {*mixed})
+            listing.merged = sorted({*listing.merged, rest} - {*straddling})
 
         self._delete_groups(expiry.before(self._target, self._catalog, self._number, index))
-        self._delete([layout.range_name(self._number, *one) for one in mixed])
+        self._delete([layout.range_name(self._number, *log_range) for log_range in straddling])
 
     def _delete_groups(self, groups: Iterable[Sequence[str]]) -> None:
         for names in groups:
@@ -287,12 +294,15 @@ class Keeper:
         if names:
             self._writer.settled = self._merger.settled
             self._rounds.fence(self._end)
-        for at in range(0, len(names), self._target.most_deletes):
+
+        for offset in range(0, len(names), self._target.most_deletes):
             if self._rounds.writer is not self._writer:
                 raise OutdatedError(f"{self._target.name}: has failed since it was listed")
-            self._watched.difference_update(some := names[at : at + self._target.most_deletes])
-            self._target.delete_many(some)
-            for name in some:
+            self._watched.difference_update(
+                batch := names[offset : offset + self._target.most_deletes]
+            )
+            self._target.delete_many(batch)
+            for name in batch:
                 self._rounds.known.release(name)
 
 

@@ -86,11 +86,12 @@ class Takeover:
     has these steps:
 
     1. Read the backup, and rehearse the start. A failure up to here leaves the writer alone.
-    2. Create the next record as a fence. That branch stays empty, and readers skip it.
+    2. Create the next branch record as a fence. That branch stays empty, and readers skip it.
     3. Wait for the writer's closing object, for `handover_s` at most.
     4. Read what was shipped meanwhile. That includes all that the writer has reported as shipped.
     5. For a custom machine, wait for the writer's last snapshot, for `saving_s` at most.
-    6. Create the record after the fence. This fails if another takeover has put its fence there.
+    6. Create the branch record after the fence. This fails if another takeover has put its fence
+       there.
 
     Args:
         target: a target that has a backup.
@@ -145,8 +146,8 @@ class Takeover:
             for _ in range(3 * bool(ends := listing.ends)):
                 with suppress(*LOST):
                     return number, layout.read_mark(target, number, ends[-1]).settings
-                found = layout.list_branches(target, f"ends/{number:08}/")
-                ends = found[number].ends if found else ends
+                listings = layout.list_branches(target, f"ends/{number:08}/")
+                ends = listings[number].ends if listings else ends
         return 0, {}
 
     def may_have_writer(self) -> bool:
@@ -155,8 +156,8 @@ class Takeover:
 
     def _is_closed(self, number: int) -> bool:
         # A writer without `auto_restore` may have continued the branch after a closing object.
-        least = layout.closing_name(number, self._backup.catalog.listings[number].reach)
-        return any(name >= least for name in layout.list_closings(self._target, number))
+        least_name = layout.closing_name(number, self._backup.catalog.listings[number].reach)
+        return any(name >= least_name for name in layout.list_closings(self._target, number))
 
     def copy(self, data_dir: Path, start: LogId, time_ms: int) -> Path:
         """Build and return a throwaway data directory in which to rehearse the node's start.
@@ -203,7 +204,7 @@ class Takeover:
             accept(self._first_format or stored)
             if rehearse:
                 rehearse(self.copy(data_dir, start, time_ms))
-            yield from self._news()  # the old instance serves on meanwhile
+            yield from self._news()  # the old instance keeps serving meanwhile
             self._open_branch(fence := self._backup.numbers[-1] + 1, note.owner)
             yield from self._news()
             if self._wait_for_writer():
@@ -305,9 +306,9 @@ class Takeover:
         self._progress()
         # The new branch keeps the stored format, because only a later version entry may bring the
         # log to the version of this code.
-        facts = self._backup.branch.backup_id or secrets.token_hex(16), owner, self._backup.format
+        fields = self._backup.branch.backup_id or secrets.token_hex(16), owner, self._backup.format
         fork = self._last.index if parent else 0
-        branch = Branch(number, *facts, time.time_ns() // 10**6, self._last, parent, fork)
+        branch = Branch(number, *fields, time.time_ns() // 10**6, self._last, parent, fork)
         try:
             layout.write_branch(self._target, branch)
         except ObjectExistsError as exc:
@@ -354,7 +355,7 @@ def keep_backup(data_dir: Path, where: str, reached: int) -> tuple[str, int]:
 
     Args:
         data_dir: the moved directory, which the caller has locked.
-        where: the target; empty for the one that the directory remembers.
+        where: the target; empty for the target that the directory remembers.
         reached: a log index that the directory's log has.
 
     Returns:
@@ -368,6 +369,7 @@ def keep_backup(data_dir: Path, where: str, reached: int) -> tuple[str, int]:
         raise ConfigError(f"{data_dir}: has no continuous backup to keep; nothing was changed")
     if not where and HIDDEN in note.target:
         raise ConfigError(f"the secret in {note.target} is not stored; give the URL as --backup")
+
     with closing(open_target(where or note.target)) as opened:
         target = _retrying(opened, BRIEF_S)
         name = masked(inputs.unquote(where or note.target))
@@ -378,17 +380,21 @@ def keep_backup(data_dir: Path, where: str, reached: int) -> tuple[str, int]:
         token, _, place = newest.owner.partition("-")
         if token != note.token:
             _refuse(name, "another data directory writes this backup")
+
         # Opening a writer with the identity of the original directory compares the end of the
         # backup with the local log.
         original = Note(name, token, place, has_branch=True)
-        at_gap = partial(_refuse, name, "this directory's log does not reach back to its end")
-        source = Source(data_dir / "log", original, newest.format, reached, at_gap)
+        refuse_gap = partial(_refuse, name, "this directory's log does not reach back to its end")
+        source = Source(data_dir / "log", original, newest.format, reached, refuse_gap)
         writer = BranchWriter.open(target, source, None, time.time_ns() // 10**6)
-    new = takeover_note(
+
+    new_note = takeover_note(
         writer.branch, writer.end, goes_back=False, is_bumped=not writer.is_restorable
     )
     place = place_of(data_dir)
-    write_note(data_dir, attrs.evolve(new, target=name, token=token, place=place, has_branch=True))
+    write_note(
+        data_dir, attrs.evolve(new_note, target=name, token=token, place=place, has_branch=True)
+    )
     return name, writer.end
 
 

@@ -113,8 +113,8 @@ def list_from(target: BackupTarget, prefix: str, after: str) -> Sequence[str]:
 def delete_many(target: BackupTarget, names: Sequence[str]) -> None:
     """Delete objects in any order, from any target."""
     if (bulk := optional(target, SupportsBulkDelete)) is not None:
-        for at in range(0, len(names), MAX_DELETED_NAMES):
-            bulk.delete_many(names[at : at + MAX_DELETED_NAMES])
+        for offset in range(0, len(names), MAX_DELETED_NAMES):
+            bulk.delete_many(names[offset : offset + MAX_DELETED_NAMES])
     else:
         for name in names:
             target.delete(name)

@@ -2,7 +2,7 @@
 
 All calls here block, and run in one thread. Nothing is remembered across a failure: a new writer
 asks the target where the branch ends, and compares the last entry there with the local entry. That
-settles a `create` whose answer was lost, and exposes another writer.
+shows whether a `create` whose answer was lost has succeeded, and whether another writer exists.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ def survey(target: BackupTarget, note: Note) -> Seen:
     if not (newest.owner or note.may_take_over):
         return Seen(has_objects=True)
 
-    lasts = ((number, found.reach) for number, found in listings.items() if found.reach)
+    lasts = ((number, listing.reach) for number, listing in listings.items() if listing.reach)
     return Seen(newest=newest, end=max(lasts, default=()))
 
 
@@ -106,7 +106,7 @@ class Source:
     settings: Callable[[], dict[str, Any]] = dict
     """Returns the node's settings, which the writer stores in each backup mark."""
     interval_s: float = 0.0
-    """The seconds between two looks for a node that wants to take the backup over; 0 if this node
+    """The seconds between two polls for a node that wants to take the backup over; 0 if this node
     has no `auto_restore`.
     """
 
@@ -133,6 +133,7 @@ class BranchWriter:
         """The index of the branch's newest snapshot; 0 if it has none."""
         self._tail = Tail(self.log, end, has_node=True)
         self._ends = found.ends
+
         self.settled = 0
         if self._ends:
             self.settled = min((mark := self._read_mark()).settled, self.end)
@@ -152,6 +153,7 @@ class BranchWriter:
         """Whether this writer has announced a last snapshot, and has not ended that upload yet. A
         node that takes the backup over waits meanwhile.
         """
+
         # The closing objects of an earlier run are deleted before `confirm` looks for a fence, and
         # a successor creates its fence before it looks for closing objects. So either the successor
         # waits, or this writer sees the fence before its node serves.
@@ -184,8 +186,8 @@ class BranchWriter:
         newest = seen.newest
         parent, fork = (note.parent, note.fork) if newest else (0, 0)
         if newest and newest.owner == note.owner:
-            found = _listing_near(target, newest.number, source.last_index)
-            end, seen = _compare_end(target, log, newest, found)
+            listing = _listing_near(target, newest.number, source.last_index)
+            end, seen = _compare_end(target, log, newest, listing)
             parent = newest.number
             fork = end.index
 
@@ -193,7 +195,7 @@ class BranchWriter:
             assert newest is not None
             if not _has_record(target, newest.number):
                 layout.write_branch(target, newest)
-            return cls(target, source, newest, end, found)
+            return cls(target, source, newest, end, listing)
 
         if fenced:
             raise taken_over(target, fenced.number + 1)
@@ -203,8 +205,8 @@ class BranchWriter:
             parent, fork = (0, 0) if start.index <= fork else (parent, fork)
 
         number, backup_id = (newest.number, newest.backup_id) if newest else (0, "")
-        facts = backup_id or secrets.token_hex(16), note.owner, source.format, now_ms
-        layout.write_branch(target, branch := Branch(number + 1, *facts, start, parent, fork))
+        fields = backup_id or secrets.token_hex(16), note.owner, source.format, now_ms
+        layout.write_branch(target, branch := Branch(number + 1, *fields, start, parent, fork))
         return cls(target, source, branch, start, Listing())
 
     @property
@@ -318,7 +320,7 @@ class BranchWriter:
 
         A second writer of the branch then finds its backup mark gone, and has to reopen the branch.
         """
-        if names := [layout.end_name(self.branch.number, one) for one in self._ends[:-1]]:
+        if names := [layout.end_name(self.branch.number, index) for index in self._ends[:-1]]:
             self._target.delete_many(names)
             del self._ends[:-1]
 
@@ -411,13 +413,15 @@ def _compare_end(
     end = branch.start
     last = None
     is_broken = False
-    if holding := found.holding(max([0, *found.ranges[-1:], *(one.last for one in found.merged)])):
+    if holding := found.holding(
+        max([0, *found.ranges[-1:], *(merged.last for merged in found.merged)])
+    ):
         try:
             last = layout.read_range(target, branch.number, *holding[0])[-1][-1]
             end = LogId(last.term, last.index)
-        # The name of a damaged range stays taken, so a new branch continues from the entry before
-        # that range.
         except LOST:
+            # The name of a damaged range stays taken, so a new branch continues from the entry
+            # before that range.
             end = LogId(0, holding[0].first - 1)
             is_broken = True
 
@@ -448,11 +452,11 @@ def _shared_entry(target: RetryingTarget, log: Path, parent: int, fork: int) -> 
     if (local := _entry_at(log, fork)) is None:
         return first if first.index == fork else None
 
-    found = _listing_near(target, parent, fork)
+    listing = _listing_near(target, parent, fork)
     shared = LogId(local.term, fork)
     with suppress(*LOST):
-        for one in found.holding(fork)[:1]:
-            for block in layout.read_range(target, parent, *one):
+        for log_range in listing.holding(fork)[:1]:
+            for block in layout.read_range(target, parent, *log_range):
                 if block.first_index <= fork <= block.last_id.index:
                     return shared if block[fork - block.first_index] == local else None
 
