@@ -27,7 +27,9 @@ class ApplyChecks:
             for chunk in case.chunks:
                 results = driver.apply(chunk)
                 expected = [entry.index for entry in chunk]
-                case.expect("indices of the results", expected, [one.index for one in results])
+                case.expect(
+                    "indices of the results", expected, [result.index for result in results]
+                )
 
         trial.explore(run)
 
@@ -42,19 +44,21 @@ class ApplyChecks:
         entries = trial.if_fast(trial.effort(60, 300, 3000))
         trial.attempt(small_methods.expect_bookkeeping, trial.sample(entries))
         with trial.case(log_to_observe(trial)) as case:
-            for seen in observe(case):
-                if seen.error:
+            for observation in observe(case):
+                if observation.error:
                     continue  # READ-1 reports a read that raises
 
-                for last in {seen.before, seen.after} - case.end_ids:
+                for last in {observation.before, observation.after} - case.end_ids:
                     case.expect("last_applied() in another thread", "the end of a chunk", str(last))
 
-                matching = matching_ends(case, seen)
-                is_between = any(seen.before.index <= end <= seen.after.index for end in matching)
+                matching = matching_ends(case, observation)
+                is_between = any(
+                    observation.before.index <= end <= observation.after.index for end in matching
+                )
                 if matching and not is_between:
-                    between = f"a value between {seen.before} and {seen.after}"
-                    observed = f"{seen.value!r}, the value at index {matching[-1]}"
-                    case.expect(f"{seen.name} between two last_applied()", between, observed)
+                    between = f"a value between {observation.before} and {observation.after}"
+                    observed = f"{observation.value!r}, the value at index {matching[-1]}"
+                    case.expect(f"{observation.name} between two last_applied()", between, observed)
 
     @check("APPLY-3", needs=Survives.KILL)
     def test_apply_3_a_failed_chunk_changes_nothing(self, trial: Trial) -> None:
@@ -154,11 +158,11 @@ class ApplyChecks:
 
         def run(case: Case) -> None:
             driver = case.open()
-            now = (-1, -1)
+            previous_times = (-1, -1)
             for entry in case.log:
                 before = driver.state()
                 times = (entry.time_ms, entry.elapsed_ms)
-                is_still = now == times and not driver.is_due(entry.elapsed_ms)
+                is_still = previous_times == times and not driver.is_due(entry.elapsed_ms)
                 (result,) = driver.apply([entry])
                 if trial.workload.model:
                     case.expect_results([entry], [result])
@@ -168,7 +172,7 @@ class ApplyChecks:
                     what = f"state after {'a rejected' if entry.data else 'an empty'} entry"
                     case.expect_same(what, before, driver.state())
 
-                now = times
+                previous_times = times
 
         trial.explore(run, commands | damaged | damaged | st.just(b""))
         if trial.is_only_an_engine:  # an engine parses no commands, and READ-3 tests its keys

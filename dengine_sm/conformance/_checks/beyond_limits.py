@@ -1,7 +1,7 @@
 """Grows collections beyond the limits in the author's code, reloads them, and adds more (SNAP-2).
 
-A full cache or history drops items in an order that a snapshot may not keep. That shows only if the
-names are not sorted already, and if a reloaded replica has to drop some.
+A full cache or history drops items in an order that a snapshot may not preserve. Such a mistake
+shows only if the names are not sorted already, and if a reloaded replica has to drop some items.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ _Lengths = dict[str, int]
 """The greatest length that each collection among the machine's attributes was seen to have."""
 
 _LEAST_ITEMS = 300
-"""The search that follows the author's code reaches the limits up to this one."""
+"""Limits up to this size are left to the search that follows the author's code."""
 _MOST_ITEMS = {"quick": 20_000, "standard": 120_000, "deep": 1_200_000}
 _MOST_BYTES = {"quick": 20 << 20, "standard": 120 << 20, "deep": 500 << 20}
-"""The size of a snapshot, which bounds the memory for large items."""
+"""The largest snapshot in each profile. It bounds the memory that large items take."""
 _UNTIMED_ITEMS = 12_000
 """A larger state grows in stages, to see how long a reload takes."""
 _MOST_FIELDS = 3
@@ -46,7 +46,7 @@ _SAMPLES = 200
 
 
 def grow_beyond_limits(trial: Trial, growths: Sequence[Growth]) -> None:
-    """Test each collection beyond the code's integers, and name the limits that stay untested."""
+    """Grow each collection past the integers in the author's code; report the untested limits."""
     code = trial.probes.code
     limits = size_limits(code)
 
@@ -56,13 +56,13 @@ def grow_beyond_limits(trial: Trial, growths: Sequence[Growth]) -> None:
 
     for growth in growths:
         most = _most_items(trial, growth)
-        size = _MARGIN + max(one for one in numbers if type(one) is int and one <= most)
+        size = _MARGIN + max(number for number in numbers if type(number) is int and number <= most)
         reached.append(_grow(trial, _unsorted(trial, growth, size), size, lengths))
 
     if trial.findings:
         return
 
-    for limit in (one for one in limits if one.items > _LEAST_ITEMS):
+    for limit in (limit for limit in limits if limit.items > _LEAST_ITEMS):
         # A full collection may drop most of its items at once, so a fraction shows that it grew.
         has_grown = lengths.get(limit.attribute, limit.items) >= min([limit.items, *reached]) // 8
         if not (growths and has_grown):
@@ -84,12 +84,12 @@ def _remedy(trial: Trial, items: int) -> str:
 
 
 def _unsorted(trial: Trial, growth: Growth, size: int) -> Growth:
-    """Return a growth whose names come in random order, unless the machine rejects that."""
+    """Return a growth that adds items in random order, or `growth` if the machine rejects that."""
     order = trial.rng.sample(range(size), size)
 
     def command(number: int, text: str) -> bytes:
-        turn, at = divmod(number, size)
-        return growth.command(turn * size + order[at], text)
+        turn, offset = divmod(number, size)
+        return growth.command(turn * size + order[offset], text)
 
     shuffled = attrs.evolve(growth, command=command)
     return shuffled if max(measure(trial, shuffled)) >= PROBES else growth
@@ -123,8 +123,8 @@ def _grow(trial: Trial, growth: Growth, size: int, lengths: _Lengths) -> int:
             replicas.compare()
             _note_lengths(replicas.steady.machine, lengths)
 
-            # A repeated command shows whether its item is known, even if no read does. Among
-            # these items, the few that only one replica has dropped are frequent enough.
+            # A repeated command shows whether its item is known, even if no read does. Among the
+            # recent items, a sample is likely to meet the few that only one replica has dropped.
             recent = commands[:added][-20 * (added - size) :]
             replicas.propose(*recent[:: -len(recent) // _SAMPLES])
 
@@ -184,16 +184,16 @@ def _note_lengths(machine: object, lengths: _Lengths) -> None:
 
 
 def _batches(size: int) -> Iterator[int]:
-    """Yield rising numbers of items, since too many at once would renew a small cache entirely."""
+    """Yield rising batch sizes, since one large batch would replace all items of a small cache."""
     return (min(10 * 3**turn, 1 + size // 4) for turn in count())
 
 
 def _add(replicas: Replicas, commands: Sequence[bytes], until_s: float) -> int:
     """Apply commands until `work_s()` passes `until_s`; return their number."""
-    for at in range(0, len(commands), _CHUNK):
-        if at and work_s() > until_s:
-            return at
-        replicas.propose(*commands[at : at + _CHUNK])
+    for start in range(0, len(commands), _CHUNK):
+        if start and work_s() > until_s:
+            return start
+        replicas.propose(*commands[start : start + _CHUNK])
     return len(commands)
 
 
@@ -211,9 +211,11 @@ def _item_reads(trial: Trial, growth: Growth, size: int) -> Reads:
 def _naming_fields(trial: Trial, growth: Growth) -> list[Field]:
     """Return a few fields of queries whose answer tells an added item from an absent one."""
     fields = [field for query in trial.workload.queries for field in fields_of(query)]
-    fields = [one for one in fields if one.form != "raw" and type(one.value) in (str, bytes, int)]
+    fields = [
+        field for field in fields if field.form != "raw" and type(field.value) in (str, bytes, int)
+    ]
     history = trial.with_settings(at_once([*growth.earlier, *growth.commands(1)]))
-    found = []
+    naming = []
 
     with Case(trial, history) as case:  # other checks report a query that raises
         machine = case.open(applied=case.chunks).machine
@@ -222,5 +224,5 @@ def _naming_fields(trial: Trial, growth: Growth) -> list[Field]:
         for field in fields:
             added, absent = query_reads(holding_text(field, name) for name in names).values()
             if added(machine) != absent(machine):
-                found.append(field)
-    return found[:_MOST_FIELDS]
+                naming.append(field)
+    return naming[:_MOST_FIELDS]

@@ -1,4 +1,7 @@
-"""Tests a snapshot whose worker threads are delayed during one chunk or very many (SNAP-1)."""
+"""Tests a snapshot whose worker threads are delayed during one chunk or very many (SNAP-1).
+
+A chunk *overtakes* a snapshot if it is applied after the snapshot has begun and before it ends.
+"""
 
 from __future__ import annotations
 
@@ -69,9 +72,9 @@ class Delay:
         """Whether all chunks were applied while the snapshot was unfinished."""
 
     def _delayed(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        seen = -1
+        chunks_seen = -1
         while not self._released.wait(self._stalled_s):
-            if seen == (seen := self.chunks):
+            if chunks_seen == (chunks_seen := self.chunks):
                 self._released.set()
         return function(*args, **kwargs)
 
@@ -142,7 +145,8 @@ def snapshot_under_load(trial: Trial) -> None:
     before = [*trial.large_sample(count), *trial.sample(50)]
     meanwhile = [*in_chunks_of(1, changes(trial, trial.rng, count, count))]
 
-    # Megabytes are costly if each command copies the state, and no chunk overtakes a `save`.
+    # Megabytes are costly if each command copies the state. No chunk can overtake the `save` of a
+    # machine with four methods anyway, so such a machine gets only small items if it is slow.
     is_spared = count < wanted and isinstance(trial.unstarted, Adapter)
     for size in (40,) if is_spared else (40, 4000):
         commands = [growth.command(n, noise(size)) for n in range(count + 200)] if growth else []
@@ -162,7 +166,8 @@ def overtake(
 ) -> bool:
     """Apply chunks during a snapshot, which must not show them; tell whether they overlapped it.
 
-    With `is_heavy`, the snapshot is more patient, and also waits for a flush.
+    With `is_heavy`, the snapshot's work is also delayed during a flush, and waits five times as
+    long for the next chunk before it goes on.
     """
     before = driver.state(reads)
     directory = case.trial.directory()

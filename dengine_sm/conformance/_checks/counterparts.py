@@ -2,7 +2,7 @@
 
 Answers are split into parts, such as the fields of JSON or the words of a line. An old and a new
 part correspond if they map one to one over many states: a total in euros and one in cents do, but a
-total and a new count of deposits do not.
+total and a new count of deposits do not. Parts that correspond are each other's *counterparts*.
 """
 
 from __future__ import annotations
@@ -45,7 +45,10 @@ def lost_answers(*runs: Sequence[Answers]) -> Iterator[tuple[int, str]]:
             after a replay of the log, and of the new version after an upgrade.
     """
     old, replayed, upgraded = (
-        [{name: {(): repr(one[name]), **_parts(one[name])} for name in one} for one in run]
+        [
+            {name: {(): repr(answers[name]), **_parts(answers[name])} for name in answers}
+            for answers in run
+        ]
         for run in runs
     )
     columns = _columns(replayed)
@@ -55,18 +58,22 @@ def lost_answers(*runs: Sequence[Answers]) -> Iterator[tuple[int, str]]:
             by_pattern[_pattern(column)].append(place)
 
     for place, column in _columns(old).items():
-        counts = sorted(Counter(one for one in column if one is not None).values())
+        counts = sorted(Counter(value for value in column if value is not None).values())
         is_varied = sum(counts) >= 2 * _EVIDENCE and len({*column}) > 1
         counterparts = by_pattern[_pattern(column)]
         if columns.get(place) == column and (is_varied or not place[1]):
             counterparts = [place]
         elif sum(count - 1 for count in counts[:-1]) < _EVIDENCE:  # too few values recur
-            counterparts = [one for one in counterparts if is_varied and columns[one] == column]
+            counterparts = [
+                candidate
+                for candidate in counterparts
+                if is_varied and columns[candidate] == column
+            ]
 
         losses = [
             [
-                (at, name)
-                for at, (due, observed) in enumerate(zip(replayed, upgraded, strict=True))
+                (number, name)
+                for number, (due, observed) in enumerate(zip(replayed, upgraded, strict=True))
                 if not _keeps(due[name], observed[name], path)
             ]
             for name, path in counterparts
@@ -98,12 +105,14 @@ def _parts(value: Any) -> _Parts:
             rows = {repr(key): _parts(item) for key, item in value.items()}
             parts = {(repr(key), "key"): str(key) for key in value}
         case list() | tuple():
-            rows = {f"[{at}]": _parts(item) for at, item in enumerate(value)}
+            rows = {f"[{index}]": _parts(item) for index, item in enumerate(value)}
             # The rows of inner lists are left out, or each level would multiply the parts.
-            plain = [{at: row[at] for at in row if "with" not in at} for row in rows.values()]
-            counts = Counter(one for row in plain for one in {*row.values()})
-            for row in (one for one in plain if len(one) > 1):
-                for key in (one for one in islice(row.values(), _MOST_KEYS) if counts[one] == 1):
+            plain = [
+                {path: row[path] for path in row if "with" not in path} for row in rows.values()
+            ]
+            counts = Counter(part for row in plain for part in {*row.values()})
+            for row in (candidate for candidate in plain if len(candidate) > 1):
+                for key in (part for part in islice(row.values(), _MOST_KEYS) if counts[part] == 1):
                     parts |= {("with", key, *path): row[path] for path in row}
         case _:
             return {("value",): str(value)}
@@ -124,8 +133,12 @@ def _parsed(value: Any) -> Any:
 
 
 def _columns(run: Sequence[dict[str, _Parts]]) -> dict[tuple[str, tuple[Hashable, ...]], _Column]:
-    places = dict.fromkeys((name, path) for one in run for name in one for path in one[name])
-    return {(name, path): tuple(one[name].get(path) for one in run) for name, path in places}
+    places = dict.fromkeys(
+        (name, path) for answers in run for name in answers for path in answers[name]
+    )
+    return {
+        (name, path): tuple(answers[name].get(path) for answers in run) for name, path in places
+    }
 
 
 def _pattern(column: _Column) -> tuple[int, ...]:
@@ -135,4 +148,4 @@ def _pattern(column: _Column) -> tuple[int, ...]:
     that the values of two sequences map one to one. None always gives 0.
     """
     numbers: dict[str | None, int] = {None: 0}
-    return tuple(numbers.setdefault(one, len(numbers)) for one in column)
+    return tuple(numbers.setdefault(value, len(numbers)) for value in column)

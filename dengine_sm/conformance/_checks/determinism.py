@@ -51,6 +51,7 @@ class DeterminismChecks:
             if not (trial.findings or trial.is_only_an_engine):
                 hash_seeds.vary_the_hash_seed(trial)
             return
+
         # A machine that logs effects gets only a replay of its log. The library stores its state,
         # and a real node would run the commands with their timers.
         chunks = trial.sample(trial.effort(400, 2000, 20_000))
@@ -100,6 +101,7 @@ class DeterminismChecks:
                         case.expect("next_deadline()", f"at most {due}", observed)
 
         trial.explore(run)
+
         keys = [b"%d" % number for number in range(300)]
         together = [(encode_command(Put(key, b"1", 10)), 0) for key in keys]
         again = [(encode_command(CompareAndSwap(key, None, b"2")), 0) for key in reversed(keys)]
@@ -112,9 +114,9 @@ def expect_log_alone(case: Case, chunks: Sequence[EntryBlock]) -> set[str]:
     Return the source lines that have sent or received on a socket that was open before.
     """
     traffic: set[str]
-    [(found, traffic)] = case.trial.spawn(apply_watched, case.trial.directory(), chunks)
+    [(sources, traffic)] = case.trial.spawn(apply_watched, case.trial.directory(), chunks)
     case.note_log(chunks)
-    for what, place in found.items():
+    for what, place in sources.items():
         expected = "only the command, the state, and the entry with its time_ms"
         case.add(f"{what} while applying", expected, place)
     return traffic

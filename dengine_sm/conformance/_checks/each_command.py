@@ -3,6 +3,8 @@
 A machine that shares objects with its snapshot must copy an object before it changes it, and every
 command has its own code for that. Random histories seldom apply a given command during a snapshot,
 in a state where it has an effect, and before any other command has made the copy.
+
+A command *overtakes* a snapshot if it is applied after the snapshot has begun and before it ends.
 """
 
 from __future__ import annotations
@@ -53,21 +55,21 @@ def snapshot_before_each_command(trial: Trial) -> None:
 def snapshot_before_last_command(trial: Trial, histories: Iterable[_Timed]) -> Finding | None:
     """Let the last command of each history overtake a snapshot, and return the first finding."""
     return _Search(trial).first_finding(
-        [_Step([one], at == len(commands)) for at, one in enumerate(commands, 1)]
+        [_Step([command], number == len(commands)) for number, command in enumerate(commands, 1)]
         for commands in histories
     )
 
 
 class _Search:
-    """Chooses the commands that get a snapshot, and runs the histories."""
+    """Chooses the commands that are applied during a snapshot, and runs the histories."""
 
     def __init__(self, trial: Trial) -> None:
         self._trial = trial
         self.stalls = 0
         self._examples = WRITES if trial.is_key_value else trial.given_examples
         self._kinds: dict[bytes, int | bytes] = {
-            one: number for number, kind in enumerate(trial.kinds) for one in kind
-        } | {one: one for one in self._examples}
+            command: number for number, kind in enumerate(trial.kinds) for command in kind
+        } | {example: example for example in self._examples}
         self._chosen: Counter[object] = Counter()
 
     def first_finding(self, histories: Iterable[list[_Step]]) -> Finding | None:
@@ -82,8 +84,8 @@ class _Search:
     def histories(self) -> Iterator[list[_Step]]:
         """Yield histories of the examples, of random commands, of long texts and of many items."""
         trial = self._trial
-        examples = [(one, 0) for one in self._examples or [kind[0] for kind in trial.kinds]]
-        repeated = [one for one in examples for _ in range(3)]
+        examples = [(command, 0) for command in self._examples or [kind[0] for kind in trial.kinds]]
+        repeated = [example for example in examples for _ in range(3)]
         for commands in [*examples * 2, *_EXPIRIES], repeated, [*examples, *examples[::-1]]:
             yield self._one_by_one(commands)
 
@@ -98,8 +100,12 @@ class _Search:
         shared = [*long_texts(trial)]
         if growth := trial.growth:
             items = trial.affordable(trial.if_fast(trial.effort(1100, 2600, 12_000)))
-            own = [*dict(examples)]
-            later = [*own, *own[::-1], *changes(trial, trial.rng, items, trial.effort(5, 60, 500))]
+            distinct = [*dict(examples)]
+            later = [
+                *distinct,
+                *distinct[::-1],
+                *changes(trial, trial.rng, items, trial.effort(5, 60, 500)),
+            ]
             shared.append(([*growth.earlier, *growth.commands(items)], later))
 
         for earlier, later in shared:
@@ -107,10 +113,11 @@ class _Search:
             yield first + [_Step(chunk, True) for chunk in in_chunks_of(1, later)]
 
     def _one_by_one(self, commands: _Timed) -> list[_Step]:
-        """Apply commands on trial, and give a snapshot to those whose effect is still rare.
+        """Return a step for each command, with a snapshot if the command's effect is still rare.
 
-        Effects differ by the kind of command, by whether a read shows them, and by whether they add
-        or remove items. Each example is a kind of its own.
+        A scratch machine applies the commands to find their effects. Effects differ by the kind of
+        command, by whether a read shows them, and by whether they add or remove items. Each example
+        is a kind of its own.
         """
         trial = self._trial
         steps = list[_Step]()
@@ -137,7 +144,7 @@ class _Search:
     def run(self, steps: list[_Step]) -> list[Finding]:
         """Run a history up to its first finding, and remove the steps after that."""
         trial = self._trial
-        commands = [one for step in steps for one in step.commands]
+        commands = [command for step in steps for command in step.commands]
         if not commands:
             return []
 
@@ -165,8 +172,8 @@ class _Search:
             self.stalls = 0
             return self.run([*fewer, last])
 
-        plain = [_Step([one], False) for step in earlier for one in step.commands]
-        if same := [one for one in run(plain) if one.what == finding.what]:
+        plain = [_Step([command], False) for step in earlier for command in step.commands]
+        if same := [other for other in run(plain) if other.what == finding.what]:
             finding = same[0]
             earlier = plain
         return shrunk(finding, earlier, run, self._trial.shrinking_steps)
@@ -174,4 +181,4 @@ class _Search:
 
 def _in_groups(commands: _Timed) -> list[_Step]:
     starts = range(0, len(commands), _TOGETHER)
-    return [_Step(commands[at : at + _TOGETHER], True) for at in starts]
+    return [_Step(commands[start : start + _TOGETHER], True) for start in starts]

@@ -1,6 +1,7 @@
 """Finds answers that depend on the order of a set of strings (DET-1).
 
-Two processes order a small set alike by chance, so several hash seeds get many short histories.
+Two processes may order a small set in the same way by chance, so the check runs many short
+histories under several hash seeds.
 """
 
 from __future__ import annotations

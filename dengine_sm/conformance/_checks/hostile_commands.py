@@ -1,4 +1,7 @@
-"""Hostile commands, and what rejected commands leave in a machine's memory (APPLY-5)."""
+"""Applies hostile commands, and finds what rejected commands leave in memory (APPLY-5).
+
+A *mutant* is a variant of a valid command that has a hostile value in one field, or is truncated.
+"""
 
 from __future__ import annotations
 
@@ -36,24 +39,33 @@ def attack_each_field(trial: Trial) -> None:
     Hostile values are wrong types, huge numbers and the like. The commands that preceded the
     original command run first, so that a variant is not rejected merely for lack of state.
     """
-    examples = [one for one in trial.examples if one.field.form != "raw"]
+    examples = [example for example in trial.examples if example.field.form != "raw"]
     if len(examples) > (most := trial.effort(200, 1000, 100_000)):
         what = f"hostile values in {len(examples) - most} of {len(examples)} fields"
         trial.partly_tested(what, "use a longer profile")
 
-    for one in filter(has_more_fields, trial.given_examples):
-        what = f"hostile values in the last or deepest fields of {trial.describe(one)}"
+    for command in filter(has_more_fields, trial.given_examples):
+        what = f"hostile values in the last or deepest fields of {trial.describe(command)}"
         trial.partly_tested(what, "give examples with extreme values there")
 
     examples = examples[:most]
     # Raw fields are all taken, because each has only a few mutants.
-    examples += [one for one in trial.examples if one.field.form == "raw"]
-    queue = deque((one.earlier, one.command, deque(mutants_of(one.field))) for one in examples)
-    commands = {one.command: one.earlier for one in examples}
-    queue += [(earlier, one, deque(truncations(one))) for one, earlier in commands.items()]
+    examples += [example for example in trial.examples if example.field.form == "raw"]
+
+    queue = deque(
+        (example.earlier, example.command, deque(mutants_of(example.field))) for example in examples
+    )
+    commands = {example.command: example.earlier for example in examples}
+    queue += [
+        (earlier, command, deque(truncations(command))) for command, earlier in commands.items()
+    ]
     queue.appendleft((trial.commands[:8], trial.commands[0], deque(FIXED)))
     _take_turns(trial, queue)
-    texts = [(one.earlier, one.command, deque(with_odd_texts(one.field))) for one in examples]
+
+    texts = [
+        (example.earlier, example.command, deque(with_odd_texts(example.field)))
+        for example in examples
+    ]
     _take_turns(trial, deque(turn for turn in texts if turn[2]))
 
 
@@ -67,9 +79,10 @@ def _take_turns(trial: Trial, queue: deque[tuple[Sequence[bytes], bytes, deque[b
         run_on_replicas(trial, at_once(earlier), partial(_attack, original, mutants), _ODD_READS)
         if mutants:
             queue.append(turn)
+
     # The remaining variants of a field share one run, so that each field gets each value.
     for earlier, _, mutants in queue:
-        _renew_after_rejections(trial, [earlier, [one for one in mutants for _ in "12"]], 0)
+        _renew_after_rejections(trial, [earlier, [mutant for mutant in mutants for _ in "12"]], 0)
 
 
 def _attack(original: bytes, mutants: deque[bytes], case: Case, replicas: Replicas) -> None:
@@ -117,9 +130,9 @@ def attack_within_chunks(trial: Trial) -> None:
         return
 
     examples = trial.examples[:100]
-    mutants = [mutant for one in examples for mutant in mutants_of(one.field)] or FIXED
+    mutants = [mutant for example in examples for mutant in mutants_of(example.field)] or FIXED
     count = trial.if_fast(trial.effort(150, 1500, 30_000))
-    drawn = [trial.rng.choices(one, k=count) for one in (trial.commands, mutants) * 2]
+    drawn = [trial.rng.choices(pool, k=count) for pool in (trial.commands, mutants) * 2]
 
     def run(case: Case) -> None:
         whole = case.open()
@@ -148,9 +161,10 @@ def attack_at_once(trial: Trial) -> None:
     if not trial.logs_effects:  # the arguments of a `Machine` come only from its strategies
         fields = chain.from_iterable(map(fields_of, originals))
         mutants += chain.from_iterable(mutants_of(field) for field in fields)
+
     commands = [*FIXED, *rng.choices(mutants, k=count), *rng.choices(trial.commands, k=count)]
     rng.shuffle(commands)
-    chunks = [commands[at : at + 50] for at in range(0, len(commands), 50)]
+    chunks = [commands[start : start + 50] for start in range(0, len(commands), 50)]
     _renew_after_rejections(trial, chunks, trial.effort(1, 5, 50))
 
 

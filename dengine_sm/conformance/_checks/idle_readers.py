@@ -1,4 +1,4 @@
-"""Files that grow because a reader which has finished still pins an old state (READ-1)."""
+"""Finds files that grow because a reader that has finished still pins an old state (READ-1)."""
 
 from __future__ import annotations
 
@@ -101,8 +101,8 @@ def _peak(
     sizes = []
 
     with ThreadPoolExecutor(1) as reader:
-        for number, one in enumerate(writes, 1):
-            write(one)
+        for number, batch in enumerate(writes, 1):
+            write(batch)
             if read and number == step:
                 reader.submit(read).result()
             if number % step == 0:

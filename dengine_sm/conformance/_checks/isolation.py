@@ -63,8 +63,8 @@ def _beside_machines(case: Case, directory: Path, *others: Path) -> None:
         if not case.findings:
             case.expect_same(what, expected, state)
 
-    for number, one in enumerate(others, 1):
-        driver = case.open(one, name=f"neighbour {number}")
+    for number, other in enumerate(others, 1):
+        driver = case.open(other, name=f"neighbour {number}")
         empty = empty or _look(driver)
         expect("a new state beside another", empty, driver)
         driver.apply_all(case.chunks[: case.half])
@@ -77,9 +77,9 @@ def _beside_machines(case: Case, directory: Path, *others: Path) -> None:
 
     driver = case.open(directory)
     expect("a new state beside another", empty, driver)
-    for deed in _live_and_die(case, driver, directory):
+    for event in _live_and_die(case, driver, directory):
         for neighbour in running:
-            expect(f"a state after another {deed}", before[neighbour], neighbour)
+            expect(f"a state after another {event}", before[neighbour], neighbour)
 
     for neighbour in running:
         neighbour.flush()
@@ -105,8 +105,9 @@ def _live_and_die(case: Case, driver: Driver, directory: Path) -> Iterator[str]:
         yield "was rebuilt from a snapshot"
 
     driver.stop()
-    for one in directory, case.trial.state_directory():  # no machine has ever started on the second
-        if destroy := destroy_method(case.trial.subject.create(one)):
+    # No machine has ever started on the second directory.
+    for state_directory in directory, case.trial.state_directory():
+        if destroy := destroy_method(case.trial.subject.create(state_directory)):
             case.history.append("destroy_state()")
             destroy()
 
@@ -130,7 +131,9 @@ def engines(trial: Trial) -> None:
 
         keys = [b"row %d" % number for number in range(_ROWS)]
         directory, *others = _directories(trial)
-        running = [opened(one, f"neighbour {at}", 20) for at, one in enumerate(others[:2], 1)]
+        running = [
+            opened(other, f"neighbour {number}", 20) for number, other in enumerate(others[:2], 1)
+        ]
         # With more than 16 states, two must share a database on a server that has only 16 numbered
         # databases.
         others += [trial.state_directory() for _ in range(trial.effort(0, 15, 300))]
@@ -143,17 +146,17 @@ def engines(trial: Trial) -> None:
         engine = opened(directory, "another engine", _ROWS)
         _destroy(engine, directory, keys)
         view.scan()
-        for one in stopped:
-            one.reopen()
-            one.compare(keys[:3])
-            one.close()
+        for neighbour in stopped:
+            neighbour.reopen()
+            neighbour.compare(keys[:3])
+            neighbour.close()
 
-        for one in running:
-            one.compare(keys[:3])
-            one.write({keys[0]: b"later"})
+        for neighbour in running:
+            neighbour.compare(keys[:3])
+            neighbour.write({keys[0]: b"later"})
             if trial.subject.is_durable:
-                one.reopen()
-            one.compare(keys[:3])
+                neighbour.reopen()
+            neighbour.compare(keys[:3])
 
 
 def _destroy(engine: ModelledEngine, directory: Path, keys: list[bytes]) -> None:

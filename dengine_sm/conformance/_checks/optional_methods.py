@@ -1,4 +1,4 @@
-"""The checks of what a custom machine may offer: reproducible snapshots, and its reads."""
+"""Checks of what a custom state machine may offer: reproducible snapshots, and optional reads."""
 
 from __future__ import annotations
 
@@ -31,6 +31,7 @@ def reproducible_snapshots(trial: Trial) -> None:
         first, half = case.open(applied=case.chunks), len(case.chunks) // 2
         expected = case.snapshot(first)
         expect_checksum("that is repeated", first)
+
         other = case.open(home := trial.directory(), name="another machine")
         other.apply_all([entry] for chunk in case.chunks[:half] for entry in chunk)
         middle = case.snapshot(other)
@@ -40,6 +41,7 @@ def reproducible_snapshots(trial: Trial) -> None:
 
         other.apply_all(case.chunks[half:])
         expect_checksum("after other chunks, an earlier snapshot and any restart", other)
+
         installed = case.open(name="a third machine")
         installed.install(*middle)
         installed.apply_all(case.chunks[half:])
@@ -123,9 +125,10 @@ def several_keys(trial: Trial) -> None:
     """Compare `get_many` with `get` after each chunk, and from threads while chunks are applied."""
     with trial.case(trial.sample(trial.effort(200, 1000, 10_000))) as case:
         driver = case.open(applied=case.chunks)
-        found = keys_of(driver)
-        keys = [*reversed(found), b"no such key", *found]
+        known_keys = keys_of(driver)
+        keys = [*reversed(known_keys), b"no such key", *known_keys]
         case.expect("get_many([])", [], [*read(driver.machine, "get_many", [])])
+
         driver, states = case.open(), []
         for chunk in ((), *case.chunks):
             if chunk:
@@ -134,7 +137,9 @@ def several_keys(trial: Trial) -> None:
             values = [*read(driver.machine, "get_many", keys)]
             case.expect_agreement("get_many(), compared with get()", states[-1], values)
 
-        for seen in observe(case, {"get_many()": lambda machine: [*machine.get_many(keys)]}):
-            if seen.error or seen.value not in states:
+        for observation in observe(case, {"get_many()": lambda machine: [*machine.get_many(keys)]}):
+            if observation.error or observation.value not in states:
                 expected = "the values at the end of one chunk"
-                case.expect("get_many() in another thread", expected, seen.error or seen.value)
+                case.expect(
+                    "get_many() in another thread", expected, observation.error or observation.value
+                )

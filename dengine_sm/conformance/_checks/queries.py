@@ -39,8 +39,8 @@ def warn_of_clocks(trial: Trial) -> None:
     """
     if trial.subject.load:
         with trial.case(trial.sample(60)) as case:
-            [(found, _)] = trial.spawn(apply_watched, trial.directory(), case.chunks, True)
-            for what, place in found.items():
+            [(sources, _)] = trial.spawn(apply_watched, trial.directory(), case.chunks, True)
+            for what, place in sources.items():
                 trial.warn(
                     f"{place} uses {what}, so replicas may give different answers",
                     "pass the value in the query, or store it in apply",
@@ -48,9 +48,11 @@ def warn_of_clocks(trial: Trial) -> None:
 
 
 def _hostile(trial: Trial, originals: Sequence[bytes]) -> list[bytes]:
-    fields = [field for one in originals for field in fields_of(one)]
-    mutants = [one for field in fields for one in (*mutants_of(field), *with_odd_texts(field))]
-    mutants += [cut for one in originals for cut in truncations(one)]
+    fields = [field for original in originals for field in fields_of(original)]
+    mutants = [
+        mutant for field in fields for mutant in (*mutants_of(field), *with_odd_texts(field))
+    ]
+    mutants += [cut for original in originals for cut in truncations(original)]
     count = min(trial.if_fast(trial.effort(1000, 10_000, 100_000)), len(mutants))
     drawn = trial.rng.sample(mutants, count)
     return [*originals, b"", *FIXED, *ODD_KEYS, *trial.commands[-50:], *drawn]

@@ -74,12 +74,12 @@ class ReadChecks:
                     return
                 not_bound("the machine has neither scan_prefix nor get_many")
 
-            for seen in observe(case, {_SCAN: lambda machine: machine.scan_prefix(b"")}):
-                case.expect("error of a scan in another thread", "", seen.error)
-                if not seen.error:
-                    found: ScanResult = seen.value
+            for observation in observe(case, {_SCAN: lambda machine: machine.scan_prefix(b"")}):
+                case.expect("error of a scan in another thread", "", observation.error)
+                if not observation.error:
+                    scanned: ScanResult = observation.value
                     what = "a scan in another thread"
-                    case.expect_state_at(what, found.last_applied, {_SCAN: found.entries})
+                    case.expect_state_at(what, scanned.last_applied, {_SCAN: scanned.entries})
 
         limits = (None, 0, 2), (None, 1, 9)
         options = product(KEYS, (None, *KEYS), *limits)
@@ -96,11 +96,11 @@ class ReadChecks:
                 sizes = accumulate(len(key) + len(value) for key, value in rows[:-1])
                 fitting = 1 + sum(max_bytes is None or size < max_bytes for size in sizes)
                 named = {"limit": limit, "start_after": start_after, "max_bytes": max_bytes}
-                found = scan(prefix, **named)
+                page = scan(prefix, **named)
                 case.history.append(f"scan_prefix({prefix!r}, **{named})")
                 expected = tuple(rows[:fitting]), fitting < len(rows)
                 what = "entries and is_cut, compared with scan_prefix(b'')"
-                case.expect(what, expected, (found.entries, found.is_cut))
+                case.expect(what, expected, (page.entries, page.is_cut))
                 case.history.pop()
 
         trial.explore(run)
@@ -140,6 +140,7 @@ class ReadChecks:
         rows |= {trial.rng.randbytes(size): b"long key" for size in (most_key, most_key + 1)}
         noise = trial.rng.randbytes(min(most_value, trial.effort(5, 64, 1024) << 20))
         rows |= {b"v0": noise.ljust(most_value, b"\0"), b"v1": bytes(most_value + 1)}
+
         with trial.case([[(encode_command(Put(*row)), 0) for row in rows.items()]]) as case:
             driver = case.open()
 

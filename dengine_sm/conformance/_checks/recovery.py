@@ -1,4 +1,4 @@
-"""The findings for a machine that starts after a fault. Each headline says what was observed."""
+"""Checks a machine that starts after a fault. Each finding's headline says what was observed."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from dengine_sm.storage.engine import Engine
 AFTER_THE_CRASH = "after the crash"
 WENT_BACK = "last_applied() went back"
 _NEAR_CHUNKS = 12
-"""A wrong state is compared with the states of this many chunks on each side of its id."""
+"""A wrong state is compared with those of this many chunks before and after `last_applied()`."""
 
 
 def expect_kept(case: Case, when: str, durable: LogId, observed: LogId, clause: str = "") -> None:
@@ -61,7 +61,7 @@ def expect_state_of_its_id(
 
 
 def _ends_with(case: Case, state: Mapping[str, Any], index: int) -> list[int]:
-    """Return the ends of chunks near a log index, and the log's start, that have this state."""
+    """Return the log indexes that have this state, among 0 and the ends of chunks near `index`."""
     ends = [chunk.last_id.index for chunk in case.chunks]
     earlier = [end for end in ends if end < index][-_NEAR_CHUNKS:]
     later = [end for end in ends if end > index][:_NEAR_CHUNKS]
@@ -79,7 +79,7 @@ def _remark(last: LogId, index: int) -> str:
 
 
 def warn_of_missing_flush(trial: Trial) -> None:
-    """Advise an engine without `flush` to add one.
+    """Advise the author of an engine without `flush` to add that method.
 
     Call this only if a crash between two calls has lost flushed writes. A flush cannot repair a
     state that is torn, or a loss by a crash within a compaction.

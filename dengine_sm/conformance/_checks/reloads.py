@@ -64,8 +64,13 @@ def _reload_each(chunks: Chunks, states: _States, case: Case, replicas: Replicas
         replicas.renew()
         if case.findings:
             return
-        own, *rest = (objects_of(at.machine) for at in (replicas.steady, *replicas.others.values()))
-        counts = Counter(re.sub(r"\[.*?]", "[]", at) for copy in rest for at in changed(own, copy))
+
+        original, *copies = (
+            objects_of(replica.machine) for replica in (replicas.steady, *replicas.others.values())
+        )
+        counts = Counter(
+            re.sub(r"\[.*?]", "[]", path) for copy in copies for path in changed(original, copy)
+        )
         differences = frozenset((path, number.bit_length()) for path, number in counts.items())
         states[differences].append(chunks[: max(count, 1)])
 
@@ -84,11 +89,11 @@ def _probe(changing: set[int], case: Case, replicas: Replicas) -> None:
     # Commands that change nothing come first, so that they all run on the very state that was
     # reloaded.
     before = objects_of(replicas.steady.machine)
-    for at in rng.sample(range(len(kinds)), min(len(kinds), 12)):
-        if at not in changing:
-            replicas.propose(*kinds[at][:100])
+    for kind in rng.sample(range(len(kinds)), min(len(kinds), 12)):
+        if kind not in changing:
+            replicas.propose(*kinds[kind][:100])
             if objects_of(replicas.steady.machine) != before:
-                changing.add(at)
+                changing.add(kind)
                 break
 
     for chunk in case.trial.mixed(1, 3, 8, 24):

@@ -83,7 +83,7 @@ class SnapshotChecks:
             blame_the_snapshot(case, metadata.last_included.index)
 
         trial.explore(run)
-        # The library writes the snapshots of the other machines, between two chunks or from a view.
+        # For these machines, the library writes the snapshots, between two chunks or from a view.
         is_ours = trial.is_only_an_engine or trial.logs_effects
         if not (trial.findings or is_ours or isinstance(trial.unstarted, Adapter)):
             each_command.snapshot_before_each_command(trial)
@@ -298,14 +298,15 @@ def _install_and_go_on(case: Case) -> None:
     source, first, second = (case.open(name=name) for name in ("the source", "one", "another"))
     source.apply_all(before)
     metadata, directory = case.snapshot(source)
-    files = checksum_of(directory)  # SNAP-1 tests the checksum that the machine has returned
+    checksum = checksum_of(directory)  # SNAP-1 tests the checksum that the machine has returned
     refuse_reserved_names(directory)
+
     first.install(metadata, directory)
     for driver in (first, source):
         driver.apply_all(after)
         driver.flush()
         case.close(driver)
-        is_same = checksum_of(directory) == files
+        is_same = checksum_of(directory) == checksum
         require("the files of a finished snapshot", is_same, "no change", "they have changed")
 
     second.install(metadata, directory)
@@ -380,9 +381,10 @@ def _fill(
     driver.apply_all(first)
     times = first[-1].times[-1] if first else (1, 1)
     step = (1 << 20) // item_bytes
+
     yield anonymous_memory(os.getpid())
-    for at in range(0, count, step):
-        commands = [command(at + number, noise(item_bytes)) for number in range(step)]
+    for start in range(0, count, step):
+        commands = [command(start + number, noise(item_bytes)) for number in range(step)]
         last = driver.last_applied()
         driver.apply(EntryBlock(last.index + 1, last.term or 1, [times] * step, commands))
 

@@ -123,7 +123,7 @@ class StartChecks(HoldingFixtures):
 
 def _files(directory: Path) -> dict[str, tuple[int, int]]:
     stats = {str(path): path.stat() for path in [directory, *directory.rglob("*")]}
-    return {path: (one.st_size, one.st_mtime_ns) for path, one in stats.items()}
+    return {path: (stat.st_size, stat.st_mtime_ns) for path, stat in stats.items()}
 
 
 def _rising(held: Sequence[Counter[str]]) -> list[str]:
@@ -145,6 +145,7 @@ def _live(
     machine = driver.machine
     reader = ThreadPoolExecutor(1)
     held: list[Counter[str]] = []
+
     for number in range(1, _MOST_ROUNDS + 1):
         # In the additional rounds, a leak in each failed start becomes a leak in each round.
         if number % 5 == 1 or number > _ROUNDS:
@@ -155,17 +156,22 @@ def _live(
         # Each round writes, because a machine may start a thread only at its first write.
         last = chunks[-1][-1]
         again = [attrs.evolve(last, index=applied.index + 1)]
-        chunk = next((one for one in chunks if one[0].index == applied.index + 1), again)
+        chunk = next(
+            (candidate for candidate in chunks if candidate[0].index == applied.index + 1), again
+        )
         driver.apply(EntryBlock.of(chunk))
         applied = chunk[-1].log_id
+
         driver.start()
         yield "last_applied() after a second start()", applied, driver.last_applied()
+
         reader.submit(driver.state).result()  # a node's threads outlive its machines
         driver.stop()
         driver.stop()
         gc.collect()
         yield "files that are open after stop()", [], open_files(directory)
         yield "is_running() after stop()", False, machine.is_running()
+
         if (number - _ROUNDS) % _INTERVAL == 0:
             held.append(Counter({**held_resources(), "files": len([*directory.parent.iterdir()])}))
             yield "held", None, held[-1]

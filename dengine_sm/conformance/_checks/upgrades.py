@@ -1,8 +1,8 @@
 """Tests each of `readable_formats` with an earlier class, or with a snapshot of it (SNAP-2).
 
 The reference for an upgraded state is the new code's replay of the old log. The two may differ,
-because a new version may record more than an old snapshot holds. So only those parts of an answer
-are compared that the earlier version has shown too; see `counterparts.py`.
+because a new version may record more than an old snapshot holds. So the check compares only those
+parts of an answer that the earlier version has shown too; see `counterparts.py`.
 """
 
 from __future__ import annotations
@@ -45,8 +45,11 @@ _MOST_EXAMPLES = 40
 
 def check_readable_formats(trial: Trial) -> None:
     """Test the earlier versions that are given, and report the other formats as not tested."""
-    own = getattr(trial.unstarted, "snapshot_format", "")
-    readable, given = [own, *getattr(trial.unstarted, "readable_formats", ())], {own}
+    current_format = getattr(trial.unstarted, "snapshot_format", "")
+    readable, given = (
+        [current_format, *getattr(trial.unstarted, "readable_formats", ())],
+        {current_format},
+    )
     for earlier in trial.subject.earlier_versions:
         with trial.case() as case:
             case.history.append(f"the earlier version {earlier}")
@@ -66,14 +69,14 @@ def check_readable_formats(trial: Trial) -> None:
 
     # The library has its own tests for the formats of the key-value store and of a `Machine`.
     if readable[1:] and traits_of(trial.unstarted).is_versioned_by_node:
-        for format in (one for one in readable if one not in given):
+        for format in (name for name in readable if name not in given):
             trial.partly_tested(f"the upgrade from {format!r}", _GIVE)
 
 
 def _newest_in(directory: Path) -> PublishedSnapshot:
-    if not (found := [*directory.glob("SNAPSHOT"), *directory.glob("snapshots/*[0-9]/SNAPSHOT")]):
+    if not (markers := [*directory.glob("SNAPSHOT"), *directory.glob("snapshots/*[0-9]/SNAPSHOT")]):
         raise ValueError(f"{directory}: expected a data directory with a snapshot, or a snapshot")
-    (snapshot := describe(max(found).parent)).verify()
+    (snapshot := describe(max(markers).parent)).verify()
     return snapshot
 
 
@@ -92,7 +95,7 @@ def _install_stored(case: Case, snapshot: PublishedSnapshot, format: str) -> Non
     upgraded = case.open()
     upgraded.install(snapshot.metadata, copy)
     case.expect("last_applied()", snapshot.metadata.last_included, upgraded.last_applied())
-    checksums = {case.snapshot(one)[0].checksum for one in (empty, upgraded)}
+    checksums = {case.snapshot(driver)[0].checksum for driver in (empty, upgraded)}
     if empty.state() == upgraded.state() and len(checksums) == 1:
         case.add(f"the state after an upgrade from {format!r}", "the snapshot's", "it is empty")
 
@@ -112,7 +115,7 @@ def _go_on(case: Case, upgraded: Driver, last: Entry) -> None:
     reloaded = case.open(name="after the next snapshot")
     reloaded.install(*case.snapshot(upgraded))
     later = _later(case.trial)
-    both = (_answers(case.trial, one, last, later) for one in (upgraded, reloaded))
+    both = (_answers(case.trial, driver, last, later) for driver in (upgraded, reloaded))
     case.expect_same("an upgraded state after a reload", *both)
 
 
@@ -130,11 +133,16 @@ def _answers(trial: Trial, driver: Driver, last: Entry, later: Sequence[bytes]) 
     chunk = EntryBlock(last.index + 1, last.term, times, [*later])
     chunk.format = getattr(driver.machine, "snapshot_format", "")
     results = [*zip(later, driver.apply(chunk), strict=True)]
+
     for kind in trial.kinds:
         answers[f"the results of later commands like {trial.describe(kind[0])}"] = [
-            one.value if one.succeeded else "rejected" for data, one in results if data in kind
+            result.value if result.succeeded else "rejected"
+            for data, result in results
+            if data in kind
         ]
-    return answers | {f"{name} after later commands": one for name, one in driver.state().items()}
+    return answers | {
+        f"{name} after later commands": answer for name, answer in driver.state().items()
+    }
 
 
 @attrs.frozen
@@ -189,9 +197,9 @@ def _upgrade_from(trial: Trial, earlier: Create, format: str) -> None:
     _warn_of_added(trial, format, added)
     samples: list[_Sample] = []
     # The shortest histories run first, so that the first finding is short.
-    for chunks, following in sorted(histories, key=lambda one: sum(map(len, one[0]))):
+    for chunks, following in sorted(histories, key=lambda history: sum(map(len, history[0]))):
         # A command that only the new version accepts would make the states incomparable.
-        later = [*(one for one in (*following, *_later(trial)) if one in accepted), b""]
+        later = [*(command for command in (*following, *_later(trial)) if command in accepted), b""]
         with trial.case(chunks) as case:
             samples += _sample(case, earlier, format, later)
         trial.discard()
@@ -202,8 +210,10 @@ def _upgrade_from(trial: Trial, earlier: Create, format: str) -> None:
         remedy = "give commands that this version accepts, and a class that can save and load them"
         trial.partly_tested(f"the upgrade from {format!r}", remedy)
 
-    for route in dict.fromkeys(route for one in samples for route in one.new if route != _REPLAYED):
-        _judge(trial, [one for one in samples if route in one.new], route, format)
+    for route in dict.fromkeys(
+        route for sample in samples for route in sample.new if route != _REPLAYED
+    ):
+        _judge(trial, [sample for sample in samples if route in sample.new], route, format)
 
 
 def _accepted_part(trial: Trial, earlier: Create, format: str, chunks: Chunks) -> Chunks:
@@ -214,7 +224,7 @@ def _accepted_part(trial: Trial, earlier: Create, format: str, chunks: Chunks) -
     entries = [entry for chunk in chunks for entry in chunk]
     with Case(trial, [entries]) as case, closing(_open(case, earlier)) as old:
         results = old.apply(_logged(case, format))
-        return [[entry] for entry, one in zip(entries, results, strict=True) if one.succeeded]
+        return [[entry] for entry, result in zip(entries, results, strict=True) if result.succeeded]
     return []  # the earlier version has raised, which is no fault of the new version
 
 
@@ -248,10 +258,14 @@ def _newly_accepted(trial: Trial, earlier: Create, format: str, chunks: Chunks) 
         with closing(_open(case, earlier)) as old:
             before = _without_reasons(old.apply(log))
         after = _without_reasons(case.open().apply(log))
-        changed = [at for at, one in enumerate(before) if one != after[at]]
-        new = [at for at in changed if log[at].data and after[at].succeeded > before[at].succeeded]
+        changed = [position for position, result in enumerate(before) if result != after[position]]
+        new = [
+            position
+            for position in changed
+            if log[position].data and after[position].succeeded > before[position].succeeded
+        ]
         if new and new[0] == changed[0] and _accepts_in_old_state(case, earlier, format, new[0]):
-            return {log[at].index: log[at].data for at in new}
+            return {log[position].index: log[position].data for position in new}
     return {}
 
 
@@ -273,7 +287,9 @@ def _accepts_in_old_state(case: Case, earlier: Create, format: str, at: int) -> 
 
 def _warn_of_added(trial: Trial, format: str, added: set[bytes]) -> None:
     for kind in trial.kinds:
-        if commands := sorted(added.intersection(kind), key=lambda one: (len(one), one)):
+        if commands := sorted(
+            added.intersection(kind), key=lambda command: (len(command), command)
+        ):
             names = ", ".join(map(trial.describe, commands[:_MOST_NAMED]))
             if len(commands) > _MOST_NAMED:
                 names += f" and {len(commands) - _MOST_NAMED} more"
@@ -330,9 +346,11 @@ def _sample(case: Case, earlier: Create, format: str, later: Sequence[bytes]) ->
         what = f"result of an entry, although same_commands_as lists {format!r}"
         case.expect_same_results(what, log, *map(_without_reasons, (results, again)))
         # Without a version entry, hosts may see either format in the same entry.
-        own = getattr(trial.unstarted, "snapshot_format", "")
-        as_own = case.open(name=f"with Entry.format {own!r}").apply(_logged(case, own))
-        case.expect_same_results(what, log, *map(_without_reasons, (results, as_own)))
+        current_format = getattr(trial.unstarted, "snapshot_format", "")
+        as_current = case.open(name=f"with Entry.format {current_format!r}").apply(
+            _logged(case, current_format)
+        )
+        case.expect_same_results(what, log, *map(_without_reasons, (results, as_current)))
 
     new = {_REPLAYED: _answers(trial, replayed, last, later)}
     case.history = [*history]
@@ -350,7 +368,7 @@ def _sample(case: Case, earlier: Create, format: str, later: Sequence[bytes]) ->
                 new[_OPENED] = _answers(trial, opened, last, later)
 
     pairs = zip(results, again, strict=True)
-    if any(one.succeeded and not other.succeeded for one, other in pairs):
+    if any(old_result.succeeded and not new_result.succeeded for old_result, new_result in pairs):
         kept = {name: due[name] for name in old.reads if due[name] == new[_INSTALLED].get(name)}
         case.history = [*history, "the new code replays these, and rejects one; test Entry.format"]
         case.expect_same(f"the state after a replay of {format!r}", kept, new[_REPLAYED])
@@ -365,7 +383,7 @@ def _if_known(read: Callable[[Any], Any], machine: Any) -> Any:
 
 
 def _without_reasons(results: Sequence[ApplyResult]) -> list[ApplyResult]:
-    return [one if one.succeeded else attrs.evolve(one, value=None) for one in results]
+    return [result if result.succeeded else attrs.evolve(result, value=None) for result in results]
 
 
 def _judge(trial: Trial, samples: Sequence[_Sample], route: str, format: str) -> None:
@@ -375,23 +393,27 @@ def _judge(trial: Trial, samples: Sequence[_Sample], route: str, format: str) ->
     compared with the new version's replay of the log. A difference in information that the earlier
     version never showed is only reported as not tested.
     """
-    runs = [(one.old, one.new[_REPLAYED], one.new[route]) for one in samples]
+    runs = [(sample.old, sample.new[_REPLAYED], sample.new[route]) for sample in samples]
     old, replayed, upgraded = ([*answers] for answers in zip(*runs, strict=True))
     differing = [
-        (at, name)
-        for at, answers in enumerate(replayed)
+        (number, name)
+        for number, answers in enumerate(replayed)
         for name in answers
-        if differ(answers[name], upgraded[at][name])
+        if differ(answers[name], upgraded[number][name])
     ]
     if not differing:
         return
 
-    is_all_lost = all(one == upgraded[0] for one in upgraded) and any(one != old[0] for one in old)
+    is_all_lost = all(answers == upgraded[0] for answers in upgraded) and any(
+        answers != old[0] for answers in old
+    )
     if lost := differing if is_all_lost else sorted(lost_answers(old, replayed, upgraded)):
-        at, name = lost[0]
-        expected, observed, before = (shown(one[at].get(name)) for one in (replayed, upgraded, old))
-        history = [*samples[at].history, f"the new code takes over {route}"]
-        history += map(trial.describe, samples[at].later if "later commands" in name else ())
+        number, name = lost[0]
+        expected, observed, before = (
+            shown(run[number].get(name)) for run in (replayed, upgraded, old)
+        )
+        history = [*samples[number].history, f"the new code takes over {route}"]
+        history += map(trial.describe, samples[number].later if "later commands" in name else ())
         what = f"the state after an upgrade from {format!r}, by {route}"
         expected = f"{name}: {expected}\nas after {_REPLAYED}; {format!r} answers {before}"
         trial.keep([Finding(what, expected, f"{name}: {observed}", history)])
