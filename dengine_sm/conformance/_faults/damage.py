@@ -1,4 +1,4 @@
-"""Damage to the files of a machine: flipped bits, shortened files, failing I/O (READ-4)."""
+"""Damages the files of a machine with flipped bits, truncation and failing I/O (READ-4)."""
 
 from __future__ import annotations
 
@@ -32,7 +32,9 @@ def _damages(
     Each file is cut short, and has a bit flipped in each of `values` that it contains. About `bits`
     further damages each flip one bit at a random place.
     """
-    paths = [one for one in sorted(directory.rglob("*")) if one.is_file() and one.stat().st_size]
+    paths = [
+        path for path in sorted(directory.rglob("*")) if path.is_file() and path.stat().st_size
+    ]
     for path in paths:
         name = path.relative_to(directory)
         content = path.read_bytes()
@@ -50,13 +52,13 @@ def _damages(
                 yield event, name, content.replace(value, flipped)
 
         used = [match.start() for match in re.finditer(rb"[^\0]", content)] if bits else []
-        for at in rng.sample(used, min(bits // len(paths) + 1, len(used))):
-            flipped = content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :]
-            yield f"the lowest bit of byte {at} in {name} is flipped", name, flipped
+        for offset in rng.sample(used, min(bits // len(paths) + 1, len(used))):
+            flipped = content[:offset] + bytes([content[offset] ^ 1]) + content[offset + 1 :]
+            yield f"the lowest bit of byte {offset} in {name} is flipped", name, flipped
 
 
 def damage_files(trial: Trial) -> None:
-    """Start on damaged copies of a stopped machine's files; each read is right or raises."""
+    """Start on damaged copies of a stopped machine's files; each read must be right or raise."""
     rng = trial.rng
     growth = trial.growth
     sound = trial.directory()

@@ -8,9 +8,12 @@ from contextlib import suppress
 from pathlib import Path
 
 Files = dict[str, tuple[int, int, int]]
-"""The inode, the size and the time of each file."""
+"""The inode, the size and the modification time of each file, by its path."""
 Effect = frozenset[tuple[str, str]]
-"""What a call does to which files. Their names lack the numbers, so that effects recur."""
+"""What a call does to the files, as pairs such as ("deletes", "journal.*").
+
+Each number in a file's name is replaced by `*`, so that a repeated step has an equal effect.
+"""
 
 _NUMBER = re.compile(r"[0-9a-f-]*[0-9][0-9a-f-]*")
 _LOSSES = {"deletes", "replaces", "shortens"}
@@ -21,10 +24,10 @@ def files_in(directory: Path | str) -> Files:
     """Return the present state of the files below a directory."""
     files: Files = {}
     with suppress(OSError):  # another thread has removed a file
-        for one in [*os.scandir(directory)]:
-            stat = one.stat(follow_symlinks=False)
-            own = {one.path: (stat.st_ino, stat.st_size, stat.st_mtime_ns)}
-            files |= files_in(one.path) if one.is_dir(follow_symlinks=False) else own
+        for entry in [*os.scandir(directory)]:
+            stat = entry.stat(follow_symlinks=False)
+            as_file = {entry.path: (stat.st_ino, stat.st_size, stat.st_mtime_ns)}
+            files |= files_in(entry.path) if entry.is_dir(follow_symlinks=False) else as_file
     return files
 
 

@@ -81,11 +81,12 @@ def fill_disk(
     half = (len(chunks) + 1) // 2  # the log may begin with an extra chunk of settings
     driver.apply_all(chunks[:half])
     driver.machine.flush()
+
     largest = max((path.stat().st_size for path in directory.rglob("*")), default=0)
-    _, most = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (int(largest * size), most))
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (int(largest * size), hard_limit))
     yield _fail(driver, chunks[half:])
-    resource.setrlimit(resource.RLIMIT_FSIZE, (most, most))
+    resource.setrlimit(resource.RLIMIT_FSIZE, (hard_limit, hard_limit))
 
     yield "stop()"
     driver.stop()

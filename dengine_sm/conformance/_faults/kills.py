@@ -25,7 +25,7 @@ Call = tuple[Any, ...]
 arguments.
 """
 METHODS = {"apply": "apply_chunk", "snapshot": "generate_snapshot_data", "reopen": "close and open"}
-"""The plugin's methods for those calls that have another name."""
+"""Maps the name of a call to that of the plugin's method, where the two differ."""
 _RUNNING: list[Driver] = []
 """The machines that are kept alive until the process ends, so that no finalizer writes out their
 buffers.
@@ -70,7 +70,7 @@ def flush_beside(
 
 
 def make(owner: Any, directory: Path, name: str, *arguments: Any) -> None:
-    """Make a call of the `Driver` or the `ModelledEngine` of a directory."""
+    """Make the call `name` on `owner`, the `Driver` or `ModelledEngine` that uses `directory`."""
     if name == "snapshot":
         arguments = (Path(tempfile.mkdtemp(dir=directory.parent), name),)
     if name == "flush_beside":
@@ -84,9 +84,11 @@ def work(subject: Subject, directory: Path, calls: Iterable[Call]) -> Iterator[R
     _RUNNING.append(driver := subject.open(directory))
     first = last = driver.last_applied()
     yield ReturnedCall("start", first)
-    for call in dropwhile(lambda one: one[0] != "apply" or one[1].last_id <= first, calls):
+    for call in dropwhile(
+        lambda candidate: candidate[0] != "apply" or candidate[1].last_id <= first, calls
+    ):
         make(driver, directory, *call)
-        # A flush promises nothing for the chunks beside it.
+        # A flush promises nothing for the chunks that are applied while it runs.
         last = last if call[0] in ("stop", "flush_beside") else driver.last_applied()
         yield ReturnedCall(METHODS.get(call[0]) or call[0], last)
 

@@ -132,13 +132,15 @@ class NondeterminismDetector:
         """
         self.sql: dict[str, bool] = {}
         """The source lines that called `sqlite3`, and whether one of their calls has raised."""
+
         places = directory, directory.resolve(), os.devnull, *zoneinfo.TZPATH, *target_packages()
-        self._allowed = tuple(os.path.join(str(one), "") for one in places)
+        self._allowed = tuple(os.path.join(str(place), "") for place in places)
         self._unseeded: dict[int, random.Random] = {}
         self._is_armed = False
         self._sees_sql = sees_sql
         _add_audit_hook()
-        # A profile function is not told the arguments, so these functions are wrapped meanwhile.
+
+        # A profile function is not told a call's arguments, so `__enter__` wraps these functions.
         self._conversions = [
             (vars(module), function)
             for module in [*sys.modules.values()]
@@ -256,7 +258,7 @@ def _blamed(frame: FrameType | None, excused: set[str], line: int = 0) -> str | 
     Return None if the call is allowed, for example because one of the `excused` packages made it.
     """
     # Hypothesis reads the clock in a callback of the garbage collector, which can run anywhere.
-    callbacks = [getattr(one, "__code__", None) for one in gc.callbacks]
+    callbacks = [getattr(callback, "__code__", None) for callback in gc.callbacks]
     stack = []
     while frame is not None and not (code := frame.f_code).co_filename.startswith(_KIT):
         if code in callbacks or code.co_filename in _ENGINE or module_of(frame) in _UNWATCHED:
@@ -277,15 +279,15 @@ def _blamed(frame: FrameType | None, excused: set[str], line: int = 0) -> str | 
 
 def _authors_frame(stack: list[FrameType]) -> FrameType | None:
     """Return the innermost frame of the machine's own code; `stack` begins with the innermost."""
-    frames = [one for one in stack if not is_stdlib(one.f_code.co_filename)]
-    frames = [one for one in frames if _package(one) not in _MAY_CONFIGURE]
-    frames = [one for one in frames if _package(one) != "dengine_sm"] or frames
-    frames = [one for one in frames if not one.f_code.co_filename.startswith("<")] or frames
-    own = [one for one in frames if not _is_installed(one.f_code.co_filename)]
-    own = [one for one in own if not target_distribution(one.f_code.co_filename)]
+    frames = [frame for frame in stack if not is_stdlib(frame.f_code.co_filename)]
+    frames = [frame for frame in frames if _package(frame) not in _MAY_CONFIGURE]
+    frames = [frame for frame in frames if _package(frame) != "dengine_sm"] or frames
+    frames = [frame for frame in frames if not frame.f_code.co_filename.startswith("<")] or frames
+    authors = [frame for frame in frames if not _is_installed(frame.f_code.co_filename)]
+    authors = [frame for frame in authors if not target_distribution(frame.f_code.co_filename)]
     # An installed plugin is the first package that was called; later ones are its libraries.
-    own = own or [one for one in frames if _origin(one) == _origin(frames[-1])]
-    return next(iter(own), None)
+    authors = authors or [frame for frame in frames if _origin(frame) == _origin(frames[-1])]
+    return next(iter(authors), None)
 
 
 def _origin(frame: FrameType) -> str:

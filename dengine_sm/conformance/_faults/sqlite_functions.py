@@ -11,17 +11,23 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 _TIME_VALUES = dict.fromkeys(["date", "time", "datetime", "julianday", "unixepoch"], slice(1))
-"""The arguments of each date function that are times. Without them, it reads the clock."""
+"""Which arguments of each date function are times. Without them, the function reads the clock."""
 _TIME_VALUES |= {"strftime": slice(1, 2), "timediff": slice(2)}
 _KEYWORDS = "current_date", "current_time", "current_timestamp"
 _NAMES = {*_TIME_VALUES, *_KEYWORDS, "random", "randomblob"}
 _REPLACED = WeakValueDictionary[int, Any]()
-"""A function for each connection's id. The connection owns it, so both are freed together."""
+"""Marks the connections whose functions are replaced, by their ids.
+
+Each value is a function that its connection owns, so the entry is freed with the connection.
+"""
 _plain_connection = cache(partial(sqlite3.connect, ":memory:", check_same_thread=False))
 
 
 def replace_functions(db: sqlite3.Connection, notice: Callable[[str], None]) -> None:
-    """Let a connection pass each nondeterministic call to `notice`; its own functions stay."""
+    """Make a connection report each nondeterministic call to `notice`.
+
+    Only built-in functions are replaced. Those that the connection's user has defined stay.
+    """
     if id(db) not in _REPLACED:
         with suppress(sqlite3.Error):  # it is closed, or belongs to another thread
             rows = sqlite3.Cursor(db).execute("PRAGMA function_list").fetchall()
@@ -38,7 +44,7 @@ def replace_functions(db: sqlite3.Connection, notice: Callable[[str], None]) -> 
 
 
 def _call(name: str, notice: Callable[[str], None], *args: object) -> Any:
-    times = {repr(one).lower().lstrip("b") for one in args[_TIME_VALUES.get(name, slice(0))]}
+    times = {repr(value).lower().lstrip("b") for value in args[_TIME_VALUES.get(name, slice(0))]}
     if (now := times & {"'now'", "'subsec'", "'subsecond'"}) or not times:
         notice(name.upper() if name in _KEYWORDS else f"{name}({', '.join(now)})")
     sql = f"SELECT [{name}]({','.join('?' * len(args))})"
