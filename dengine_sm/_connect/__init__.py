@@ -5,8 +5,8 @@ One process, the primary worker, runs the node of a directory, and the other pro
     connection.py, target.py   `connect` checks its arguments, and finds the directory or servers
     opener.py                  opens a connection at its first call, and again after a fork
     shared_log_opener.py       takes the calls of a task to the service in its own process
-    calls/                     the way of a command or query to the node, and the rules of retries
-    election/                  who becomes the primary worker, and whose code is deployed
+    calls/                     takes a command or query to the node, and has the rules of retries
+    election/                  decides which process is the primary worker, and whose code deploys
     primary/                   how the primary worker starts, serves and stops the node
     custom/                    what only a custom state machine needs
 

@@ -1,4 +1,4 @@
-"""What all connections share: opening, closing, the status and the metrics."""
+"""The base classes of all connections, with opening, closing, the status and the metrics."""
 
 from __future__ import annotations
 

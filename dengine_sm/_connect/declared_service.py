@@ -59,7 +59,7 @@ class AsyncServing(Coroutine[Any, Any, None], Generic[C]):
 
     def _end(self) -> asyncio.Future[None]:
         if self._start is not None and not self._start.cancel() and not self._start.cancelled():
-            self._start.exception()  # retrieved, so that asyncio does not log it
+            self._start.exception()  # retrieve the exception, so that asyncio does not log it
         is_interrupted = self._start is not None and self._start.cancelled()
         end = partial(self._opener.end_serving, self._call, is_interrupted)
         return in_daemon(end, "dengine_sm close")

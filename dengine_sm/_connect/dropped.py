@@ -22,7 +22,7 @@ _GRACE_S = 0.5
 A script whose `main` returns drops its connection too, but then exits, and needs no warning.
 """
 _PILE = 4
-"""So many connections that one line has left behind for the same data count as piling up."""
+"""How many lost connections from one line to the same data count as piling up."""
 _TEXT = (
     "a connection made at %s was dropped while it was open. It keeps its threads and files until "
     "the process exits; call close(), use a with block, or keep the connection and use it again. "
@@ -62,7 +62,7 @@ def warn_when_dropped(opener: Opener) -> object:
 
 
 def _count_left_behind(new: Opener, line: str) -> int:
-    """Count the open connections to the same data that a line has made earlier, and has lost.
+    """Count the lost connections: those to the same data that a line has left open and dropped.
 
     If a module defines the class and also holds the connection, the methods' globals keep that
     connection from being collected. It counts as lost once the class has been defined again.
@@ -94,7 +94,9 @@ def _note_drop(opener: Opener, line: str) -> None:
     """
 
     def warn() -> None:
-        is_exiting = not any(one.is_alive() and not one.daemon for one in threading.enumerate())
+        is_exiting = not any(
+            thread.is_alive() and not thread.daemon for thread in threading.enumerate()
+        )
         if opener.stays_open() and not is_exiting:
             warn_once("dengine_sm.connect", _TEXT, line)
 

@@ -1,4 +1,4 @@
-"""What `connect` asks of the machine that it was given."""
+"""The protocol that a machine implements for `connect`, and the settings that it is given."""
 
 from __future__ import annotations
 

@@ -29,7 +29,8 @@ _SERVICES: dict[Path, set[SharedLogOpener]] = {}
 class SharedLogOpener(Opener):
     """The `Opener` of a `Machine` on a shared log.
 
-    `directory` is that of the settings, and the variable `task` is set while a task runs.
+    `directory` is the directory of `settings`. The context variable `task` is set while a task
+    runs.
     """
 
     def __init__(
@@ -37,10 +38,10 @@ class SharedLogOpener(Opener):
     ) -> None:
         self._given = directory
         self._task = task
-        of_clients = directory if directory.is_temporary else directory.with_host(False)
-        self._services = _SERVICES.setdefault(of_clients.path, set())
+        client_directory = directory if directory.is_temporary else directory.with_host(False)
+        self._services = _SERVICES.setdefault(client_directory.path, set())
         self._to_service: Opener | None = None
-        """The opener for the calls that go to a service in this process, once there was one."""
+        """The opener for calls to a service in this process; None before the first such call."""
         super().__init__(machine, settings)
 
     def dispatcher(self) -> Dispatcher:
@@ -65,11 +66,15 @@ class SharedLogOpener(Opener):
         if service.cls is self.cls:
             # Other callers keep the temporary node, so that their calls outlast the service.
             return self._task.get(None) is not None
-        # Beside a fix, no caller has the deployed code, so the threads of a task count too.
-        own = self._code
-        other = service._code
-        assert own is not None and other is not None
-        is_same_data = own.version == other.version and not own.has_other_schema(other)
+
+        # While a one-off fix serves, no caller has the deployed code. So a call from any thread
+        # counts, such as a thread that a task has started.
+        own_code = self._code
+        service_code = service._code
+        assert own_code is not None and service_code is not None
+        is_same_data = own_code.version == service_code.version and not own_code.has_other_schema(
+            service_code
+        )
         return is_same_data and issubclass(service.cls, self.cls)
 
     def _client_of(self, served: Directory) -> Opener:
@@ -80,7 +85,7 @@ class SharedLogOpener(Opener):
                 config = attrs.evolve(self._given.config, node=node)
                 directory = attrs.evolve(self._given, config=config, host=False, is_temporary=False)
                 opener = Opener(self._machine, attrs.evolve(self.settings, directory=directory))
-                # The code is what `connect` has read; its files may have been edited since.
+                # Keep the code that `connect` has read, as its files may have been edited since.
                 opener._code, opener._origin = self._code, self._origin
                 self._to_service = opener
             return self._to_service

@@ -43,7 +43,7 @@ class Call(ABC):
     send commands above those that only read, and the commands of tasks do not count for that.
     """
     sending: set[object] | None = None
-    """For a task's call: its `TaskCalls.sending`, which the call has to leave at its end."""
+    """For a task's call, the set `TaskCalls.sending`, from which the call is removed at its end."""
     is_typed: ClassVar[bool] = False
     """Whether this is a command of a `Machine`. Its rejections have a known encoding, so the queue
     can recognize those that call for a retry, such as an expired session.
@@ -54,11 +54,11 @@ class Call(ABC):
         self.began_s = time.monotonic()
         self.is_spared = is_spared()
         """Whether an overload neither holds the call back nor sheds it. That is so for a task's
-        call, a row of a batch, and a call that is sent again because it may have run.
+        call, a call of a series, and a call that is sent again because it may have run.
         """
 
     def hold_outcome(self) -> None:
-        """Keep the outcome of the running task, if there is one, from overtaking this call."""
+        """If a task makes this call, hold back the task's outcome until the call has ended."""
         if (task := TASK_CALLS.get()) is not None:
             self.sending = task.sending
             self.sending.add(self)

@@ -12,8 +12,8 @@ The answer has an item for each command: `[is_refusal, index, outcome, value]`, 
 which workers of 0.6.0 do not read. A `Machine` may answer only the first commands of a batch, and
 the caller then asks for the next items with an empty batch.
 
-A query has the highest bit of its size set. To a primary worker of 0.3.0 or 0.4.0 that is a request
-above `MOST_BYTES`, so it hangs up, and never takes a query for a command. The next bit lets a query
+A query has the highest bit of its size set. A primary worker of 0.3.0 or 0.4.0 sees a size above
+`MOST_BYTES`, so it hangs up, and never mistakes a query for a command. The next bit lets a query
 skip the read barrier; a primary worker of 0.6.0 or earlier hangs up at that bit, and the caller
 asks over gRPC.
 """
@@ -44,7 +44,7 @@ NO_SIGNAL = getattr(socket, "MSG_NOSIGNAL", 0)
 """The flag of `send` that suppresses SIGPIPE, which could kill the program; 0 where it is missing.
 """
 CHUNK_BYTES = 1 << 16
-_OUTCOMES = {one.value: one for one in Outcome}
+_OUTCOMES = {outcome.value: outcome for outcome in Outcome}
 
 Outcomes: TypeAlias = Sequence[ApplyResult | Exception]
 """The result or the error of one attempt, for each command of a batch."""
@@ -115,6 +115,7 @@ class CommandClient:
             head = SIZE.pack(len(command) | QUERY_BIT * is_query | _STALE_BIT * may_be_stale)
             connection.sendall(head + command, NO_SIGNAL)
             is_sent = True
+
             data = _read(connection, b"", _HEAD.size)
             size, outcome = _HEAD.unpack_from(data)
             value = _read(connection, data, _HEAD.size + size)[_HEAD.size :]
@@ -212,8 +213,8 @@ def send_batch(client: CommandClient, prefix: bytes, commands: Sequence[bytes]) 
             outcomes.append(error)
         else:
             is_refusal, index, outcome, value = item
-            kind = Refusal if is_refusal else ApplyResult
-            outcomes.append(kind(index, _OUTCOMES[outcome], value))
+            result_class = Refusal if is_refusal else ApplyResult
+            outcomes.append(result_class(index, _OUTCOMES[outcome], value))
 
     return outcomes
 
@@ -270,14 +271,19 @@ class CommandServer(asyncio.Protocol):
         """Answer a batch of commands; `send_batch` reads the answer."""
         items = list[Any]()
         lasting = set[bool]()
-        for one in outcomes:
-            if isinstance(one, ApplyResult):
-                value = None if one.value is None else bytes(one.value)
-                items.append([isinstance(one, Refusal), one.index, one.outcome.value, value])
+        for outcome in outcomes:
+            if isinstance(outcome, ApplyResult):
+                value = None if outcome.value is None else bytes(outcome.value)
+                items.append(
+                    [isinstance(outcome, Refusal), outcome.index, outcome.outcome.value, value]
+                )
             else:
-                assert isinstance(one, ClientError)
-                items.append([one.code, one.outcome_known, str(one).encode(errors="replace")])
-                lasting.add(one.is_lasting)
+                assert isinstance(outcome, ClientError)
+                items.append(
+                    [outcome.code, outcome.outcome_known, str(outcome).encode(errors="replace")]
+                )
+                lasting.add(outcome.is_lasting)
+
         self._write(Answer.REJECTED if lasting == {True} else Answer.APPLIED, encode(items))
 
     def _write(self, outcome: Answer, value: bytes | None = None) -> None:

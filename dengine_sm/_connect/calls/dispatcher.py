@@ -85,15 +85,18 @@ class Dispatcher(LoopThread):
         self._limit_s = limit_of(router.timeout_s)
         self._deadlines = Deadlines(self._limit_s)
         self.running_series: set[object] = set()
-        """The series of the calls of `execute_many` that have not returned yet."""
+        """The series of each `execute_many` that has not returned yet."""
+
         # The primary worker answers sooner on a connection that carries only queries.
         path = router.queue.sender.socket_path
         self._sender = router.queue.sender
         self._command_socket = SocketPool(path, router.timeout_s, self._sender.direct_sockets)
         self.query_sockets = SocketPool(path, router.timeout_s, _QUERY_SOCKETS)
+
         self.gate = Gate(self._queue.shed.add, self._sender.is_outage)
-        """Every query with a time limit passes this gate, which limits them in an overload."""
+        """Every query with a time limit passes this gate, which limits queries in an overload."""
         self.load = NodeLoad(router, self)
+
         self.start()
         self.call_soon(router.start)
 
@@ -104,8 +107,8 @@ class Dispatcher(LoopThread):
         primary = self.worker.own.primary if self.worker else None
         outcome = None
         is_direct = primary and not call.is_task and self._sender.may_send_directly(primary)
-        may_pass = is_direct and (self._sender.direct_sockets > 1 or self._queue.is_idle)
-        if may_pass and (socket := self._command_socket.take()):
+        may_skip_queue = is_direct and (self._sender.direct_sockets > 1 or self._queue.is_idle)
+        if may_skip_queue and (socket := self._command_socket.take()):
             try:
                 outcome = self._queue.send_directly(call, socket)
             finally:
@@ -172,7 +175,7 @@ class Dispatcher(LoopThread):
         return error.with_traceback(None)
 
     def note_failure(self, error: BaseException) -> None:
-        """Look at an error just before it is raised to the caller of a connection.
+        """Handle an error just before it is raised to the caller of a connection.
 
         If the shared log is unreachable, that cause is added to the message. Ctrl-C or a
         cancellation is passed on to `note_interrupt`.
@@ -187,7 +190,7 @@ class Dispatcher(LoopThread):
         `close` then waits only briefly for that start to end.
         """
         worker = self.worker
-        # The first attempt imports and tries the machine before the node starts.
+        # The first attempt imports the machine and runs its trial before the node starts.
         if worker is not None and (worker.own.is_starting or not worker.has_looked.is_set()):
             worker.is_start_interrupted = True
 

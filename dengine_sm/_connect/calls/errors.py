@@ -32,7 +32,7 @@ def closed(*, is_known: bool = True) -> ClientError:
 
 
 def crashed(cause: BaseException, *, is_known: bool) -> ClientError:
-    """Log an exception that nothing expects, such as a library's panic; return a call's error."""
+    """Log an unexpected exception, such as a library's panic, and return the call's error."""
     logger.error("a command has failed on its way to the node, or back", exc_info=cause)
     error = failure(one_line(cause), "INTERNAL", is_known=is_known)
     error.__cause__ = cause
@@ -48,9 +48,9 @@ def as_from_server(error: Exception, *, writes: bool) -> ClientError:
     """Turn an error of this process's node into the error that a caller over gRPC would get."""
     status = refusal_for(SERVICE, error).status
     is_known = not writes or status in NOTHING_DONE
-    sent = ClientError(str(error), code=status.name, outcome_known=is_known)
-    sent.__cause__ = error
-    return lasting_like(error, sent)
+    client_error = ClientError(str(error), code=status.name, outcome_known=is_known)
+    client_error.__cause__ = error
+    return lasting_like(error, client_error)
 
 
 def command_error(error: BaseException) -> ClientError:

@@ -1,7 +1,7 @@
 """Tells a connection's gate whether the queries that it sends to the node slow each other down.
 
-Queries that run side by side do so only if they compute, and only the node's process can see that.
-So the connection asks that process whenever a query has timed out.
+Concurrent queries slow each other down only if they use the CPU, and only the node's process can
+see that. So the connection asks that process whenever a query has timed out.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from dengine_sm.client._client import call_service
 from dengine_sm.errors import ClientError
 
 _FEW = 32
-"""So many queries count as waiting ones until the node has answered."""
+"""How many concurrent queries are assumed not to slow each other, until the node has answered."""
 _OVERDUE_S, _TIMEOUT_S = 1.0, 30.0
-"""When a node that has not answered counts as busy, and when it is asked again."""
+"""The seconds without an answer after which the node counts as busy, and may be asked again."""
 
 
 class NodeLoad:
-    """What one connection knows of the node's load. It only estimates, so it needs no lock."""
+    """One connection's estimate of the node's load. As it is only an estimate, it needs no lock."""
 
     def __init__(self, router: Router, thread: LoopThread) -> None:
         self._router = router
@@ -32,17 +32,19 @@ class NodeLoad:
         self._parallel = _FEW
         self._used_s = -math.inf
         self._asked_s = math.inf
-        """When the question under way was asked; infinite while there is none."""
+        """When the pending request for the load was made; infinite while there is none."""
 
     def parallel(self, is_late: bool) -> int:
         """Return the `Attempt.parallel` of a query that has failed, or has ended in an overload."""
         now_s = time.monotonic()
         if now_s - self._used_s > 2 * self._router.timeout_s:
-            self._parallel = _FEW  # the answer about earlier timeouts says nothing any more
+            self._parallel = _FEW  # the answer about earlier timeouts is out of date
         self._used_s = now_s
+
         if is_late and self._asked_s == math.inf:
             self._asked_s = now_s
             self._thread.forget(self._ask())
+
         return 0 if now_s - self._asked_s > _OVERDUE_S else self._parallel
 
     async def _ask(self) -> None:
@@ -54,9 +56,9 @@ class NodeLoad:
             else:
                 call = node_pb.MeasureLoadRequest(), node_pb.MeasureLoadResponse
                 with suppress(ClientError):  # a node up to 0.9.0 does not know this call
-                    got = await call_service(
+                    response = await call_service(
                         router.client, *call, writes=False, timeout_s=_TIMEOUT_S
                     )
-                    parallel = got.parallel_queries
+                    parallel = response.parallel_queries
         finally:
             self._parallel, self._asked_s = parallel, math.inf

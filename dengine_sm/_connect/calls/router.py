@@ -61,7 +61,7 @@ class Router:
         self._sending = asyncio.create_task(self.queue.run())
 
     async def close(self) -> None:
-        """Let the calls finish that are under way, hand the node over, and fail the other calls."""
+        """Let the calls under way finish, hand the node over, and fail the remaining calls."""
         self._is_closing = self.queue.is_closing = True
         finishing = Backoff(FIRST_PAUSE_S, timeout_s=FINISH_S)
         while self.has_calls and finishing.left_s() > 0:  # an event would slow every call
@@ -86,15 +86,15 @@ class Router:
         """Return the node's metrics."""
         await self.queue.shed.send()
         request = node_pb.MetricsRequest()
-        kind = node_pb.MetricsResponse
-        return (await call_service(self.client, request, kind, writes=False)).text
+        response_class = node_pb.MetricsResponse
+        return (await call_service(self.client, request, response_class, writes=False)).text
 
     async def status(self) -> dict[str, Any]:
         """Return the node's status."""
         return await self.client.status()
 
     async def wait_ready(self) -> None:
-        """Return when there is a node; a worker's start may take longer than the timeout."""
+        """Wait until there is a node, even beyond the timeout while a worker is starting it."""
 
         async def ask(node: Node | None) -> None:
             if self.worker is None:
@@ -126,7 +126,7 @@ class Router:
     async def retry(
         self, read: Callable[[Node | None], Awaitable[T]], *, spent_s: float = 0.0
     ) -> T:
-        """Repeat a call that changes nothing, until it has a result or its time is over.
+        """Retry a read-only call until it has a result or has timed out.
 
         Args:
             read: gets the node if this process runs it, and otherwise None.

@@ -1,4 +1,4 @@
-"""Refuses a call that would wait for the state machine in whose thread it is made."""
+"""Refuses a state machine's call to its own node, which would wait for the machine's thread."""
 
 from __future__ import annotations
 

@@ -24,10 +24,10 @@ from dengine_sm.node import Node
 
 
 class Handed(NamedTuple):
-    """A batch that the node has got."""
+    """A batch that the node has received."""
 
     outcomes: Outcomes
-    """The outcomes that its first commands have already."""
+    """The outcomes that are already known, for the first commands of the batch."""
     further: Callable[[], Awaitable[Outcomes]]
     """Waits for the next outcomes; an empty result means that the connection was lost."""
 
@@ -78,7 +78,7 @@ class Sender(ABC):
         return None
 
     def is_outage(self) -> bool:
-        """Tell whether the node or its log is known to be out of reach; for any thread."""
+        """Tell whether the node or its log is known to be out of reach; any thread may ask."""
         if (worker := self.worker) is None:
             return False
         if not (worker.node or worker.own.primary):
@@ -93,7 +93,7 @@ class Sender(ABC):
         """
         if (election := self.election) is None:
             return None
-        if not (election.worker.membership.has_commanded or all(one.is_task for one in calls)):
+        if not (election.worker.membership.has_commanded or all(call.is_task for call in calls)):
             election.worker.note_command()
         return election.find_node(not (calls and calls[0].may_have_run))
 
@@ -120,10 +120,12 @@ class Sender(ABC):
         """
         if node is not None:
             return await self.commit_here(node, commands)
+
         if self.worker is not None:
             batch = self._socket, self.socket_prefix, commands
             if (outcomes := await asyncio.to_thread(send_batch, *batch)) is not None:
                 return outcomes
+
         # Servers take commands only over gRPC, and so may a primary worker of an earlier release.
         if in_order:
             return await self._send_in_order(commands)

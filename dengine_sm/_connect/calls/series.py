@@ -1,8 +1,8 @@
 """Keeps the commands of one `execute_many` in order while the queue sends and repeats them.
 
-A series has one place in the queue, and gets the next one only when its attempt has ended. Each
+A series has one place in the queue, and is queued again only when its attempt has ended. Each
 attempt sends the first commands that have no outcome yet, and the node runs them up to the first
-failure. So a command can only run after all that were given before it, however often it is sent.
+failure. So a command can run only after all earlier commands, however often it is sent.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from dengine_sm.node._session import awaits_deploy
 Ending: TypeAlias = ApplyResult | Exception
 
 GROWTH = 16
-"""How many times as many commands an attempt may have as the one before it."""
+"""The largest factor by which the number of commands grows from one attempt to the next."""
 _TURN_S, _TURN_ROUND_TRIPS = 0.05, 4
-"""How long an attempt should take, since other callers wait for it: this time, or on a slow link or
-machine this multiple of the quickest attempt.
+"""How long an attempt should take, since other callers wait for it: `_TURN_S`, or on a slow link or
+machine `_TURN_ROUND_TRIPS` times the quickest attempt.
 """
 
 
@@ -42,7 +42,8 @@ class Series:
         """The calls for the next attempts. The first of them holds the place in the queue."""
         self.ended: deque[tuple[Call, Ending]] = deque()
         self.waiter: Waiter | None = None
-        """Is told when calls have ended, or the series has stopped."""
+        """The caller's waiter, which is woken when calls have ended or the series has stopped."""
+
         self.is_under_way = False
         """Whether the series has a place in the queue, is being sent, or pauses before a retry."""
         self.is_stopped = False
@@ -51,8 +52,9 @@ class Series:
         """The first call whose refusal by the node has stopped the series."""
         self.progress_s = 0.0
         """When a call last ended, or was added while no other was under way."""
+
         self.size = 1
-        """The most calls of the next attempt. It starts small, as the commands may be slow."""
+        """The size limit of the next attempt. It starts small, as the commands may be slow."""
         self._repeated: list[tuple[Call, Ending]] = []
         """The calls of the present attempt that have to be sent again, with their outcomes."""
         self._sent = self._unanswered = 0
@@ -62,7 +64,7 @@ class Series:
         self._longest_s = timeout_s / 4
 
     def take(self, room: int, room_bytes: int) -> list[Call]:
-        """Remove the first call, and as many as fit behind it; they are the next attempt."""
+        """Remove and return the calls of the next attempt: the first, and as many more as fit."""
         waiting = self.waiting
         room = min(room, self.size)
         calls = [first := waiting.popleft()]
@@ -70,6 +72,7 @@ class Series:
             if (room_bytes := room_bytes - len(waiting[0].command)) < 0:
                 break
             calls.append(waiting.popleft())
+
         self._sent = self._unanswered = len(calls)
         self._taken_s = time.monotonic()
         return calls
@@ -116,7 +119,10 @@ class Series:
         self._has_progressed = True
 
     def note_progress(self) -> bool:
-        """Tell whether calls have ended since the last time; if so, restart the time limit."""
+        """Tell whether calls have ended since the last check, or the series has stopped.
+
+        If calls have ended, the time limit begins again.
+        """
         has_progressed, self._has_progressed = self._has_progressed, False
         if has_progressed:
             self.progress_s = time.monotonic()

@@ -30,7 +30,7 @@ class CustomServer(CommandServer):
     async def _commit(self, envelopes: list[Envelope]) -> None:
         strict_version = core_of(self._node).manager.sessions.strict_version
         if strict_version and _REQUEST_WITHOUT_VERSION in envelopes:
-            # Only a worker of 0.6.0 or earlier names no version, and its class cannot be strict.
+            # Only a worker of 0.6.0 or earlier sends no version, and its class cannot be strict.
             text = (
                 f"the service runs the strict version {strict_version!r}: this process needs the "
                 "upgrade to that version, and to dengine-sm 0.7.0 or later"

@@ -65,7 +65,7 @@ class CustomDispatcher(Dispatcher):
             it. The barrier is the round trip that lets the node catch up with a shared log. A query
             that skips it still sees this connection's earlier calls: either the same node has
             answered them, or a new node has caught up at its start.
-        is_serial: whether the machine runs one query at a time, so that any slow one delays others.
+        is_serial: whether the machine runs one query at a time, so that a slow query delays others.
     """
 
     router: CustomRouter
@@ -77,7 +77,7 @@ class CustomDispatcher(Dispatcher):
         self._max_staleness_s = max_staleness_s
         self._barrier_s = -math.inf
         self._local_queries: tuple[object, LocalQueries | None] = None, None
-        """A cached pair: the machine that the last local query found, and what asks it."""
+        """A cache: the machine that the last local query found, and its `LocalQueries`, if any."""
         super().__init__(router, _Guests() if router.has_local_queries else None)
         self._judge = None if is_serial else self.load.parallel
 
@@ -155,9 +155,9 @@ class CustomDispatcher(Dispatcher):
         assert self.worker is not None and self.local is not None
         running = self.local.running
         thread = threading.get_ident()
-        can = None
-        # A thread runs one machine's call at a time. So the code of another machine runs no local
-        # query, and neither does a signal handler that has interrupted one.
+        capabilities = None
+        # A thread runs only one call of a machine at a time. So another machine's code runs no
+        # local query, and neither does a signal handler that has interrupted a local query.
         if self.worker.own.primary or current.owner is not None or thread in running:
             return None
 
@@ -165,21 +165,24 @@ class CustomDispatcher(Dispatcher):
             running[thread] = None
             if node := self.worker.node:
                 try:
-                    can = core_of(node).reads.if_caught_up(may_be_stale)
+                    capabilities = core_of(node).reads.if_caught_up(may_be_stale)
                 except DEngineError:
                     return None
 
-            if can is None:
+            if capabilities is None:
                 work = self.router.catch_up(time.monotonic() - began_s, may_be_stale)
-                can = self.run(work, self.router.timeout_s, False, began_s)
-
-            if can is None:
+                capabilities = self.run(work, self.router.timeout_s, False, began_s)
+            if capabilities is None:
                 return None
 
-            known, queries = self._local_queries
-            if can is not known:
-                queries = LocalQueries(can.handle_query) if has_thread(can.handle_query) else None
-                self._local_queries = can, queries
+            cached, queries = self._local_queries
+            if capabilities is not cached:
+                queries = (
+                    LocalQueries(capabilities.handle_query)
+                    if has_thread(capabilities.handle_query)
+                    else None
+                )
+                self._local_queries = capabilities, queries
 
             if queries is None:
                 return None

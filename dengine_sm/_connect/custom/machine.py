@@ -65,15 +65,16 @@ class CustomMachine:
         )
 
     def connection(self, settings: Settings, *, is_async: bool) -> object:
-        """Return a connection whose calls are bytes."""
+        """Return a connection whose commands and queries are bytes."""
         if settings.local_queries and not self.has_thread:
             raise ConfigError(
                 f"local_queries: {self.cls.__name__} implements handle_query or the whole contract "
                 "itself, expected a Machine or a class with apply, query, save and load; remove "
                 "local_queries=True"
             )
-        kind = AsyncCustomConnection if is_async else CustomConnection
-        return kind(Opener(self, settings), settings.timeout_s, settings.probe_s)
+
+        connection_class = AsyncCustomConnection if is_async else CustomConnection
+        return connection_class(Opener(self, settings), settings.timeout_s, settings.probe_s)
 
     def reader(self, *args: object, **kwargs: object) -> None:
         """Return nothing, because only the node has a custom machine's state."""
@@ -92,6 +93,7 @@ class CustomMachine:
             election = ElectionLoop(worker, self, settings.service_context(worker.directory))
         sender = CustomSender(client, election, self.format, self.same_commands_as)
         router = CustomRouter(sender, bool(settings.local_queries))
+
         # Stale queries are only for a shared log. With an embedded log they would save nothing, and
         # of several servers, the next one that is asked may lag behind.
         is_shared = worker is not None and not worker.directory.has_own_log
@@ -138,10 +140,10 @@ def is_custom(machine: object) -> bool:
 
 
 def find_custom(machine: str | type[Any], config: NodeConfig) -> CustomMachine:
-    """Describe a class or a backend, with the options that a configuration has for it.
+    """Return the `CustomMachine` for a class or a backend's name, with its configured options.
 
     Raises:
-        ConfigError: it is no custom machine, or the configuration is that of another one.
+        ConfigError: `machine` is no custom machine, or the configuration is for another machine.
         PluginError: there is no such backend, or the machine cannot be constructed.
     """
     section = config.state_machine
@@ -169,12 +171,14 @@ def find_custom(machine: str | type[Any], config: NodeConfig) -> CustomMachine:
     if not traits.is_versioned_by_node:
         raise ConfigError(f"{name!r} is a key-value store: use a Node or a Client, not connect")
 
-    same = tuple(attribute(sample, "same_commands_as") or ())
-    declared = attribute(sample, "needs_serve")  # a method of that name is the author's own
+    same_commands_as = tuple(attribute(sample, "same_commands_as") or ())
+    declared = attribute(sample, "needs_serve")  # a method of that name is no declaration
     needs_serve = bool(declared) and not callable(declared)
     format = as_declared(format_of(sample))
     is_serial = has_thread(attribute(sample, "handle_query"))
-    return CustomMachine(class_of(sample), section, format, same, needs_serve, is_serial)
+    return CustomMachine(
+        class_of(sample), section, format, same_commands_as, needs_serve, is_serial
+    )
 
 
 def _sample(machine: str | type[Any], section: StateMachineSection, config: NodeConfig) -> Any:

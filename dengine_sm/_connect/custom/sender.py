@@ -58,20 +58,22 @@ class CustomSender(Sender):
         return node
 
     def may_send_directly(self, primary: CodeFingerprint) -> bool:
-        """Tell whether a primary worker knows this version's commands."""
-        # Only a client follows an older version; any other process takes over.
+        """Tell whether a primary worker understands this version's commands."""
+        # Only a client calls a primary worker with an older version; any other process takes over.
         is_older = self.worker is not None and primary.version < self.worker.own.code.version
         return not is_older or primary.modules[FORMAT] in self._same_commands_as
 
     async def open_sessions(self, node: Node | None, count: int) -> Outcomes:
-        """Ask for sessions in the name of this version, which a strict node may refuse."""
+        """Ask for sessions for this version, which a node with a strict version may refuse."""
         # `IS_CUSTOM` is an envelope without a command. It makes the primary worker's `commit_here`,
         # also in 0.6.0, treat the batch as one that manages sessions.
         question = [IS_CUSTOM] if self.worker else []
         outcomes = (await self.send(node, question + [self._session_request] * count))[-count:]
         return [
-            other_version(self.format, refusing_format(one)) if isinstance(one, Refusal) else one
-            for one in outcomes
+            other_version(self.format, refusing_format(outcome))
+            if isinstance(outcome, Refusal)
+            else outcome
+            for outcome in outcomes
         ]
 
     @staticmethod
@@ -83,7 +85,10 @@ class CustomSender(Sender):
         if are_envelopes and min(map(len, commands)) <= len(IS_CUSTOM):
             proposals = map(core.propose_envelope, commands)
             results = await asyncio.gather(*proposals, return_exceptions=True)
-            return [one if isinstance(one, ApplyResult) else command_error(one) for one in results]
+            return [
+                result if isinstance(result, ApplyResult) else command_error(result)
+                for result in results
+            ]
 
         try:
             if are_envelopes and not core.manager.sessions.is_used:
