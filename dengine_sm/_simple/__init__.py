@@ -1,8 +1,12 @@
-"""`SimpleStateMachine`: the whole contract, made of four plain methods.
+"""`SimpleStateMachine`, which implements the whole contract with four plain methods.
 
-Two rules replace all locks and all recovery code. One thread runs the author's code, one call at a
-time, so every call sees whole chunks. And every start begins with the empty state, which the node
-fills from a snapshot and the log, so no file that a crash has left is ever read.
+In this package, the *author* is the user who writes those methods: `apply`, `query`, `save` and
+`load`. A class that has them is a *four-method machine*.
+
+Two rules spare the author all locks and all recovery code. First, one thread runs the author's
+code, one call at a time, so every call sees whole chunks. Second, every start begins with the empty
+state, which the node fills from a snapshot and the log, so no file that a crash has left is ever
+read.
 """
 
 from __future__ import annotations
@@ -281,7 +285,7 @@ def _has_strict_mixin(cls: type) -> bool:
     Release 0.6.0 passed the keyword on to such a class, so that class still gets it.
     """
     later = cls.__mro__[cls.__mro__.index(SimpleStateMachine) + 1 :]
-    hooks = [attribute(one.__init_subclass__, "__func__") for one in later]
+    hooks = [attribute(base.__init_subclass__, "__func__") for base in later]
     return any("strict" in signature_of(hook).parameters for hook in hooks if hook)
 
 
@@ -298,14 +302,18 @@ def _construct(cls: type[S], directory: Path, args: Sequence[Any], kwargs: dict[
         findings.append(SURVIVES_NOTHING)
     if findings:
         raise violation(cls, *findings)
+
     machine = object.__new__(cls)
-    runner = SubclassRunner(machine, directory, lambda one: _initialize(one, args, kwargs))
+    runner = SubclassRunner(
+        machine, directory, lambda instance: _initialize(instance, args, kwargs)
+    )
     args = _arguments(cls, runner.directory, args, kwargs)
     share_names(machine)
     return machine
 
 
 def _initialize(machine: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> None:
+    """Give a machine its own copies of its class's mutable containers, and run `__init__`."""
     for name, value in containers_in(class_attributes(type(machine))).items():
         if name not in vars(machine):
             setattr(machine, name, deepcopy(value))
@@ -325,6 +333,7 @@ def _arguments(
         return (directory, *args) if args else ()
     if not (args or first.default is first.empty or first.name == "directory"):
         return ()
+
     annotation = inspect.formatannotation(first.annotation).strip("'")
     if not (first.annotation is first.empty or _MAY_BE_PATH.search(f"{first.name} {annotation}")):
         warn_once("dengine_sm.node", _NO_PATH, cls.__name__, first.name, annotation)

@@ -140,7 +140,7 @@ async def apply_timed(
 def command_began_s(machine: StateMachine) -> float:
     """Return the `perf_counter` time at which a machine began to apply its latest command.
 
-    The result is 0 for a machine that is no `Adapter`, because that applies whole chunks.
+    The result is 0 for a machine that is not an `Adapter`, because it applies whole chunks.
     """
     return machine.runner.entry_began_s if isinstance(machine, Adapter) else 0.0
 

@@ -73,7 +73,7 @@ def differences(saved: Outline, machine: object) -> dict[str, str]:
     `saved` is what `outline_of` returned at `save`. Each name maps to a description of the kind of
     container or key that has changed, or else to an empty text.
     """
-    found = {}
+    changes = {}
     for name, (expected, shape) in saved.items():
         try:
             observed = _outline(value := getattr(machine, name))
@@ -86,12 +86,13 @@ def differences(saved: Outline, machine: object) -> dict[str, str]:
             change = ""
 
         if change or not is_kept:
-            found[name] = change
+            changes[name] = change
 
-    return found
+    return changes
 
 
 def _outline(value: object) -> object:
+    """Return what is compared of a value: a scalar itself, a container's length, or `_OTHER`."""
     if isinstance(value, _CONTAINERS):
         return _Length(len(value))
     return value if isinstance(value, Number | str | bytes | date | Enum | None) else _OTHER
@@ -119,12 +120,11 @@ def _first_items(value: Any) -> list[tuple[Any, object]]:
 
     with suppress(Exception):  # a sample must not fail the snapshot
         return [*islice(items, _MOST_ITEMS)]
-
     return []
 
 
 def _shape(value: object) -> _Shape | None:
-    """Sample a container and those within it, the outer ones first; None for other values."""
+    """Sample a container and its nested containers, outermost first; None for other values."""
     if not _kind(value):
         return None
     pending = [(value, top := _Shape(_kind(value), []))]
@@ -139,14 +139,17 @@ def _shape(value: object) -> _Shape | None:
 
 
 def _is_plain(key: Any) -> bool:
-    """Tell whether a sample may keep a key. A weak reference would notice that of an object."""
+    """Tell whether a key is a plain value, which a sample may keep.
+
+    Keeping any other object alive would be visible to a weak reference to that object.
+    """
     if issubclass(type(key), tuple):
         return len(key) <= _MOST_ITEMS and all(map(_is_plain, key))
     return key is None or issubclass(type(key), (Number, str, bytes, date, Enum, UUID))
 
 
 def _change_of_kind(saved: _Shape | None, value: Any) -> str:
-    """Describe the first container or key that has another kind now, without any stored value."""
+    """Describe the first container or key whose type has changed; quote no stored value."""
     if saved is None or (not _kind(value) and _outline(value) is _OTHER):
         return ""
     if saved.kind != _kind(value):
@@ -156,7 +159,7 @@ def _change_of_kind(saved: _Shape | None, value: Any) -> str:
     for key, shape in saved.items:
         # `load` may change the order, so keys are looked up.
         if isinstance(value, dict | set | frozenset) and key not in value:
-            kinds = {_kind_of_key(one) for one in items}
+            kinds = {_kind_of_key(loaded_key) for loaded_key in items}
             if kinds and _kind_of_key(key) not in kinds:
                 return f"a key of the type {_kind_of_key(key)} has become {min(kinds)}"
         item = dict.get(value if isinstance(value, dict) else items, key, _OTHER)

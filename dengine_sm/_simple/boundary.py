@@ -29,18 +29,18 @@ def construct(factory: Any, directory: Path, *options: object) -> StateMachine:
     if cls := plain_class_of(factory):
         return PlainAdapter(cls, directory, with_keywords(cls, factory, *options))
 
-    made = factory(directory, *options)
-    if not is_plain_object(made):
-        return cast("StateMachine", made)
+    product = factory(directory, *options)
+    if not is_plain_object(product):
+        return cast("StateMachine", product)
 
-    sqlite.close_all(made)  # this object was made only to learn its class
+    sqlite.close_all(product)  # this object was made only to learn its class
 
     def create(files: Path) -> object:
-        if (machine := factory(files, *options)) is made:
-            raise _not_new(made)
+        if (machine := factory(files, *options)) is product:
+            raise _not_new(product)
         return machine
 
-    return PlainAdapter(type(made), directory, create)
+    return PlainAdapter(type(product), directory, create)
 
 
 def adapter_of(machine: Any) -> Any:
@@ -102,8 +102,8 @@ def is_plain_object(machine: object) -> bool:
 
     An object that also has `apply_chunk` and `last_applied` is a whole `StateMachine` instead.
     """
-    has_twenty = hasattr(machine, "apply_chunk") and hasattr(machine, "last_applied")
-    return not has_twenty and is_plain(type(machine))
+    has_whole_contract = hasattr(machine, "apply_chunk") and hasattr(machine, "last_applied")
+    return not has_whole_contract and is_plain(type(machine))
 
 
 def _not_new(machine: object) -> ContractViolationError:

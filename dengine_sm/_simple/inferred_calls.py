@@ -20,10 +20,16 @@ _FILLERS = ("EXTENDED_ARG", "PRECALL", "PUSH_NULL")
 
 def calls_inherited(method: object, others: Iterable[type], name: str) -> bool:
     """Tell whether a method's code uses `super().name`, or `Base.name` for a class in `others`."""
-    bases = {one.__name__ for one in others if hasattr(one, name)}
+    bases = {base.__name__ for base in others if hasattr(base, name)}
     for code in code_of(method):
-        steps = [one for one in dis.get_instructions(code) if one.opname not in _FILLERS]
-        super_lines = {_line_of(one) for one in steps if one.argval == "super"}
+        steps = [
+            instruction
+            for instruction in dis.get_instructions(code)
+            if instruction.opname not in _FILLERS
+        ]
+        super_lines = {
+            _line_of(instruction) for instruction in steps if instruction.argval == "super"
+        }
         for before, step in pairwise(steps):
             # Before Python 3.12, `super` is called as any other function is.
             is_super = before.opname == "CALL" and _line_of(before) in super_lines

@@ -34,7 +34,10 @@ class LocalQueries:
         """
 
     def refuse_bound(self) -> None:
-        """Raise `ConfigError` if the machine has a bound connection; not for its own thread."""
+        """Raise `ConfigError` if the machine has a bound connection.
+
+        The caller must not be the machine's own thread.
+        """
         if names := _bound_among(_connections_among(self._runner.attributes())):
             raise _refusal(self._runner, names[0])
 
@@ -55,21 +58,23 @@ class LocalQueries:
         finally:
             if (
                 "sqlite3" in sys.modules
-                and (now := _connections_among(runner.attributes())) != known
+                and (after := _connections_among(runner.attributes())) != known
             ):
-                _undo_bound(runner, now, before)
+                _undo_bound(runner, after, before)
 
 
 def _undo_bound(runner: Runner, connections: dict[str, Any], before: dict[str, Any]) -> None:
-    """Take back any bound connection that a query has opened, and then raise `ConfigError`.
+    """Undo the opening of any bound connection by a query, and then raise `ConfigError`.
 
-    A machine may open its connection at the first use. If that stayed bound to a guest's thread,
-    the next `apply` would raise, and stop the node. `before` has the attributes before the query.
+    A machine may open its connection at the first use. If that connection stayed bound to the
+    thread of the query's caller, the next `apply` would raise, and stop the node. `before` has the
+    attributes before the query.
     """
     names: list[str] = []
-    other = threading.Thread(target=lambda: names.extend(_bound_among(connections)))
-    other.start()
-    other.join()
+    other_thread = threading.Thread(target=lambda: names.extend(_bound_among(connections)))
+    other_thread.start()
+    other_thread.join()
+
     for name in names:
         connections[name].close()
         if name in before:
@@ -83,14 +88,14 @@ def _undo_bound(runner: Runner, connections: dict[str, Any], before: dict[str, A
 
 def _connections_among(attributes: dict[str, Any]) -> dict[str, Any]:
     """Return the connection of each attribute that is a connection or a cursor."""
-    found = {}
+    connections = {}
     sqlite3: Any = sys.modules.get("sqlite3")
     if hasattr(sqlite3, "Cursor"):  # it has none yet while another thread imports it
         kinds = sqlite3.Connection, sqlite3.Cursor
         for name, value in attributes.items():
             if isinstance(value, kinds):
-                found[name] = value.connection if isinstance(value, sqlite3.Cursor) else value
-    return found
+                connections[name] = value.connection if isinstance(value, sqlite3.Cursor) else value
+    return connections
 
 
 def _bound_among(connections: dict[str, Any]) -> list[str]:

@@ -37,7 +37,7 @@ thread.
 _COROUTINES = {"apply_chunk", "generate_snapshot_data", "apply_snapshot_from_file"}
 _UNMISTAKABLE = {*_COROUTINES, "settings_command", "limit_answers", "destroy_state"}
 _DISPENSABLE = {*_REQUIRED, "prepare"}
-"""The names of the contract's methods, such as `flush`, that a node can run without overrides.
+"""The names of the contract's methods, such as `flush`, whose overrides a node can do without.
 
 If a `SimpleStateMachine` subclass defines one without `@override` or a call of `super()`, the node
 takes it for an unrelated method of the author's, and does not call it. The names in `_READS` and
@@ -103,7 +103,7 @@ class _SharedName:
         self._name = name
         self._for_node = for_node
         self.own = vars(cls).get(name, _MISSING)
-        first = next(filter(_is_defined, (_defined_in(one, name) for one in cls.__mro__)), None)
+        first = next(filter(_is_defined, (_defined_in(base, name) for base in cls.__mro__)), None)
         self._storage: Any = first if inspect.isdatadescriptor(first) else None
         """The slot or property that the user's class defines under this name, or None.
 
@@ -120,12 +120,13 @@ class _SharedName:
         if machine is None or (runner and type(machine) is not self._cls):  # as through `super()`
             return self._of_class(machine, owner)
         if runner and not runner.thread.is_current:
-            found = self._of_author(machine, owner, runner)
-            is_read = name in _READS and callable(found) and not _is_ours(found)
-            return _in_thread(runner, found) if is_read else found
+            value = self._of_author(machine, owner, runner)
+            is_read = name in _READS and callable(value) and not _is_ours(value)
+            return _in_thread(runner, value) if is_read else value
         return self._of_author(machine, owner, runner)
 
     def _of_author(self, machine: Any, owner: type | None, runner: SubclassRunner | None) -> Any:
+        """Return what the attribute means to the machine's own code."""
         name = self._name
         if self._storage is not None:
             with suppress(AttributeError):
@@ -166,10 +167,10 @@ class _SharedName:
         if cls is None:
             raise AttributeError(f"{self._cls.__name__}.{name} exists only for the machine's code")
 
-        found = _bound(_defined_in(cls, name), machine, self._cls)
+        member = _bound(_defined_in(cls, name), machine, self._cls)
         if self._may_be_own:
-            return lambda: _answer_if_fitting(runner, name, found)
-        return _in_thread(runner, found) if name in _READS and not _is_ours(cls) else found
+            return lambda: _answer_if_fitting(runner, name, member)
+        return _in_thread(runner, member) if name in _READS and not _is_ours(cls) else member
 
     def __set__(self, machine: Any, value: object) -> None:
         runner = RUNNERS.get(id(machine))
@@ -207,10 +208,10 @@ class SubclassAdapter(Adapter):
         shared = vars(self.runner.cls).get(name)
         if type(shared) is _SharedName:
             return shared.of_node(self)
-        found = getattr(self.author, name)
-        if name in _DECLARED and not callable(found):  # such as a list of `events`
+        value = getattr(self.author, name)
+        if name in _DECLARED and not callable(value):  # such as a list of `events`
             raise AttributeError(name)
-        return found
+        return value
 
 
 class _Overridable:
@@ -243,11 +244,11 @@ def share_names(machine: object, names: Iterable[str] = ()) -> None:
     """
     cls = type(machine)
     for name in sorted(names or {*_DECLARED, *_ALWAYS_SHARED, *VALUES}):
-        owners = [one for one in cls.__mro__ if _is_defined(_defined_in(one, name))]
+        owners = [base for base in cls.__mro__ if _is_defined(_defined_in(base, name))]
         if (owners or name in VALUES) and not isinstance(vars(cls).get(name), _SharedName):
             # An override may call `super()`, so it counts for the node only if every method that it
             # overrides counts too.
-            inherited = next((one for one in owners if _is_ours(one)), None)
+            inherited = next((base for base in owners if _is_ours(base)), None)
             overrides = owners[: owners.index(inherited)] if inherited else owners
             while overrides and _is_for_node(machine, overrides[-1], name):
                 inherited = overrides.pop()
@@ -260,8 +261,8 @@ def class_attributes(cls: type) -> dict[str, object]:
 
 
 def _members(classes: Iterable[type]) -> list[tuple[str, object]]:
-    names = [(one, name) for one in classes for name in [*vars(one)]]
-    return [(name, value) for one, name in names if _is_defined(value := _defined_in(one, name))]
+    names = [(cls, name) for cls in classes for name in [*vars(cls)]]
+    return [(name, value) for cls, name in names if _is_defined(value := _defined_in(cls, name))]
 
 
 def _is_for_node(machine: object, owner: type, name: str) -> bool:
@@ -299,15 +300,21 @@ def _is_for_node(machine: object, owner: type, name: str) -> bool:
 
 
 def _authors_members(cls: type) -> list[tuple[str, object]]:
-    return _members(one for one in cls.__mro__ if not _is_ours(one))
+    return _members(base for base in cls.__mro__ if not _is_ours(base))
 
 
 def _names_used(cls: type, outside: str) -> set[str]:
+    """Return the names that the author's methods refer to, except in the method `outside`."""
     members = [member for name, member in _authors_members(cls) if name != outside]
     return {word for member in members for code in code_of(member) for word in code.co_names}
 
 
 def _knows_contract(cls: type, owner: type, used: set[str]) -> bool:
+    """Tell whether a class shows that its author knows the full `StateMachine` contract.
+
+    The signs are a member with the name of one of the `_COROUTINES`, or the name `SetUsers` in
+    `used` or in the module of `owner`.
+    """
     in_module = attribute(sys.modules.get(owner.__module__), "__dict__") or ()
     has_coroutine = any(name in _COROUTINES for name, _ in _authors_members(cls))
     return has_coroutine or "SetUsers" in {*used, *in_module}
@@ -358,6 +365,7 @@ def _in_thread(runner: Runner, read: Callable[..., object]) -> Callable[..., obj
 
 
 def _defined_in(cls: type, name: str) -> Any:
+    """Return what a class's own body defines as `name`, behind any `_SharedName`; or `_MISSING`."""
     value = vars(cls).get(name, _MISSING)
     return value.own if isinstance(value, _SharedName) else value
 

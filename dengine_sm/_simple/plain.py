@@ -61,8 +61,8 @@ def with_keywords(cls: type, factory: Any, *options: object) -> Callable[[Path],
     except ValueError:  # it has the constructor of a built-in type
         signature = Signature()
 
-    asked = signature.parameters.get("directory")
-    wanted = ["directory"] if asked and asked.default is asked.empty else []
+    parameter = signature.parameters.get("directory")
+    wanted = ["directory"] if parameter and parameter.default is parameter.empty else []
     try:
         signature.bind(**keywords, **dict.fromkeys(wanted))
     except TypeError as exc:
@@ -72,9 +72,9 @@ def with_keywords(cls: type, factory: Any, *options: object) -> Callable[[Path],
         )
         raise violation(cls, *_findings(cls), finding) from None
 
-    given = factory if isinstance(factory, partial) else partial(cls)
-    keywords = given.keywords | keywords
-    return lambda path: _instantiate(cls, given.args, keywords | dict.fromkeys(wanted, path))
+    bound = factory if isinstance(factory, partial) else partial(cls)
+    keywords = bound.keywords | keywords
+    return lambda path: _instantiate(cls, bound.args, keywords | dict.fromkeys(wanted, path))
 
 
 def _instantiate(cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:
@@ -88,8 +88,8 @@ def _instantiate(cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> obj
 
     machine = cls.__new__(cls, *args, **kwargs)
     # A container may refer to another one, or to a sentinel, whose identity matters.
-    members = [one for base in cls.__mro__ for one in vars(base).values()]
-    memo = {id(one): one for one in members if type(one) is object}
+    members = [member for base in cls.__mro__ for member in vars(base).values()]
+    memo = {id(member): member for member in members if type(member) is object}
     with suppress(TypeError):  # the runner refuses what is still shared
         for name, value in containers.items():
             vars(machine)[name] = deepcopy(value, memo)
@@ -99,9 +99,11 @@ def _instantiate(cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> obj
 
 
 def _containers_of(cls: type) -> dict[str, object]:
-    members = {name: one for base in cls.__mro__[::-1] for name, one in vars(base).items()}
-    members.pop("model_config", None)  # pydantic's settings are no state, and neither are constants
-    return {name: one for name, one in containers_in(members).items() if not name.isupper()}
+    members = {name: member for base in cls.__mro__[::-1] for name, member in vars(base).items()}
+    members.pop("model_config", None)  # pydantic's settings are not state, nor are constants
+    return {
+        name: container for name, container in containers_in(members).items() if not name.isupper()
+    }
 
 
 class PlainAdapter(Adapter):
@@ -144,12 +146,12 @@ class _PlainRunner(Runner):
     def _initialize(self) -> None:
         machine = self._create(self.directory)
         self.machine = lambda: machine
-        own = getattr(machine, "__dict__", None)
+        instance_vars = getattr(machine, "__dict__", None)
         declared = _declared_by(self.cls)
         findings = [
             f"{name}: expected a class attribute"  # the node reads it before the object exists
             for name in _DECLARATIONS
-            if own and name in own and own[name] != declared.get(name)
+            if instance_vars and name in instance_vars and instance_vars[name] != declared.get(name)
         ]
         findings += [
             f"{name}: all instances share this {type(value).__name__}; create it in __init__, or "
@@ -172,8 +174,8 @@ def _declared_by(cls: type) -> dict[str, Any]:
 
     A method with one of these names is the author's own, and is left out.
     """
-    found = {name: getattr(cls, name) for name in _DECLARATIONS if hasattr(cls, name)}
-    return {name: value for name, value in found.items() if not callable(value)}
+    declared = {name: getattr(cls, name) for name in _DECLARATIONS if hasattr(cls, name)}
+    return {name: value for name, value in declared.items() if not callable(value)}
 
 
 def _findings(cls: type) -> list[str]:

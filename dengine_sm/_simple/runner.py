@@ -46,7 +46,9 @@ _APPLIED = Outcome.APPLIED  # looking up a member is slow before Python 3.12
 
 
 class Runner(ABC):
-    """Holds the author's object. Only the machine's thread, or its guest, calls these methods.
+    """Holds the author's object, and calls its four methods.
+
+    Only the machine's thread calls these methods, or its guest: a thread that runs a local query.
 
     Args:
         cls: the author's class.
@@ -58,6 +60,7 @@ class Runner(ABC):
         self.thread = MachineThread(cls.__name__)
         self.machine: Callable[[], Any] = lambda: None
         """A function that returns the author's object, or None while there is none."""
+
         # Only this folder is ever deleted, whatever else the caller's directory holds.
         self._root = directory / "working-state"
         self.directory = self._root / "files"
@@ -76,9 +79,10 @@ class Runner(ABC):
 
         The adapter adds to this after each chunk, and `apply_timed` resets it.
         """
+
         self.entry: Entry | None = None
         self.entry_began_s = 0.0
-        """When the thread has begun to apply its latest entry."""
+        """When the thread began to apply its latest entry."""
         self.failed_entry: Entry | None = None
         """The entry at which `apply` has raised the thread's `failure`."""
         self.loaded_format = ""
@@ -125,11 +129,11 @@ class Runner(ABC):
 
     def attributes(self) -> dict[str, Any]:
         """Return a copy of the object's attributes, with its slots; any thread may call this."""
-        found = {**getattr(machine := self.machine(), "__dict__", {})}
+        values = {**getattr(machine := self.machine(), "__dict__", {})}
         for name in self._slots:
             with suppress(AttributeError):
-                found[name] = getattr(machine, name)
-        return found
+                values[name] = getattr(machine, name)
+        return values
 
     def _connections(self) -> dict[str, Connection]:
         if "sqlite3" not in sys.modules:
@@ -141,6 +145,7 @@ class Runner(ABC):
             sqlite.end_transactions(connections.values(), verb)
 
     def _adopt_connections(self) -> None:
+        """Refuse `sqlite3` connections to files outside the working directory; commit the rest."""
         for name, db in self._connections().items():
             for file in sqlite.files_of(db):
                 if not file.resolve().is_relative_to(self._root.resolve()):
@@ -153,12 +158,12 @@ class Runner(ABC):
 
     def present_entry(self) -> Entry:
         """Return the entry that is being applied, with its format."""
-        # Outside `apply` there is no entry: no snapshot holds the last one, so replicas would
-        # differ.
+        # Outside `apply` there is no entry. No snapshot holds the last applied entry, so replicas
+        # would differ if they could read it.
         if (entry := self.entry) is None:
             raise AttributeError("self.entry exists only in apply; keep what you need in the state")
-        own = self.machine().snapshot_format
-        return entry if entry.format else attrs.evolve(entry, format=own)
+        own_format = self.machine().snapshot_format
+        return entry if entry.format else attrs.evolve(entry, format=own_format)
 
     def apply_all(self, chunk: Sequence[Entry]) -> list[ApplyResult]:
         """Call `apply` for each entry that has a command."""
@@ -198,11 +203,9 @@ class Runner(ABC):
         self._end_transactions("commit")
         if answer is None:
             return ApplyResult(entry.index, _APPLIED)
-
         if not isinstance(answer, _BYTES):
             observed = type(answer).__name__
             raise violation(self.cls, f"apply: returned {observed}, expected bytes or None")
-
         return ApplyResult(entry.index, _APPLIED, bytes(answer))
 
     def answer(self, query: bytes) -> bytes:
@@ -234,7 +237,7 @@ class Runner(ABC):
         except Exception as exc:
             raise self._snapshot_error("save", path, exc) from exc
 
-        written = sorted(one.name + "/" * one.is_dir() for one in path.parent.iterdir())
+        written = sorted(child.name + "/" * child.is_dir() for child in path.parent.iterdir())
         if written != [path.name]:
             text = f"{self.cls.__name__}.save: wrote {written or 'nothing'}"
             raise SnapshotError(f"{text}, expected one closed file at its path", path=path)
@@ -247,8 +250,8 @@ class Runner(ABC):
         `original` is the runner whose `save` wrote the snapshot that this runner has loaded.
         """
         last, outline = original.saved
-        found = differences(outline, self.machine()) if last == self.last else {}
-        return {name: found[name] for name in found if name not in self._not_state}
+        changes = differences(outline, self.machine()) if last == self.last else {}
+        return {name: changes[name] for name in changes if name not in self._not_state}
 
     def report_differences(self, original: Runner) -> None:
         """Warn of each attribute of the machine that has not survived `save` and `load`.
@@ -262,8 +265,8 @@ class Runner(ABC):
 
     def load(self, metadata: SnapshotMetadata, snapshot: Path) -> None:
         """Call `load`; if that fails, the state is empty again."""
-        # With a copy, `sqlite3.connect(path)` cannot change the snapshot or come to depend on it.
         machine = self.machine()
+        # With a copy, `sqlite3.connect(path)` cannot change the snapshot or come to depend on it.
         copy = self._root / "loaded"
         with storage_errors(snapshot, "copy"):
             _copy_saved_file(snapshot, metadata.checksum, copy)
@@ -301,11 +304,11 @@ def _copy_saved_file(snapshot: Path, checksum: bytes, copy: Path) -> None:
     unverified = copy.with_name("loading")
     paths = filter(Path.is_file, snapshot.iterdir())
     try:
-        for path in sorted(paths, key=lambda one: one.name != "state"):
-            found = None
+        for path in sorted(paths, key=lambda candidate: candidate.name != "state"):
+            observed = None
             with unverified.open("wb") as file, suppress(PermissionError):
-                found = combined_checksum([digest_of(path, file)])
-            if found == checksum:
+                observed = combined_checksum([digest_of(path, file)])
+            if observed == checksum:
                 unverified.replace(copy)
                 return
     finally:

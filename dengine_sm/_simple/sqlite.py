@@ -19,16 +19,16 @@ def connections_of(
     machine: object, slots: Iterable[str], ignored: Container[str] = ()
 ) -> dict[str, Connection]:
     """Return the connections of an object by the names of their attributes."""
-    found = {}
+    connections = {}
     if kind := getattr(sys.modules.get("sqlite3"), "Connection", None):
         # Loops are faster than comprehensions, and this runs for each entry.
         for name, value in getattr(machine, "__dict__", {}).items():
             if isinstance(value, kind) and name not in ignored:
-                found[name] = value
+                connections[name] = value
         for name in slots:
             if isinstance(value := getattr(machine, name, None), kind):
-                found[name] = value
-    return found
+                connections[name] = value
+    return connections
 
 
 def close_all(machine: object) -> None:
@@ -65,14 +65,15 @@ def checkpoint(connections: Iterable[Connection]) -> None:
 
 
 def files_of(db: Connection) -> list[Path]:
-    """Return the files that a connection has opened; none if it refuses to list them."""
+    """Return the files that a connection has opened; an empty list if it refuses to list them."""
     try:
         cursor = db.cursor()
         cursor.row_factory = None
         files = [Path(os.fsdecode(row[2])) for row in cursor.execute("PRAGMA database_list")]
-    # The connection is closed, or an authorizer forbids the query. The authorizer stays, because
-    # `sqlite3` offers no way to read it and put it back.
     except db.Error:
+        # The connection is closed, or an authorizer forbids the query. The authorizer stays,
+        # because `sqlite3` offers no way to read it and put it back.
         return []
+
     # A database in memory can have a name too.
     return [file for file in files if file.is_absolute() and file.exists()]

@@ -58,7 +58,7 @@ class SubclassRunner(Runner):
     def _release(self) -> None:
         machine = self.machine()
         try:
-            # The author's own `close`, such as one that closes a ticket, takes arguments.
+            # A `close` that needs arguments has another purpose, such as closing a ticket.
             (self.close if mismatches(Runner.close, machine.close) else machine.close)()
         finally:
             for name in vars(machine).keys() - self._not_state:
@@ -72,7 +72,7 @@ def runner_of(machine: object) -> SubclassRunner | None:
     in a machine's thread, the result is then the runner of that thread.
     """
     return RUNNERS.get(id(machine)) or next(
-        (one for one in [*RUNNERS.values()] if one.thread.is_current), None
+        (runner for runner in [*RUNNERS.values()] if runner.thread.is_current), None
     )
 
 

@@ -1,6 +1,7 @@
 """The one thread that runs the code of a `SimpleStateMachine`, one call at a time.
 
-A local query is the exception: its caller runs it as a guest, while that thread has to wait.
+A local query is the exception: its caller runs it in its own thread, while the machine's thread has
+to wait. That caller is called a *guest*.
 """
 
 from __future__ import annotations
@@ -54,17 +55,17 @@ def _separate_greenlets() -> None:
     All greenlets would otherwise count as the machine's thread, as under `gunicorn --preload`.
     """
     if not isinstance(current, threading.local) and _Current.owner is None:
-        own = threading.local()
+        storage = threading.local()
         for name in _Current.__annotations__:
-            setattr(_Current, name, _stored_in(own, name))
+            setattr(_Current, name, _stored_in(storage, name))
 
 
 def _stored_in(own: threading.local, name: str) -> property:
-    return property(lambda _: getattr(own, name, None), lambda _, one: setattr(own, name, one))
+    return property(lambda _: getattr(own, name, None), lambda _, value: setattr(own, name, value))
 
 
 class MachineThread:
-    """Runs functions in order. Unlike an executor, it still works while the process exits.
+    """Runs functions in order in one thread, even while the process exits, unlike an executor.
 
     Args:
         name: the machine's name, for error messages.
@@ -74,7 +75,7 @@ class MachineThread:
         self._name = name
         self._lock = threading.RLock()
         self._turn, self._next = threading.RLock(), threading.RLock()
-        """The thread or a guest holds `_turn` during a call, and `_next` while it waits for that.
+        """The thread or a guest holds `_turn` during a call, and `_next` while it awaits `_turn`.
 
         Python's locks are not fair: with only `_turn`, its holder could take it again and again.
         """
@@ -150,8 +151,9 @@ class MachineThread:
         """
         if self._calls.empty() and (result := self._in_turn(answer, query, 0.0)) is not None:
             return result
-        # The guest first waits in the queue, so that it passes no earlier call. If guests waited
-        # only for the lock, two busy ones would hand it to each other after every query.
+
+        # The guest first waits in the queue, so that it overtakes no earlier call. If guests waited
+        # only for the lock, two busy guests would hand it to each other after every query.
         reached: queue.SimpleQueue[object] = queue.SimpleQueue()
         self.begin(lambda: None, reached.put)
         try:
