@@ -94,7 +94,7 @@ class SupportsReadSets(Protocol):
 
 
 class _ScansWithoutMaxBytes(Protocol):
-    """The least that a `scan_prefix` has to accept; the first 0.1 preview had no `max_bytes`."""
+    """The minimal signature of `scan_prefix`; the first 0.1 preview had no `max_bytes`."""
 
     def scan_prefix(self, prefix: bytes, *, limit: int, start_after: bytes) -> ScanResult: ...
 
@@ -192,41 +192,45 @@ class Capabilities(_SupportsRevisions):
         stubs = stubs_in(machine, StateMachine, *_STRICT, *_LENIENT)
 
         def optional(method: str) -> Any:
-            found = attribute(machine, method)
-            fits = method not in OPTIONAL_METHODS or not mismatches(OPTIONAL_METHODS[method], found)
-            return found if fits and callable(found) and method not in stubs else None
+            """Return the machine's method; None if it is missing, a stub, or does not fit."""
+            candidate = attribute(machine, method)
+            fits = method not in OPTIONAL_METHODS or not mismatches(
+                OPTIONAL_METHODS[method], candidate
+            )
+            return candidate if fits and callable(candidate) and method not in stubs else None
 
-        found = {method: optional(method) for method in inspect.get_annotations(cls)}
+        members = {method: optional(method) for method in inspect.get_annotations(cls)}
         for read in (*_PUBLIC_READS, *methods_of(_SupportsRevisions)):
             missing = read if read in _PUBLIC_READS else f"key-value revisions or leases ({read})"
-            found[read] = optional(read) or partial(_raise_missing, name, missing)
+            members[read] = optional(read) or partial(_raise_missing, name, missing)
 
         if "get" not in stubs:
-            found["get"] = lambda key: machine.get(key)  # a machine may rebind it while it runs
+            members["get"] = lambda key: machine.get(key)  # a machine may rebind it while it runs
 
-        events, scan = found["events"], optional("scan_prefix")
+        events, scan = members["events"], optional("scan_prefix")
         if scan and mismatches(SupportsScan.scan_prefix, scan):
-            found["scan_prefix"] = lambda prefix, max_bytes, **options: scan(prefix, **options)
+            members["scan_prefix"] = lambda prefix, max_bytes, **options: scan(prefix, **options)
 
         declares_fast = attribute(machine, "has_fast_get") is True
         # A state that is stored outside its directory is on a server, which can be slow.
         is_on_server = destroy_method(machine) is not None
         is_fast = declares_fast and not is_on_server
-        found.update(
+        members.update(
             is_on_server=is_on_server,
             has_fast_get=is_fast,
-            may_be_bound=not (declares_fast or found["open_evaluator"]),
+            may_be_bound=not (declares_fast or members["open_evaluator"]),
             machine=machine,
-            get_many=found["get_many"] or optional("get_multi"),
+            get_many=members["get_many"] or optional("get_multi"),
             entry_at_once=(is_fast and optional("entry_at_once")) or (lambda key: None),
             read_transaction=optional("read_transaction") or _not_implemented,
             events_at_once=optional("events_at_once") or events,
-            events_page=optional("events_page") or (lambda at, key, end, _: events(at, key, end)),
+            events_page=optional("events_page")
+            or (lambda revision, key, end, _: events(revision, key, end)),
             operations=machine if all(map(optional, _OPERATIONS)) else None,
             repeats_settings=attribute(machine, "repeats_settings") is not False,
         )
-        vars(can := cls()).update(found)
-        return can
+        vars(capabilities := cls()).update(members)
+        return capabilities
 
 
 def engine_of(machine: object) -> Any:

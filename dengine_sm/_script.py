@@ -10,7 +10,7 @@ from dengine_sm._base import probes
 
 
 def main() -> None:
-    """Print the answer of a running process, or else run the command."""
+    """Print a running process's answer to this command line if it has one; else run the command."""
     if answer := probes.ask(sys.argv[1:]):
         with suppress(OSError):  # the command knows how to report an output that is closed
             os.write(1, answer.output.encode(errors="surrogateescape"))

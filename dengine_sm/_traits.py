@@ -46,14 +46,14 @@ def traits_of(machine: object) -> Traits:
 def _released_guess(machine: object) -> Traits:
     """Guess the traits of a machine that declares none, by the rules of release 0.5.0.
 
-    Released programs rely on these rules, so add none.
+    Released programs rely on these rules, so do not add any.
     """
-    can = Capabilities.of(machine, name := type(machine).__name__)
+    capabilities = Capabilities.of(machine, name := type(machine).__name__)
     format = str(attribute(machine, "snapshot_format"))
     has_store_name = kind_of(format) is MachineKind.KEY_VALUE
-    if can.open_evaluator:
+    if capabilities.open_evaluator:
         return Traits(MachineKind.APPLICATION)
-    if can.upgrade_commands:
+    if capabilities.upgrade_commands:
         return Traits(MachineKind.KEY_VALUE if has_store_name else MachineKind.CUSTOM)
 
     has_keys = attribute(machine, "has_key_value_commands")

@@ -245,7 +245,7 @@ class HistorySection:
     def __setstate__(self, state: dict[str, object]) -> None:
         """Restore the section from a pickle; limits that were not set get their defaults."""
         marks = defaults.DefaultFloat, defaults.DefaultInt
-        given = {name: one for name, one in state.items() if not isinstance(one, marks)}
+        given = {name: limit for name, limit in state.items() if not isinstance(limit, marks)}
         _init_history(self, **({"max_age_s": 0} if given == {"max_bytes": 0} else given))
 
 
@@ -373,8 +373,8 @@ def _listen_address(text: str) -> str:
 
     etcd accepts a list of URLs there, so the error for a list says what to write instead.
     """
-    if len(several := inputs.items(text)) > 1:
-        port = _address(several[0]).rpartition(":")[2]
+    if len(addresses := inputs.items(text)) > 1:
+        port = _address(addresses[0]).rpartition(":")[2]
         raise ValueError(
             f"expected one address, observed {masked(text)!r}; a node listens on one only: "
             f"choose one, or 0.0.0.0:{port if port.isdigit() else 'PORT'} for all IPv4 interfaces"
@@ -629,7 +629,7 @@ def unused_variables(config: NodeConfig) -> Iterator[str]:
         changed = attrs.asdict(config)
         with suppress(ConfigError):
             _put(changed, place, _of_variable(place, text))
-            if (found := built(changed)) and found == built(attrs.asdict(config)):
+            if (with_variable := built(changed)) and with_variable == built(attrs.asdict(config)):
                 continue
         yield name
 
@@ -753,7 +753,11 @@ def sections_to_toml(document: Mapping[str, Any]) -> str:
 def _toml(value: Any) -> str:
     match value:
         case dict():
-            return "{" + ", ".join(f"{_toml(str(k))} = {_toml(v)}" for k, v in value.items()) + "}"
+            return (
+                "{"
+                + ", ".join(f"{_toml(str(key))} = {_toml(item)}" for key, item in value.items())
+                + "}"
+            )
         case list() | tuple():
             return "[" + ", ".join(map(_toml, value)) + "]"
         case bool() | str() | Path():

@@ -62,7 +62,7 @@ class EntryBlock(_Columns[Entry]):
 
     Args:
         first_index: index of the first entry.
-        term: of all entries.
+        term: the term of all entries.
         times: `(time_ms, elapsed_ms)` of each entry.
         payloads: the command of each entry.
     """
@@ -176,9 +176,9 @@ class Results(_Columns[ApplyResult]):
         return self._length
 
     def _item(self, position: int) -> ApplyResult:
-        at = self._offset + position
-        outcome = Outcome.REJECTED if at in self._rejected else Outcome.APPLIED
-        return ApplyResult(self.first_index + position, outcome, self._values.get(at))
+        stored_position = self._offset + position
+        outcome = Outcome.REJECTED if stored_position in self._rejected else Outcome.APPLIED
+        return ApplyResult(self.first_index + position, outcome, self._values.get(stored_position))
 
     def _part(self, start: int, stop: int) -> Results:
         length = max(0, stop - start)

@@ -50,7 +50,9 @@ def is_full_disk(error: BaseException | None) -> bool:
     """
     full = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
     while error is not None:
-        if getattr(error, "errno", None) in full or any(os.strerror(n) in str(error) for n in full):
+        if getattr(error, "errno", None) in full or any(
+            os.strerror(code) in str(error) for code in full
+        ):
             return True
         error = error.__cause__
     return False
@@ -157,15 +159,15 @@ def write_file(path: Path, content: bytes) -> None:
 
 def write_whole(path: Path, content: bytes) -> None:
     """Replace a small file atomically and durably. Unlike `write_file`, this adds no checksum."""
-    aside = path.with_name(path.name + ".tmp")
+    temporary = path.with_name(path.name + ".tmp")
     with storage_errors(path, "write"):
-        fd = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+        fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
             write_at(fd, content, 0)
             sync(fd)
         finally:
             os.close(fd)
-        os.replace(aside, path)
+        os.replace(temporary, path)
         sync_path(path.parent)
 
 

@@ -86,15 +86,17 @@ def log_options(name: str, location: str) -> Any:
     from dengine_sm.config import load_config
     from dengine_sm.plugins import LogBackend, find, structure_options
 
-    found = parse(location)
-    if found.kind in (Kind.LOG, Kind.CONFIG):
-        file = found.path if found.kind is Kind.CONFIG else None
+    parsed = parse(location)
+    if parsed.kind in (Kind.LOG, Kind.CONFIG):
+        file = parsed.path if parsed.kind is Kind.CONFIG else None
         # With any data directory, the URL gets no cache, which would have to be created.
-        overrides = {"log.url": None if file else found.text, "node.data_dir": Path("/")}
+        overrides = {"log.url": None if file else parsed.text, "node.data_dir": Path("/")}
         section = with_url(load_config(file, overrides=overrides)).log
         if section.engine.lower() == name:
             return structure_options(find(LogBackend, name), section.options)
-    raise ConfigError(f"{found}: expected a URL of the log {name!r}, or a .toml file that names it")
+    raise ConfigError(
+        f"{parsed}: expected a URL of the log {name!r}, or a .toml file that names it"
+    )
 
 
 def standalone_machine(

@@ -1,7 +1,7 @@
 """The users of a server and their roles: one value, which the state machine keeps on all nodes.
 
-Users have roles, roles have permissions, and calls need rights. These are etcd's users: its clients
-and `dengine-sm user` change the same ones.
+Users have roles, roles have permissions, and calls need rights. These are also the users of etcd's
+API: etcd clients and `dengine-sm user` change the same users.
 """
 
 from __future__ import annotations
@@ -114,11 +114,13 @@ class Users:
         try:
             is_enabled, packed, roles = decode(command.users)
             users = {
-                name: User(name, tuple(has), password, tuple(tokens))
-                for name, has, password, tokens in packed
+                name: User(name, tuple(role_names), password, tuple(tokens))
+                for name, role_names, password, tokens in packed
             }
-            permissions = {name: tuple(Permission(*one) for one in held) for name, held in roles}
-        except (TypeError, ValueError):  # nobody may log in but with the `root_token`
+            permissions = {
+                name: tuple(Permission(*fields) for fields in held) for name, held in roles
+            }
+        except (TypeError, ValueError):  # then only the `root_token` can log in
             is_enabled, users, permissions = True, {}, {}
 
         return cls(is_enabled, users, permissions, command.revision)
@@ -131,7 +133,10 @@ class Users:
 
     def login(self, user: User) -> Login:
         """Return a `Login` for a user, with the permissions of all of that user's roles."""
-        return Login(user, tuple(one for role in user.roles for one in self.roles.get(role, ())))
+        return Login(
+            user,
+            tuple(permission for role in user.roles for permission in self.roles.get(role, ())),
+        )
 
     def with_user(self, user: User) -> Users:
         """Return a copy in which a user is added or replaced."""
@@ -139,12 +144,12 @@ class Users:
 
     def without_user(self, name: str) -> Users:
         """Return a copy without the named user."""
-        users = {one: user for one, user in self.users.items() if one != name}
+        users = {user_name: user for user_name, user in self.users.items() if user_name != name}
         return attrs.evolve(self, users=users)
 
     def with_role(self, name: str, permissions: Iterable[Permission]) -> Users:
         """Return a copy in which a role is added or replaced."""
-        sorted_permissions = tuple(sorted(permissions, key=lambda one: one.key))
+        sorted_permissions = tuple(sorted(permissions, key=lambda permission: permission.key))
         return attrs.evolve(
             self, roles=dict(sorted({**self.roles, name: sorted_permissions}.items()))
         )
@@ -165,8 +170,12 @@ class Users:
 
     def without_role(self, name: str) -> Users:
         """Return a copy without the named role, which is also taken from all users."""
-        users = {one: user.without_role(name) for one, user in self.users.items()}
-        roles = {one: permissions for one, permissions in self.roles.items() if one != name}
+        users = {user_name: user.without_role(name) for user_name, user in self.users.items()}
+        roles = {
+            role_name: permissions
+            for role_name, permissions in self.roles.items()
+            if role_name != name
+        }
         return attrs.evolve(self, users=users, roles=roles)
 
 
@@ -229,7 +238,7 @@ class Login:
             "user": [_span(self.user.name.encode())],
             "role": [_span(role.encode()) for role in sorted(self.user.roles)],
         }
-        for kind, key, end in sorted(self.permissions, key=lambda one: one.key):
+        for kind, key, end in sorted(self.permissions, key=lambda permission: permission.key):
             for name in _KINDS[kind]:
                 granted.setdefault(name, []).append(_span(key, end))
         return granted
