@@ -4,8 +4,9 @@ A compaction happens in one call among thousands, so a random kill seldom meets 
 notes how each call changes the files. Then the history is repeated up to a chosen call, and the
 process dies after the first change within that call, the next time after the second, and so on.
 
-Compactions and rollovers are a plugin's *upkeep*. What an interrupted one leaves often does no harm
-until the next one finds it. So after further kills, the plugin goes on until its upkeep recurs.
+Compactions and rollovers are a plugin's *upkeep*. The files that an interrupted upkeep leaves often
+do no harm until the next upkeep finds them. So after further kills, the plugin gets more calls
+until its upkeep recurs.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ _CatchUp = Callable[[Any, Sequence[Call]], Call]
 
 _RESTARTS = {"stop", "start", "reopen"}
 _PURE = re.compile("builtins|zlib|binascii|re|time|select|_(struct|json|heapq|thread|asyncio)")
-"""The modules of native functions that change no file, and that are called too often to look."""
+"""Modules whose native functions change no file, and run too often to list the files each time."""
 _MOST_FILES = 300
 _MOST_LOOKS = 500
 _MOST_REPEATS = 3
@@ -56,7 +57,7 @@ class _Aim:
 
     at: int
     cost_s: float
-    """The work up to the end of the call."""
+    """The seconds of work from the start of the history to the end of the call."""
     upkeep: Effect
 
 
@@ -74,7 +75,7 @@ class Kill:
 
 
 class AimedKills:
-    """Kills processes that make the calls on what `opener` returns."""
+    """Kills processes while they make `calls` on the machine or engine that `opener` returns."""
 
     def __init__(self, trial: Trial, opener: _Opener, calls: Sequence[Call]) -> None:
         self._trial = trial
@@ -100,7 +101,7 @@ class AimedKills:
             is_first_call = all(call[0] != name for call in self._calls[: aim.at])
             is_set_up = is_first_call and not losses_in(aim.upkeep)
 
-            # A set-up never recurs, and a restart follows every kill anyway.
+            # A first call that only creates files never recurs, and a restart follows every kill.
             if aim.upkeep and not is_set_up and name not in _RESTARTS:
                 if aim.upkeep in firsts:
                     others.append(aim)
@@ -121,10 +122,10 @@ class AimedKills:
             catch_up: given the plugin and the calls so far, returns one write that does the work of
                 all calls that the plugin lacks. That write may already repeat the upkeep.
             later: the calls to make. The first is a write, which counts as one of the calls so far.
-            history: gets the lines for a finding.
+            history: the list to which the lines for a finding are appended.
 
         Returns:
-            Those of `later` that were made.
+            The calls of `later` that were made.
         """
         later = [call for call in later if call[0] not in _RESTARTS]
         process = self._trial.spawn(_go_on, self._opener, kill, catch_up, later, self._budget_s / 3)
@@ -173,9 +174,9 @@ class AimedKills:
 
 def _lines(calls: Sequence[Call], upkeep: Effect, changes: int | None) -> Iterator[str]:
     """Describe the last flush, and the call that was killed after `changes` or at its end."""
-    flushes = [at for at, call in enumerate(calls[:-1]) if call[0] in Driver.FLUSHES]
-    for at in *flushes[-1:], len(calls) - 1:
-        yield f"{_method(calls[at])}(), as call number {at + 1}"
+    flushes = [position for position, call in enumerate(calls[:-1]) if call[0] in Driver.FLUSHES]
+    for position in *flushes[-1:], len(calls) - 1:
+        yield f"{_method(calls[position])}(), as call number {position + 1}"
 
     if upkeep:
         yield f"  which {shown_effect(upkeep)}"
@@ -194,26 +195,27 @@ def _survey(
 ) -> Iterator[list[_Aim]]:
     """Make the calls, and yield those to aim at.
 
-    These are the first, the third and the last call with each effect. Effects that destroy
-    something come first, except those of a restart, whose many steps would use up the kills.
+    These are the first, the third and the last call with each effect on the files. Effects that
+    destroy data come first, except those of a restart, whose many steps would use up the kills.
     """
     owner = opener(subject, directory)
     files = files_in(directory)
     spent_s = 0.0
     by_effect: dict[Effect, list[_Aim]] = defaultdict(list)
-    for at, call in enumerate(calls):
+
+    for position, call in enumerate(calls):
         began_s = work_s()
         make(owner, directory, *call)
         spent_s += work_s() - began_s
         if effect := effect_on(files, files := files_in(directory)):
-            by_effect[effect].append(_Aim(at, spent_s, upkeep_in(effect)))
+            by_effect[effect].append(_Aim(position, spent_s, upkeep_in(effect)))
         if spent_s > most_s or len(files) > _MOST_FILES:
             break
 
     ranked = [
         (turn + (not losses_in(effect)) + 2 * (calls[aim.at][0] in _RESTARTS), aim.at, aim)
-        for effect, same in by_effect.items()
-        for turn, aim in enumerate([same[0], same[:3][-1], same[-1]])
+        for effect, aims in by_effect.items()
+        for turn, aim in enumerate([aims[0], aims[:3][-1], aims[-1]])
     ]
     yield [*dict.fromkeys(aim for *_, aim in sorted(ranked))]
 
@@ -221,7 +223,7 @@ def _survey(
 def _die(
     subject: Subject, directory: Path, opener: _Opener, calls: Sequence[Call], changes: int
 ) -> Iterator[bool]:
-    """Make the calls, and exit without any cleanup at a change of the files in the last call."""
+    """Make the calls; in the last, exit without any cleanup after `changes` changes of files."""
     files: Files | None = None
     effects, looks, lock = Counter[Effect](), Counter[str](), threading.Lock()
 
