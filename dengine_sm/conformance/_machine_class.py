@@ -58,6 +58,7 @@ def machine_tests_of(name: str) -> type[Any] | None:
         machine = backend.create(Path(), backend.options()) if backend.on_engine else None
         if offered(machine, SupportsOperations) is None:
             return None
+
     from dengine_sm.application import Application
     from dengine_sm.application._hosted.conformance.discovery import checked_class, tests_of
 
@@ -75,28 +76,28 @@ def class_subject(place: str) -> Subject:
         create = functools.partial(Application, tests.machine)
         return Subject(create, Survives.NOTHING, tests.workload, load)
 
-    found = import_class(place)
+    named = import_class(place)
     factory: Factory
-    if is_engine(found):
-        factory = functools.partial(_on_engine, found)
-    elif not callable(found) or (isinstance(found, type) and _SIGNS.isdisjoint(dir(found))):
+    if is_engine(named):
+        factory = functools.partial(_on_engine, named)
+    elif not callable(named) or (isinstance(named, type) and _SIGNS.isdisjoint(dir(named))):
         raise ConfigError(
             f"{place}: expected a subclass of Machine or MachineTests, a custom state machine or "
-            f"an engine, observed {found!r:.80}; pytest runs a StateMachineTests class"
+            f"an engine, observed {named!r:.80}; pytest runs a StateMachineTests class"
         )
     else:
-        factory = found
+        factory = named
 
     workload = with_given_examples(place, None)
-    takes_queries = is_plain(found) or hasattr(found, "handle_query")
-    if workload and hasattr(found, "apply_chunk") and not takes_queries:
+    takes_queries = is_plain(named) or hasattr(named, "handle_query")
+    if workload and hasattr(named, "apply_chunk") and not takes_queries:
         workload = attrs.evolve(workload, reads=key_reads(workload.queries), queries=())
-    return Subject(factory, declared_survives(found), workload, load)
+    return Subject(factory, declared_survives(named), workload, load)
 
 
 def is_engine(found: object) -> bool:
     """Tell whether a class is meant as a storage engine."""
-    return all(hasattr(found, one) for one in ("open", "write", "view"))
+    return all(hasattr(found, method) for method in ("open", "write", "view"))
 
 
 def _on_engine(engine: Any, directory: Path) -> KeyValueStateMachine:

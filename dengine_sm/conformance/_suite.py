@@ -74,12 +74,13 @@ class Fixtures:
         places = os.environ.get(EARLIER_VARIABLE, "").splitlines()
         earlier = [*getattr(self, "earlier_versions", ()), *map(earlier_version, places)]
         subject = attrs.evolve(self._adapted(request, subject), earlier_versions=earlier)
+
         name = request.config.getoption("--dengine-sm-state-machine")
         options = request.config.getoption("--dengine-sm-state-machine-option")
-        plugin = [name, *(f"--option={one}" for one in options)] if name else []
-        plugin += [f"--earlier={one}" for one in places]
+        plugin = [name, *(f"--option={option}" for option in options)] if name else []
+        plugin += [f"--earlier={place}" for place in places]
         for flag, examples in zip(("--command", "--query"), given_examples(), strict=True):
-            plugin += [f"{flag}={os.fsdecode(one)}" for one in examples]
+            plugin += [f"{flag}={os.fsdecode(example)}" for example in examples]
 
         profile, seed = profile_and_seed(request)
         with tempfile.TemporaryDirectory(prefix="dengine-sm-", dir=_scratch(profile)) as root:

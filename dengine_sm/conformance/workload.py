@@ -115,7 +115,9 @@ class Workload:
 
     @queries.validator
     def _check_queries(self, _: object, queries: object) -> None:
-        if not isinstance(queries, list | tuple) or any(type(one) is not bytes for one in queries):
+        if not isinstance(queries, list | tuple) or any(
+            type(query) is not bytes for query in queries
+        ):
             raise TypeError(f"expected queries as a list of bytes, observed {queries!r}")
         if self.reads is _NO_READS and not queries:
             raise TypeError(f"workload {self.name!r}: expected reads or queries to show the state")

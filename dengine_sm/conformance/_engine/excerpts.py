@@ -17,15 +17,15 @@ _MOST_REMARKS = 4
 _MOST_UPKEEP = 3
 _COUNTED = "write", "flush", "open", "view"
 _REMARK = re.compile(r" |[^(]*($|\([a-z]+ )")
-"""Matches a line in words, such as `View.scan(continued after later writes)`."""
+"""Matches a remark: a line in words, such as `View.scan(continued after later writes)`."""
 
 
 class Upkeep(str):
-    """The line after a call that has compacted the engine's files, or has begun a new one."""
+    """A line of a history, which says that the call before it has compacted or begun a file."""
 
 
 def noting_upkeep(note: Callable[[str], None], directory: Path) -> Callable[[str], None]:
-    """Return a slower `note` for an open engine, which adds the lines of class `Upkeep`."""
+    """Wrap the `note` of an open engine, so that it also adds `Upkeep` lines; that is slower."""
     files = files_in(directory)
     previous = ""
 
@@ -43,38 +43,40 @@ def noting_upkeep(note: Callable[[str], None], directory: Path) -> Callable[[str
 
 
 def calls_about(key: bytes | None, opening: str | None, calls: Sequence[str]) -> list[str]:
-    """Return the calls that concern a failure, and count the others in their places.
+    """Return the calls that concern a failure; a line with counts replaces each run of others.
 
-    These are the nearest writes of the key, the compactions and rollovers that may have lost it,
-    the latest flush, restart and remarks, and the failed call. A short history stays whole.
+    The calls that stay are the nearest writes of the key, the compactions and rollovers that may
+    have lost it, the latest flush, restart and remarks, and the failed call. A short history stays
+    whole.
 
     Args:
         key: the key of the wrong row. With None, every write counts.
-        opening: the very line of `calls` that has opened the view, if a view has failed.
+        opening: if a view has failed, the line of `calls` that opened it, found by identity.
         calls: the whole history.
     """
     if len(calls) <= MOST_LINES:
         return [*calls]
 
-    writes = [at for at, call in enumerate(calls) if _writes(call, key)]
-    viewed = next((at for at, call in enumerate(calls) if call is opening), len(calls))
-    earlier = sum(at < viewed for at in writes)
+    writes = [position for position, call in enumerate(calls) if _writes(call, key)]
+    viewed = next((position for position, call in enumerate(calls) if call is opening), len(calls))
+    earlier = sum(position < viewed for position in writes)
     writes = writes[max(earlier - _MOST_WRITES, 0) : earlier + _MOST_WRITES]
-    remarks = {call[:20]: at for at, call in enumerate(calls) if _is_remark(call)}
-    latest = {method_of(call): at for at, call in enumerate(calls) if call[0] != " "}
+
+    remarks = {call[:20]: position for position, call in enumerate(calls) if _is_remark(call)}
+    latest = {method_of(call): position for position, call in enumerate(calls) if call[0] != " "}
     kept = {0, viewed, max(latest.values()), *writes, *sorted(remarks.values())[-_MOST_REMARKS:]}
     if latest.get("flush", 0) > min(writes, default=0):
         kept.add(latest["flush"])
     if restart := latest.get("open"):
         kept |= {restart - 1 - isinstance(calls[restart - 1], Upkeep), restart - 1, restart}
 
-    for at in _suspect_upkeep(calls, max(writes, default=0)):
-        kept |= {at - 1, at}
+    for position in _suspect_upkeep(calls, max(writes, default=0)):
+        kept |= {position - 1, position}
 
     lines: list[str] = []
     for is_kept, run in groupby(range(len(calls)), kept.__contains__):
-        part = [calls[at] for at in run]
-        lines += (_with_key(one, key) for one in part) if is_kept else [_left_out(part)]
+        part = [calls[position] for position in run]
+        lines += (_with_key(call, key) for call in part) if is_kept else [_left_out(part)]
 
     if key is not None:
         shown = "its nearest writes are shown" if writes else "no write has it"
@@ -85,9 +87,9 @@ def calls_about(key: bytes | None, opening: str | None, calls: Sequence[str]) ->
 
 def _suspect_upkeep(calls: Sequence[str], written: int) -> list[int]:
     """Return the places of the first `Upkeep` after a write, and of the latest of a few kinds."""
-    places = [at for at, call in enumerate(calls) if isinstance(call, Upkeep)]
-    latest = {calls[at]: at for at in places}
-    following = [at for at in places if at > written]
+    places = [position for position, call in enumerate(calls) if isinstance(call, Upkeep)]
+    latest = {calls[position]: position for position in places}
+    following = [position for position in places if position > written]
     return following[:1] + sorted(latest.values())[-_MOST_UPKEEP:]
 
 

@@ -48,22 +48,27 @@ def hold(engine: ModelledEngine, seconds: float, writes: int) -> Iterator[None]:
     scanned = engine.view()
     compare_next = scanned.begin_scan()
     compare_next(10)
-    changed, done = [*keys[:: _ROWS // 20], keys[-1], b"new"], 0
+
+    changed, writes_made = [*keys[:: _ROWS // 20], keys[-1], b"new"], 0
     end_s = time.monotonic() + seconds
-    while (now_s := time.monotonic()) < end_s or (done < writes and now_s < end_s + _GRACE_S):
+    while (now_s := time.monotonic()) < end_s or (
+        writes_made < writes and now_s < end_s + _GRACE_S
+    ):
         # A slow engine gets fewer writes in all. Each tick makes at least one write, which lets the
         # engine expire old versions of rows.
         while True:
-            engine.write({changed[done % len(changed)]: rng.randbytes(8) if done % 5 else None})
-            done += 1
-            if done >= writes or time.monotonic() > now_s + _TICK_S:
+            engine.write(
+                {changed[writes_made % len(changed)]: rng.randbytes(8) if writes_made % 5 else None}
+            )
+            writes_made += 1
+            if writes_made >= writes or time.monotonic() > now_s + _TICK_S:
                 break
         time.sleep(max(now_s + _TICK_S - time.monotonic(), 0))
         yield
 
     engine.flush()
     engine.compare(changed)
-    engine.note(f"View.scan(continued after {seconds:g} s and {done} writes)")
+    engine.note(f"View.scan(continued after {seconds:g} s and {writes_made} writes)")
     compare_next(None)
     for view in unread, scanned:
         view.get(changed)

@@ -1,4 +1,7 @@
-"""Checks of a storage engine without faults: sizes, unusual keys, ranges, views and threads."""
+"""Checks of a storage engine without faults: sizes, unusual keys, ranges, views and threads.
+
+A *run* is a function that takes a trial and an open, empty engine, and raises if it finds a fault.
+"""
 
 from __future__ import annotations
 
@@ -92,28 +95,29 @@ def run_on_engine(trial: Trial, *runs: Callable[[Trial, ModelledEngine], None]) 
     """
     for run in runs if trial.has_engine and not trial.findings else ():
         random_state = trial.rng.getstate()
-        if found := _attempt(trial, partial(run, trial))[:1]:
-            if any(isinstance(line, Meanwhile) for line in found[0].history):
-                history = (*found[0].history, NEEDS_THREADS)
-                race = attrs.evolve(found[0], history=history, clause="READ-1")
+        if findings := _attempt(trial, partial(run, trial))[:1]:
+            if any(isinstance(line, Meanwhile) for line in findings[0].history):
+                history = (*findings[0].history, NEEDS_THREADS)
+                race = attrs.evolve(findings[0], history=history, clause="READ-1")
                 trial.rng.setstate(random_state)
                 with without_threads():
-                    found = _attempt(trial, partial(run, trial)) or [race]
-            trial.keep(found)
+                    findings = _attempt(trial, partial(run, trial)) or [race]
+            trial.keep(findings)
             return
 
 
 def in_engine_terms(trial: Trial, finding: Finding) -> Finding:
     """Restate a finding of the key-value machine for the author of the engine below it.
 
-    If direct calls of the engine fail too, their finding is returned, which has the wrong row.
+    If direct calls of the engine fail too, their finding is returned, since it names the wrong row.
     Otherwise the history of a crash gets the engine's calls in place of the machine's commands.
     """
     run_on_engine(trial, many_writes, edges, old_views, large_writes, large_values, ranges)
     if trial.findings:
         return attrs.evolve(trial.findings.popitem()[1], clause=finding.clause)
+
     text = re.sub(r"the log: .*\n(  .*\n)*", "", "\n".join(finding.history))
-    calls = re.sub(r"\w+\(", lambda one: _ENGINE_CALLS.get(one[0], one[0]), text).splitlines()
+    calls = re.sub(r"\w+\(", lambda match: _ENGINE_CALLS.get(match[0], match[0]), text).splitlines()
     return attrs.evolve(finding, history=calls) if "CRASH" in finding.clause else finding
 
 
@@ -157,8 +161,9 @@ def _attempt(
                 case.add(f"what {call}() returns", advice, observed)
             else:
                 case.add(f"{call} fails", "no exception", observed)
+
     if suspects is not None:
-        return [_of_upkeep(one, engine) for one in case.findings if _upkeep_calls(one)]
+        return [_of_upkeep(finding, engine) for finding in case.findings if _upkeep_calls(finding)]
 
     suspects = [key] if key is not None and engine.restarts else []
     if not (case.findings and (suspects or files_in(directory))):
@@ -197,9 +202,9 @@ def _of_restart(error: MismatchError, engine: ModelledEngine, history: Sequence[
 
 @contextmanager
 def _beside(engine: ModelledEngine, calls: str, *reads: Callable[[], object]) -> Iterator[Any]:
-    """Repeat each read in a thread during the block, which also overlaps native code.
+    """Repeat each read in its own thread during the block, so that it also overlaps native code.
 
-    The futures of the threads are yielded. Without other threads, the reads precede and follow
+    The futures of the threads are yielded. Without other threads, the reads run before and after
     the block, and a view stays open during it.
     """
 
@@ -209,7 +214,7 @@ def _beside(engine: ModelledEngine, calls: str, *reads: Callable[[], object]) ->
 
     if has_other_threads():
         engine.note(Meanwhile(f"{calls}, again and again during the next writes"))
-        loops = [partial(repeat, one) for one in reads]
+        loops = [partial(repeat, read) for read in reads]
         with in_threads(*loops, switch_interval_s=1e-4 if len(loops) > 1 else None) as running:
             yield running
         return
@@ -269,23 +274,25 @@ def large_writes(trial: Trial, engine: ModelledEngine) -> None:
             trial.partly_tested(str(limit), "lower it in a subclass")
 
     keys = list(rows)
-    some = [keys[0], keys[-1], *rng.sample(keys, 20)]
+    sampled = [keys[0], keys[-1], *rng.sample(keys, 20)]
     _write_watched(engine, rows)
     if trial.profile == "quick" and trial.subject.is_durable:  # one scan of all rows is enough
-        engine.get(some)
+        engine.get(sampled)
         engine.reopen()
-        engine.compare(some)
+        engine.compare(sampled)
     else:
-        _compare_twice(trial, engine, some)
+        _compare_twice(trial, engine, sampled)
+
     kept = keys[::50]
     old = engine.view()
     _write_watched(engine, dict.fromkeys(keys) | {key: rng.randbytes(8) for key in kept})
-    old.get(some)  # an engine may keep too few old versions
+    old.get(sampled)  # an engine may keep too few old versions
     old.close()
+
     asked = [*kept[:500], *kept[:12], *rng.sample(keys, MOST_KEYS)][:MOST_KEYS]
     rng.shuffle(asked)
     engine.get_many(asked)
-    _compare_twice(trial, engine, some)
+    _compare_twice(trial, engine, sampled)
 
 
 def large_values(trial: Trial, engine: ModelledEngine) -> None:
@@ -295,17 +302,19 @@ def large_values(trial: Trial, engine: ModelledEngine) -> None:
     most = longest_value(trial)
     noise = trial.rng.randbytes(most)
     keys = [b"large %03d" % number for number in range(trial.effort(12, 80, 600))]
-    _write_watched(engine, {key: key + noise[at:] for at, key in enumerate(keys)})
+    _write_watched(engine, {key: key + noise[number:] for number, key in enumerate(keys)})
     old.scan()
     engine.compare(keys[:2])
-    engine.write({key: noise[: most >> at] if at < 5 else None for at, key in enumerate(keys)})
+    engine.write(
+        {key: noise[: most >> number] if number < 5 else None for number, key in enumerate(keys)}
+    )
     _compare_twice(trial, engine, keys[:7])
 
 
 def _write_watched(engine: ModelledEngine, rows: Changes) -> None:
     """Write while another thread tests that the first and the last row change together."""
     ends = [next(iter(rows)), list(rows)[-1]]
-    whole = [[*map(of.get, ends)] for of in (engine.rows, rows)]
+    whole = [[*map(source.get, ends)] for source in (engine.rows, rows)]
 
     def watch() -> None:
         with closing(engine.engine.view()) as view:
@@ -329,13 +338,18 @@ def edges(trial: Trial, engine: ModelledEngine) -> None:
     keys += [stem[: longest // 2] + bytes([stem[longest // 2] ^ 1]) + stem[longest // 2 + 1 :]]
     keys = [key for key in dict.fromkeys(keys) if len(key) <= longest]
     values = [*_MARKERS, *map(rng.randbytes, sizes)]
+
     engine.write({bytes([number, 255 - number]): bytes([number]) for number in range(256)})
-    engine.write({key: values[at % len(values)] for at, key in enumerate(keys)})
+    engine.write({key: values[number % len(values)] for number, key in enumerate(keys)})
     _compare_twice(trial, engine, keys)
+
     rng.shuffle(values)
-    changes = {key: values[at % len(values)] if at % 2 else None for at, key in enumerate(keys)}
+    changes = {
+        key: values[number % len(values)] if number % 2 else None for number, key in enumerate(keys)
+    }
     engine.write(changes | {b"never written": None})
     _compare_twice(trial, engine, keys)
+
     with engine.view() as view:
         for key in rng.sample(keys, trial.if_fast(len(keys))):
             view.scan(key, key + b"\0")
@@ -366,8 +380,8 @@ def ranges(trial: Trial, engine: ModelledEngine) -> None:
             view.scan(start, None)
 
         for _ in range(trial.if_fast(trial.effort(60, 400, 4000))):
-            at = rng.randrange(len(keys) - 300)
-            view.scan(keys[at], keys[at + rng.choice([0, 1, 2, 10, 64, 100, 256])])
+            first = rng.randrange(len(keys) - 300)
+            view.scan(keys[first], keys[first + rng.choice([0, 1, 2, 10, 64, 100, 256])])
             view.scan(*sorted(rng.sample(_ALIKE[:23], 2)))
 
         for start, stop in [(b"b", b"a"), (b"", b""), (b"", b"\1"), (b"\xff" * 10, None)]:
@@ -464,7 +478,7 @@ def generation(number: int, count: int) -> Changes:
     An eighth of the rows is deleted instead, and odd and even numbers delete different rows.
     """
     value = b"%08d" % number
-    return {b"row %05d" % at: None if at % 8 == number % 2 else value for at in range(count)}
+    return {b"row %05d" % row: None if row % 8 == number % 2 else value for row in range(count)}
 
 
 def generation_of(view: View, count: int, what: str) -> int:

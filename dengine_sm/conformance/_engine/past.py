@@ -1,7 +1,7 @@
-"""Changes rows that have a past: many versions, a large, old state below, or a view that pins them.
+"""Changes rows that have many versions, lie in a large and old state, or are pinned by a view.
 
 A log-structured engine keeps old and new versions of a row in different files, and merges some of
-these files after further writes. A mistake in that merge needs all of this to show.
+these files after further writes. A mistake in that merge shows only in rows with such a past.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from dengine_sm.storage._model import MOST_KEYS, Changes, MismatchError, Modelle
 
 _ROW_BYTES = 1000
 _ROUNDS = 16
-"""The number of rounds that change old rows, and then write other rows above them."""
+"""The number of rounds that change old rows, and then write other, newer rows."""
 _SELDOM_READ = b"seldom read"
 _SELDOM_WRITTEN = b"seldom written"
 _LIVES = [
@@ -128,11 +128,11 @@ def steady_state(
     """
     rng = Random(trial.seed)  # noqa: S311 - no secret
     longest = longest_value(trial)
-    busy = {b"busy %d" % at: min(size, longest) for at, size in enumerate(sizes)}
+    busy = {b"busy %d" % number: min(size, longest) for number, size in enumerate(sizes)}
     keys = [*busy, _SELDOM_WRITTEN]
 
     for number in range(1, rounds + 1):
-        # A counter of versions or of reads may wrap around after such a gap.
+        # The gaps double, since an engine's counter of versions or of reads may wrap around in one.
         ends_a_gap = number.bit_count() == 1
 
         rows: dict[bytes, bytes | None] = {key: rng.randbytes(size) for key, size in busy.items()}
@@ -181,10 +181,10 @@ def _plan(old: dict[bytes, bytes]) -> dict[int, list[dict[bytes, bytes | None]]]
         plan[number + 2][2][part[size * 7 // 10]] = b"among deleted rows"
         scattered[part[0] + b" absent"] = None
         for key, (deletes, gap) in zip(part[::2], _LIVES, strict=False):
-            for at, is_deleted in enumerate(deletes):
+            for step, is_deleted in enumerate(deletes):
                 length = next(lengths)
-                value = old[key] if length is None else (b"%d" % at).ljust(length, b".")[:length]
-                plan[number + at * gap][2][key] = None if is_deleted else value
+                value = old[key] if length is None else (b"%d" % step).ljust(length, b".")[:length]
+                plan[number + step * gap][2][key] = None if is_deleted else value
 
     return plan
 
@@ -217,7 +217,7 @@ class _Changed:
             try:
                 self._engine.get([key])
             except MismatchError:
-                life = ["deleted" if one is None else brief(one) for one in self._lives[key]]
+                life = ["deleted" if value is None else brief(value) for value in self._lives[key]]
                 self._engine.note(f"  its writes since the old state: {', '.join(life) or 'none'}")
                 raise
 
@@ -229,8 +229,8 @@ class _Changed:
         with engine.view() as view:
             view.get(keys)
             view.scan()
-            for at in range(0, len(keys), len(keys) // 3):
-                view.scan(keys[at], keys[at] + b"\xff")
+            for position in range(0, len(keys), len(keys) // 3):
+                view.scan(keys[position], keys[position] + b"\xff")
 
 
 def each_write_beside_a_view(trial: Trial, engine: ModelledEngine) -> None:
@@ -248,8 +248,8 @@ def each_write_beside_a_view(trial: Trial, engine: ModelledEngine) -> None:
     }
     engine.write({b"first": b"1"})
     old = {key: past for key, (is_old, past, *_) in cases.items() if is_old}
-    for at in range(2):
-        engine.write({key: past[at] for key, past in old.items() if past[at:]})
+    for step in range(2):
+        engine.write({key: past[step] for key, past in old.items() if past[step:]})
 
     _settle(trial, engine)
     for key, (is_old, past, change, is_scanning) in cases.items():
@@ -259,8 +259,8 @@ def each_write_beside_a_view(trial: Trial, engine: ModelledEngine) -> None:
         with engine.view() as view:
             if compare_next := view.begin_scan() if is_scanning else None:
                 compare_next(1)
-            for at, value in enumerate(change, 1):
-                engine.write({key: value and value * at})
+            for step, value in enumerate(change, 1):
+                engine.write({key: value and value * step})
             if compare_next:
                 engine.note("View.scan(continued after later writes)")
                 compare_next(None)

@@ -1,4 +1,7 @@
-"""Pauses an engine's reads, writes and flushes at their steps, within each other (READ-1)."""
+"""Pauses an engine's read, write or flush at its steps, while another of them runs (READ-1).
+
+A *step* is a call or a return within the paused call; see `overlap`.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ _CHANGES = (b"old", b"new"), (b"old", None), (None, b"new")
 
 
 def _get(engine: Engine, keys: Sequence[bytes], allowed: Sequence[_Values]) -> None:
-    if (value := engine.get(keys[0])) not in (values := [one[0] for one in allowed]):
+    if (value := engine.get(keys[0])) not in (values := [state[0] for state in allowed]):
         observed = repr(value) + defined_at(engine, "get")
         raise MismatchError("Engine.get() during a write", f"one of {values}", observed)
 
@@ -55,20 +58,20 @@ def paused_reads(trial: Trial, engine: ModelledEngine) -> None:
         [[b"%d %03d %d" % (race, attempt, row) for row in (1, 2)] for attempt in range(most + 2)]
         for race in range(len(races))
     ]
-    for (_, (old, _)), of_race in zip(races, pairs, strict=True):
-        engine.write({key: old for keys in of_race for key in keys if old})
+    for (_, (old, _)), race_keys in zip(races, pairs, strict=True):
+        engine.write({key: old for keys in race_keys for key in keys if old})
 
     if trial.subject.is_durable:
         engine.reopen()  # a write may fill a cache too
 
     with ThreadPoolExecutor(1) as thread:
-        for (read, (_, new)), of_race in zip(races, pairs, strict=True):
+        for (read, (_, new)), race_keys in zip(races, pairs, strict=True):
             attempt = partial(_race, engine, thread, read)
             # The first call in a thread may take more steps than later calls.
-            steps = [attempt(dict.fromkeys(of_race.pop(), new), 0) for _ in range(2)][-1] or most
+            steps = [attempt(dict.fromkeys(race_keys.pop(), new), 0) for _ in range(2)][-1] or most
             # Begin at the end, where a read fills its cache.
             for step in range(steps, 0, -steps // most):
-                attempt(dict.fromkeys(of_race.pop(), new), step)
+                attempt(dict.fromkeys(race_keys.pop(), new), step)
 
 
 def paused_writes(trial: Trial, engine: ModelledEngine) -> None:
@@ -83,7 +86,7 @@ def paused_writes(trial: Trial, engine: ModelledEngine) -> None:
     with ThreadPoolExecutor(1) as thread:
         for number, count in enumerate(counts):
             rows = dict.fromkeys(keys, None if number == 1 else b"%d" % number)
-            rows |= {b"b %d" % at: rng.randbytes(1000) for at in range(count)}
+            rows |= {b"b %d" % row: rng.randbytes(1000) for row in range(count)}
             _race(engine, thread, _get_and_view, rows, None)
 
 
@@ -117,7 +120,7 @@ def _race(
     threads, the write is made between two reads and under an open view, and the result is 0.
     """
     keys, steps = [*rows][:2], 0
-    allowed = [[*map(of.get, keys)] for of in (engine.rows, rows)]
+    allowed = [[*map(source.get, keys)] for source in (engine.rows, rows)]
     reading = partial(read_beside, "a read", read, engine.engine, keys, allowed)
     names: dict[_Read, str] = {
         _get: "Engine.get",

@@ -1,4 +1,4 @@
-"""Shared readers beside writers that are busy, stopped and killed; see `SupportsSharedReaders`."""
+"""Tests shared readers beside busy, stopped and killed writers; see `SupportsSharedReaders`."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ def _beside_killed_writers(case: Case, directory: Path) -> None:
     trial = case.trial
     note = case.history.append
     writer = trial.spawn(_write_for_ever, directory, 0)
-    seen = next(writer)
+    latest = next(writer)
     note("open_shared_reader(beside a writer in another process)")
     with _reader(trial.subject, directory) as reader, ThreadPoolExecutor(_THREADS) as pool:
         for kills_left in reversed(range(trial.effort(3, 8, 200))):
@@ -131,16 +131,16 @@ def _beside_killed_writers(case: Case, directory: Path) -> None:
             with closing(reader.view()) as held:
                 first = _shown_by(held)
                 for _ in range(10):
-                    seen = max([seen, next(writer), *writer.available()])
-                    seen = max(pool.map(_latest, [reader] * _THREADS, [seen] * _THREADS))
+                    latest = max([latest, next(writer), *writer.available()])
+                    latest = max(pool.map(_latest, [reader] * _THREADS, [latest] * _THREADS))
                 _read_beside_stops(case, writer, lambda: _latest(reader, first), pool)  # noqa: B023 - called at once
                 note("kill(the writer)")
-                seen = max([seen, *writer.kill()])
+                latest = max([latest, *writer.kill()])
                 trial.kill(writer)
                 case.expect("the write that a held shared view shows", first, _shown_by(held))
 
             try:
-                seen = _latest(reader, seen, "a shared view after the writer was killed")
+                latest = _latest(reader, latest, "a shared view after the writer was killed")
             except MismatchError:
                 raise
             except Exception:
@@ -148,12 +148,12 @@ def _beside_killed_writers(case: Case, directory: Path) -> None:
 
             if kills_left:
                 note("Engine.open(in a new process, beside the shared reader)")
-                writer = trial.spawn(_write_for_ever, directory, seen)
-                seen = next(writer)
+                writer = trial.spawn(_write_for_ever, directory, latest)
+                latest = next(writer)
 
     note("Engine.open(after the writer was killed, and then the shared reader closed)")
     with _writer(trial.subject, directory) as engine:
-        _latest(engine, seen, "the state after a shared reader has closed")
+        _latest(engine, latest, "the state after a shared reader has closed")
 
 
 def _read_beside_stops(

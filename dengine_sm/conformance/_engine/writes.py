@@ -1,4 +1,4 @@
-"""The writes that the checks of an engine's size, views, restarts and kills all draw from."""
+"""The writes that are shared by the checks of an engine's size, views, restarts and kills."""
 
 from __future__ import annotations
 
@@ -33,14 +33,15 @@ def small_writes(trial: Trial) -> Iterator[Changes]:
 def writes_of_every_size(trial: Trial) -> Iterator[Changes]:
     """Yield writes that replace a value of each size by one of each size, or by none.
 
-    Some also copy that value, or change hundreds of other rows. They have over 8 MiB in `quick`.
+    Some writes also copy that value to a second key, or change hundreds of other rows. Together
+    the writes have over 8 MiB in `quick`.
     """
     rng = trial.rng
     keys = [b"row %d" % number for number in range(1000)]
     sizes = (None, 8, 5000, 70_000, longest_value(trial))
     for _ in range(trial.if_fast(trial.effort(1, 3, 20))):
-        for one, other in combinations_with_replacement(sizes, 2):
-            for size in one, other, one:
+        for first, second in combinations_with_replacement(sizes, 2):
+            for size in first, second, first:
                 value = None if size is None else rng.randbytes(min(size, sizes[-1]))
                 others = random_changes(rng, keys, rng.choice((0, 0, 0, 30, 600)))
                 yield {**dict.fromkeys(FEW_KEYS[: rng.choice((1, 1, 1, 2))], value), **others}
