@@ -72,20 +72,20 @@ once, and the pause lets those new commands share one batch.
 
 
 class _Batch:
-    """What the rule of an overload needs to know of an attempt.
+    """The measurements of one attempt that the overload rule needs.
 
     Args:
         calls: the calls of the attempt.
-        answers: how many calls that are not spared the node had answered before.
+        answers: the number of calls that the node had answered before, without the spared ones.
     """
 
     def __init__(self, calls: list[Call], answers: int) -> None:
         self.answers = answers
         self.sent_s = time.monotonic()
         self.spared = {call for call in calls if call.is_spared}
-        """The calls that `_take` has not counted. Others may become spared by their outcome."""
+        """The calls that `_take` did not count as under way. An outcome may spare others later."""
         self.left = len(calls) - len(self.spared)
-        """How many counted calls have no outcome yet."""
+        """How many of the other calls have no outcome yet."""
 
 
 class CommandQueue:
@@ -98,6 +98,7 @@ class CommandQueue:
         self.sender = sender
         self._worker = sender.worker
         self._timeout_s = sender.timeout_s
+
         self._lock = threading.RLock()
         """Guards the waiting calls. It is reentrant, because a signal handler may make a call."""
         self._arrived: asyncio.Future[None]
@@ -107,7 +108,8 @@ class CommandQueue:
         either sends them, or waits before it queues them for a retry.
         """
         self._handed: dict[asyncio.Task[object], tuple[int, float]] = {}
-        """The size and the time of each batch that waits in the node after `Sender.hand_over`."""
+        """The size and the start time of each batch that waits in the node after `hand_over`."""
+
         self._hands_over = sender.hands_over
         self._is_asleep = False
         """Whether the sending coroutine `run` is waiting for new calls, so that `add` may have to
@@ -117,6 +119,7 @@ class CommandQueue:
         """The length of the queue that ends the brief pause in which `_gather` lets a batch fill
         up. It is 0 outside that pause.
         """
+
         self.session_ids: dict[int, tuple[int, float]] = {}
         """The sessions that this connection has opened, and does not know to have expired. Each has
         a number from `_uses`, which tells how recently the node has used it, and the time at which
@@ -125,13 +128,15 @@ class CommandQueue:
         self._uses = count()
         self._idle_sessions: list[tuple[int, int]] = []
         """The id and the last sequence number of each session that no call has borrowed."""
+
         self.is_closing = False
         self.overload: Overload | None = None
         self.shed, self._limit_s = ShedReport(sender), limit_of(self._timeout_s)
         self._spared: dict[Call, None] = {}
-        """The waiting calls that are spared. In an overload, they pass the others."""
+        """The waiting calls that are spared. In an overload, they overtake the other calls."""
         self._under_way = self._answers = 0
-        """How many calls that are not spared are in attempts, and how many were answered."""
+        """How many calls are in attempts, and how many were answered; neither counts spared calls.
+        """
         self._direct_after_s = -math.inf
 
     @property
@@ -151,7 +156,7 @@ class CommandQueue:
             self._append([call])
 
     def add_to(self, series: Series, call: Call) -> None:
-        """Queue a call behind the other calls of a series, unless that has stopped."""
+        """Append a call to a series; the call is not sent if the series has stopped."""
         if call.is_spared:
             call.hold_outcome()
         call.series = series
@@ -198,7 +203,7 @@ class CommandQueue:
         """Make the first attempt from a blocking caller's thread, which saves two thread switches.
 
         Returns:
-            What the caller gets, or None if the caller has to add the call to the queue.
+            The result or error for the caller, or None if the call has to be added to the queue.
         """
         if self.overload or call.began_s < self._direct_after_s or not self._lend_session(call):
             return None
@@ -243,16 +248,20 @@ class CommandQueue:
         finally:
             with self._lock:
                 self.is_closing = True
-                calls += [*self._waiting, *(one for some in self._aside.values() for one in some)]
-                for series in (stopped := {call.series for call in calls if call.series}):
+                calls += [
+                    *self._waiting,
+                    *(call for aside in self._aside.values() for call in aside),
+                ]
+                for series in (stopped_series := {call.series for call in calls if call.series}):
                     self.stop(series, ())
-            _wake(stopped)
-            single = [call for call in calls if not call.series]
-            tell((call.waiter, closed(is_known=not call.may_have_run)) for call in single)
+
+            _wake(stopped_series)
+            single_calls = [call for call in calls if not call.series]
+            tell((call.waiter, closed(is_known=not call.may_have_run)) for call in single_calls)
             await cancel_all([*self._aside])
 
     async def _hand_over(self, calls: list[Call]) -> None:
-        """Give the node a batch, and return when it may get the next one.
+        """Give the node a batch, and return when the node may be given the next batch.
 
         The calls thus keep their order, and all of them join their host's next turn to write.
         """
@@ -263,6 +272,7 @@ class CommandQueue:
         task.add_done_callback(handed.pop)
         task.add_done_callback(lambda _: _resume(is_queued))
         await is_queued
+
         stalled_s = min(_STALLED_S, self._timeout_s / 4)
         # Further calls wait here, where their callers can still take them back.
         while handed and (
@@ -283,9 +293,11 @@ class CommandQueue:
                 return
             self._arrived, self._expected = self._loop.create_future(), len(self._waiting) + count
             self._is_asleep = True
+
         timer = self._loop.call_later(_GATHER_S, _resume, self._arrived)
         await self._arrived
         timer.cancel()
+
         with self._lock:
             self._is_asleep = False
             self._expected = 0
@@ -301,8 +313,8 @@ class CommandQueue:
         size_bytes = 0
         room = MAX_BATCH_COMMANDS
         with self._lock:
-            first = self._within(self.overload) if self.overload else self._waiting
-            for call in [*islice(first, MAX_BATCH_COMMANDS)]:
+            candidates = self._within(self.overload) if self.overload else self._waiting
+            for call in [*islice(candidates, MAX_BATCH_COMMANDS)]:
                 size_bytes += len(call.command)
                 is_full = size_bytes > MAX_BATCH_BYTES  # a large command is refused alone
                 if calls and (
@@ -325,7 +337,7 @@ class CommandQueue:
                     room -= 1
                 else:
                     calls += (taken := call.series.take(room, MAX_BATCH_BYTES - size_bytes))
-                    size_bytes += sum(len(one.command) for one in taken[1:])
+                    size_bytes += sum(len(follower.command) for follower in taken[1:])
                     room -= len(taken)
 
             if not calls:
@@ -363,6 +375,7 @@ class CommandQueue:
         """End the calls of an attempt that has raised, so that the queue can go on with others."""
         error = crashed(cause, is_known=not any(call.may_have_run for call in calls))
         tell((call.waiter, error) for call in calls if not call.series)
+
         for call in calls:
             self._release_session(call)
             if call.series:
@@ -411,7 +424,7 @@ class CommandQueue:
         except Exception as exc:
             outcomes = [exc] * len(calls)
 
-        while True:  # a `Machine` answers a batch of slow commands part by part
+        while True:  # a `Machine` answers a batch of slow commands in several parts
             answered = self._deliver(calls, outcomes, was_in_doubt)
             ended = calls[: len(outcomes)]
             del calls[: len(outcomes)]
@@ -425,34 +438,36 @@ class CommandQueue:
             outcomes = await further or [lost] * len(calls)
 
     def _deliver(self, calls: list[Call], outcomes: Outcomes, was_in_doubt: bool) -> int:
-        """End or repeat the first calls; return how many callers of `execute` are answered."""
-        ended = []
+        """End or retry the calls that have outcomes; return how many `execute` calls have ended."""
+        answers = []
         repeated = []
-        rows = []
+        series_outcomes = []
         # No call ends within this loop, so that `_fail` can end all of them if the loop raises.
         for call, outcome in zip(calls, outcomes, strict=False):
             if (series := call.series) is not None:
                 call.began_s = series.progress_s  # the time limit counts from there
-                rows.append((series, call, outcome, self._conclude(call, outcome, was_in_doubt)))
+                series_outcomes.append(
+                    (series, call, outcome, self._conclude(call, outcome, was_in_doubt))
+                )
             elif (final := self._conclude(call, outcome, was_in_doubt)) is not None:
-                ended.append((call.waiter, final))
+                answers.append((call.waiter, final))
             elif not call.is_abandoned:
                 repeated.append(call)
 
-        tell(ended)
+        tell(answers)
         if repeated:
             self._set_aside(self._repeat(repeated), repeated)
 
-        if rows:
-            for series, call, outcome, final in rows:
+        if series_outcomes:
+            for series, call, outcome, final in series_outcomes:
                 series.note(call, outcome, final)
-            for series in {row[0] for row in rows}:
+            for series in {item[0] for item in series_outcomes}:
                 self._advance(series)
 
-        return len(ended)
+        return len(answers)
 
     def _advance(self, series: Series) -> None:
-        """Tell the caller of a series about its progress; after an attempt, queue the next one."""
+        """Tell a series' caller of its progress; once an attempt has ended, queue the next one."""
         with self._lock:
             has_progressed = series.note_progress()
             if not series.is_being_sent:
@@ -489,20 +504,20 @@ class CommandQueue:
     # Overload
 
     def _within(self, overload: Overload) -> list[Call]:
-        """Return the calls that may be sent now: the spared ones, and the oldest that have room."""
+        """Return the calls that may be sent now: all spared calls, and the oldest that fit."""
         room = min(max(0, overload.room - self._under_way), MAX_BATCH_COMMANDS)
         others = (call for call in self._waiting if call not in self._spared)
         return [*self._spared, *islice(others, room)]
 
     def _free(self, count: int) -> None:
-        """Note that calls are no longer under way, and wake `run` if others wait for their room."""
+        """Note that `count` calls are no longer under way; in an overload, wake `run` for more."""
         self._under_way -= count
         if self.overload:
             with self._lock:
                 self._append([])
 
     def _measure(self, batch: _Batch, ended: list[Call], outcome: ApplyResult | Exception) -> None:
-        """Apply the rule of an overload, after some calls of a batch have got their outcomes."""
+        """Update the overload state after calls of a batch have ended, and shed any surplus."""
         if batch.spared and not (ended := [call for call in ended if call not in batch.spared]):
             return
 
@@ -527,10 +542,10 @@ class CommandQueue:
             if overload is None:
                 return
 
-            # A call is shed under the lock while it is in the queue, so no attempt can have it.
-            others = (one for one in self._waiting if not (one.is_spared or one.may_have_run))
+            # A call is shed under the lock while it is still queued, so no attempt is sending it.
+            others = (call for call in self._waiting if not (call.is_spared or call.may_have_run))
             surplus = islice(others, max(0, waiting - overload.room))
-            shed = [*takewhile(lambda one: one.began_s < overload.shed_before_s, surplus)]
+            shed = [*takewhile(lambda call: call.began_s < overload.shed_before_s, surplus)]
             for call in shed:
                 self.abandon(call)
 
@@ -543,7 +558,7 @@ class CommandQueue:
     def _conclude(
         self, call: Call, outcome: ApplyResult | Exception, was_in_doubt: bool
     ) -> ApplyResult | Exception | None:
-        """Return what the caller gets after an attempt, or None if the call has to be repeated.
+        """Return the caller's result or error after an attempt, or None to make another attempt.
 
         `was_in_doubt` says that an earlier attempt may have run the command.
         """
@@ -624,8 +639,8 @@ class CommandQueue:
         if refusal.value != SEQUENCE_PASSED:
             # The session has expired, and so have the sessions that were idle for longer.
             expired, self._idle_sessions = self._idle_sessions, []
-            for one in session_id, *(one for one, _ in expired):
-                self.session_ids.pop(one, None)
+            for expired_id in session_id, *(idle_id for idle_id, _ in expired):
+                self.session_ids.pop(expired_id, None)
 
         if was_in_doubt:
             reason = "expired, or an upgrade has closed it"
@@ -643,10 +658,13 @@ class CommandQueue:
     async def open_sessions(self, node: Node | None, count: int) -> None:
         """Make one attempt to open sessions, and keep them for later calls."""
         outcomes = await self.sender.open_sessions(node, count)
-        for one in outcomes:
-            if isinstance(one, ApplyResult):
-                self.add_session(int.from_bytes(one.value or b"", "big"))
-        if error := next((one for one in outcomes if isinstance(one, BaseException)), None):
+        for outcome in outcomes:
+            if isinstance(outcome, ApplyResult):
+                self.add_session(int.from_bytes(outcome.value or b"", "big"))
+
+        if error := next(
+            (outcome for outcome in outcomes if isinstance(outcome, BaseException)), None
+        ):
             if isinstance(error, ProposalOutcomeUnknown) or not getattr(
                 error, "outcome_known", True
             ):
@@ -670,7 +688,7 @@ class CommandQueue:
         return True
 
     def _forget_old_sessions(self) -> None:
-        """Leave the idle sessions that may expire soon to the node, which will delete them.
+        """Stop using the idle sessions that may expire soon; the node will delete them.
 
         `_sort_sessions` alone is not enough: a node of 0.8.0 deletes sessions out of order, and the
         answers to concurrent attempts may arrive out of order. Nor is this alone enough, since the
@@ -703,7 +721,10 @@ class CommandQueue:
 
 
 def _is_cancelled() -> bool:
-    """Tell whether the running task was cancelled; a library may raise `CancelledError` unasked."""
+    """Tell whether the running task was cancelled, as `CancelledError` alone does not show that.
+
+    A library may raise that exception although nothing has cancelled the task.
+    """
     task = asyncio.current_task()
     return task is None or task.cancelling() > 0
 

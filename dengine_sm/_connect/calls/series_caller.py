@@ -20,9 +20,9 @@ from dengine_sm.log.contract import MAX_BATCH_COMMANDS
 from dengine_sm.node._commands.proposer import MAX_BATCH_BYTES
 
 _MOST_CALLS, _MOST_BYTES = 2 * MAX_BATCH_COMMANDS, 2 * MAX_BATCH_BYTES
-"""The input is read no further while so much has no outcome: one attempt, and the next."""
+"""Reading pauses while this many calls or bytes have no outcome. That is two full attempts."""
 _TURN_ITEMS = 128
-"""An async caller lets the other tasks of its event loop run after it has read so many items."""
+"""An async caller yields to its event loop each time that it has read this many items."""
 _END: Any = object()
 
 
@@ -86,7 +86,7 @@ class SeriesCaller:
     async def run_async(
         self, items: Iterable[Any] | AsyncIterable[Any], return_exceptions: bool
     ) -> list[Any]:
-        """Do the same without blocking the caller's event loop."""
+        """Do the same as `run`, without blocking the caller's event loop."""
         source: Any = aiter(items) if isinstance(items, AsyncIterable) else iter(items)
         is_async = isinstance(items, AsyncIterable)
         with self._running():
@@ -130,15 +130,17 @@ class SeriesCaller:
         series = self._series
         if self._is_read or series.is_stopped or self._input_error is not None:
             return False
+
         # Only a wait can time out, and a slow input might never fill the room for reading ahead.
         if series.is_under_way and self._read_s > series.progress_s + self._timeout_s / 4:
             return False
+
         count = len(self._open)
         has_room = count < _MOST_CALLS and self._open_bytes < _MOST_BYTES
         return has_room and count <= (GROWTH + 1) * series.size
 
     def _add(self, item: object) -> None:
-        """Queue the command for an item of the input; a wrong item gets its error as outcome."""
+        """Queue the command for an item of the input; an invalid item's error is its outcome."""
         if item is _END:
             self._is_read = True
             return
@@ -161,7 +163,7 @@ class SeriesCaller:
         self._queue.add_to(series, call)
 
     def _must_wait(self) -> bool:
-        """Collect the outcomes that have arrived; tell whether there is nothing else to do."""
+        """Collect the outcomes that have arrived; tell whether the caller has to wait for more."""
         is_under_way = self._series.is_under_way  # it turns False only after the last outcome
         self._collect()
         return is_under_way and not self._may_read()
@@ -213,9 +215,13 @@ class SeriesCaller:
         outcomes = self._outcomes
         if self._is_read and return_exceptions:
             return outcomes
-        failed = [at for at, one in enumerate(outcomes) if isinstance(one, Exception)]
+
+        failed = [
+            position for position, outcome in enumerate(outcomes) if isinstance(outcome, Exception)
+        ]
         if self._is_read and not failed:
             return outcomes
+
         cause = self._input_error
         if cause is None and failed:
             cause = outcomes[failed[0]]
@@ -226,7 +232,7 @@ class SeriesCaller:
         parts = [
             f"{len(outcomes) - len(failed)} of {len(outcomes)} commands have returned a result"
         ]
-        if unknown := [at for at in failed if _is_unknown(outcomes[at])]:
+        if unknown := [position for position in failed if _is_unknown(outcomes[position])]:
             parts.append(f"{len(unknown)} may or may not have run")
 
         if self._input_error is not None:
@@ -236,10 +242,14 @@ class SeriesCaller:
 
         # After a rejection, the first error of the node or connection says why the batch stopped.
         stops = [
-            at for at in failed if at == self._stopped_at or isinstance(outcomes[at], ClientError)
+            position
+            for position in failed
+            if position == self._stopped_at or isinstance(outcomes[position], ClientError)
         ]
-        for at in sorted({*failed[:1], *stops[:1]}):
-            parts.append(f"outcomes[{at}] is {type(outcomes[at]).__name__}: {outcomes[at]!s:.500}")
+        for index in sorted({*failed[:1], *stops[:1]}):
+            parts.append(
+                f"outcomes[{index}] is {type(outcomes[index]).__name__}: {outcomes[index]!s:.500}"
+            )
 
         return f"execute_many: {'; '.join(parts)}"
 

@@ -17,7 +17,7 @@ CLASS = loaded_code.CLASS
 FORMAT = "<format>"
 """The key of a custom machine's `snapshot_format` in `CodeFingerprint.modules`."""
 Declarations = frozenset[tuple[str, str, bool]]
-"""The indexes that a class declares: the names of the table and the index, and if it is unique."""
+"""The indexes that a class declares, each as its table's name, its name, and if it is unique."""
 
 
 @attrs.frozen(kw_only=True)
@@ -83,9 +83,9 @@ class CodeFingerprint:
     data_name: str
     version: int
     loaded_ns: int
-    """When the process connected, or called `serve()`, as the time since the computer booted.
+    """When the process connected, or called `serve()`, as the time since the host booted.
 
-    All processes of a computer share that clock, and it never goes back.
+    All processes of a host share that clock, and it never goes back.
     """
     modules: dict[str, str]
     """The digest of each loaded module's file, by module name; see `loaded_code.digests_of`."""
@@ -194,10 +194,12 @@ def fingerprint_of(machine: Description, directory: Directory) -> CodeFingerprin
     """Return the fingerprint of this process's loaded code and of its configuration."""
     code = loaded_code.digests_of(machine.cls, machine.schema, machine.methods, machine.defined_at)
     modules = code | machine.marks
+
     config = directory.config
     # The token and the backup's target are left out of the configuration's repr.
     settings = repr((config, config.server.root_token, config.backup.target)) + machine.options
     has_settings = directory.is_configured or config.backup.target or not config.node.run_tasks
+
     imported_ns = loaded_code.replaced_code_loaded_ns(machine.cls)
     return CodeFingerprint(
         machine.data_name,

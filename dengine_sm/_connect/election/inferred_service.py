@@ -123,7 +123,7 @@ class Service:
 
     def lists(self, process: Process) -> bool:
         """Tell whether the program of a process is recorded as a program of the service."""
-        return any(one in self.programs for one in process.programs)
+        return any(program in self.programs for program in process.programs)
 
     def run_by(self, process: Process, node: str) -> Service:
         """Return a copy of this record, with the code of a process as the deployed code."""
@@ -144,5 +144,5 @@ class Service:
             return attrs.evolve(self, programs=programs, is_declared=True)
         if self.is_declared and not process.has_commanded:
             return self
-        new = [one for one in process.programs if one not in self.programs]
-        return attrs.evolve(self, programs=(self.programs + new)[-_MOST_PROGRAMS:])
+        new_programs = [program for program in process.programs if program not in self.programs]
+        return attrs.evolve(self, programs=(self.programs + new_programs)[-_MOST_PROGRAMS:])

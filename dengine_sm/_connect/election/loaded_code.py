@@ -32,11 +32,13 @@ def digests_of(cls: type, schema: str, methods: Iterable[str], defined_at: str) 
         defined_at: the file and line that define the class.
     """
     package = cls.__module__.partition(".")[0]
-    modules = {name: one.digest for name, one in modules_of(cls).items()}
+    modules = {name: module.digest for name, module in modules_of(cls).items()}
+
     # The fields may come from an installed library. A notebook's cell has no file to compare, so
     # each run of it counts as an edit.
     is_known = is_file(defined_at) and (MAIN[0] if package in MAIN else cls.__module__) in modules
     modules[CLASS] = schema + ("" if is_known else f" {id(cls)}")
+
     # A script's subclass may add or override methods, in a module that the primary worker has not
     # loaded.
     modules[METHODS] = " ".join(sorted([*_classes_of(cls), *methods]))
@@ -48,9 +50,9 @@ def replaced_code_loaded_ns(cls: type) -> int | None:
 
     The result is None if the files still have the loaded code, or if the class has no file.
     """
-    own = loaded(cls.__module__)
-    is_replaced = any(one.is_replaced() for one in modules_of(cls).values())
-    return own.read_ns if own and is_replaced else None
+    own_module = loaded(cls.__module__)
+    is_replaced = any(module.is_replaced() for module in modules_of(cls).values())
+    return own_module.read_ns if own_module and is_replaced else None
 
 
 def differences(own: Mapping[str, str], other: Mapping[str, str]) -> list[str]:
@@ -58,13 +60,13 @@ def differences(own: Mapping[str, str], other: Mapping[str, str]) -> list[str]:
 
     Only modules that both have loaded count, because a script imports less than the service.
     """
-    return [name for name, one in own.items() if other.get(name, one) != one]
+    return [name for name, own_digest in own.items() if other.get(name, own_digest) != own_digest]
 
 
 def extends(own: Mapping[str, str], other: Mapping[str, str]) -> bool:
     """Tell whether the code `own` is the code `other` with methods added or overridden."""
-    methods, others = ({*one.get(METHODS, "").split()} for one in (own, other))
-    return methods > others and {*differences(own, other)} <= {METHODS, MAIN[0]}
+    methods, other_methods = ({*digests.get(METHODS, "").split()} for digests in (own, other))
+    return methods > other_methods and {*differences(own, other)} <= {METHODS, MAIN[0]}
 
 
 def is_file(defined_at: str) -> bool:
@@ -86,11 +88,13 @@ def program_names(machine: type[Any]) -> list[str]:
     script = Path(arguments[0])
     if hasattr(sys, "ps1") or script.name in ("", "-"):
         return []
+
     name = script.parent.name if script.stem == "__main__" else script.stem
     if name == "-c":
         name += " " + digest(repr(sys.orig_argv[-len(arguments) :][:1]).encode())
-    own = [one for one in machine.__mro__ if vars(one).get("data_name") == machine.data_name]
-    return sorted({f"{name}:{one.__name__}" for one in own})
+
+    versions = [cls for cls in machine.__mro__ if vars(cls).get("data_name") == machine.data_name]
+    return sorted({f"{name}:{cls.__name__}" for cls in versions})
 
 
 def _classes_of(machine: type) -> Iterator[str]:

@@ -85,11 +85,13 @@ class Membership:
         self._recency = [machine.version, code.loaded_ns if code else 0]
         self.process = Process(own.code.modules, machine.programs, bool(directory.host))
         """The facts that decide whether this process is the service, as they were at its start."""
+
         described = [*attrs.astuple(self.process, recurse=False)[:3], is_daemonic()]
         retention = directory.history and attrs.astuple(directory.history)
         settings = json.dumps([self._recency, self._schedules, retention, described])
         declared = [("", settings, False), *sorted(machine.indexes)]
         self._text = json.dumps([self._code, declared] if code else [None, []]).encode()
+
         self._file: io.FileIO | None = None
         self.has_commanded = self._is_put_off = False
         self.service = Service()
@@ -98,7 +100,7 @@ class Membership:
     def enter(self) -> None:
         """Create this connection's membership file.
 
-        On a full disk, that is put off until the first command, so that queries still work.
+        On a full disk, the creation is put off until the first command, so that queries still work.
         """
         try:
             self._create()
@@ -113,15 +115,15 @@ class Membership:
             return
 
         self.leave()
-        aside = self._path.with_name(f"new-{self._path.name}")
+        new_path = self._path.with_name(f"new-{self._path.name}")
         with storage_errors(self._path, "write"), ExitStack() as stack:
-            stack.callback(aside.unlink, missing_ok=True)
-            self._file = uninherited_file(aside, "w")
+            stack.callback(new_path.unlink, missing_ok=True)
+            self._file = uninherited_file(new_path, "w")
             lock(self._file.fileno(), is_shared=False)
             self._file.write(self._text + _HAS_COMMANDED * self.has_commanded)
             # The file gets its name after it is locked, or another process would remove it as
             # stale.
-            aside.rename(self._path)
+            new_path.rename(self._path)
 
     def leave(self) -> None:
         """Remove this connection's membership file."""
@@ -132,7 +134,7 @@ class Membership:
             file.close()
 
     def note_command(self) -> None:
-        """Note in the membership file, before a command is sent, that this process writes."""
+        """Record in the membership file that this process sends commands, before it sends any."""
         if not self.has_commanded:
             if self._is_put_off:
                 self._create()
@@ -147,22 +149,24 @@ class Membership:
         This process counts too.
         """
         return self.has_commanded or any(
-            one.has_commanded for one in self._live() if self._is_alike(one)
+            member.has_commanded for member in self._live() if self._is_alike(member)
         )
 
     def has_other_schema(self) -> bool:
         """Tell whether a process that can hold up a deploy has another schema or schedules."""
-        return any(not self._is_alike(one) for one in self._counting())
+        return any(not self._is_alike(member) for member in self._counting())
 
     def _counting(self) -> Iterator[Member]:
         """Yield the live processes that can hold up a deploy.
 
         These are the processes that are the service or can become it, but no clients or readers.
         """
-        for one in self._live():
-            process = one.process
-            if one.code and not (process and self.service.rank_of(process) is ServiceRank.READER):
-                yield one
+        for member in self._live():
+            process = member.process
+            if member.code and not (
+                process and self.service.rank_of(process) is ServiceRank.READER
+            ):
+                yield member
 
     def other_processes(self) -> list[Process]:
         """Describe the other live processes that can become the primary worker.
@@ -170,14 +174,14 @@ class Membership:
         A process of 0.4.0 or earlier tells only its schema, and is listed once it has sent a
         command.
         """
-        found = []
-        for one in self._live(but=self._path):
-            if one.code and (process := one.process) is not None:
-                found.append(process)
-            elif one.code and one.has_commanded:
-                code = self.process.code if self._is_alike(one) else {CLASS: ""}
-                found.append(Process(code, (), has_commanded=True))
-        return found
+        processes = []
+        for member in self._live(but=self._path):
+            if member.code and (process := member.process) is not None:
+                processes.append(process)
+            elif member.code and member.has_commanded:
+                code = self.process.code if self._is_alike(member) else {CLASS: ""}
+                processes.append(Process(code, (), has_commanded=True))
+        return processes
 
     def waiting_workers(self) -> list[bool]:
         """Tell, for each other live worker, whether this process could leave its snapshot to it.
@@ -187,32 +191,32 @@ class Membership:
         are left out.
         """
         return [
-            one.code == self._code
-            and not any((one.described or ())[3:4])
-            and one.process is not None
-            and not differences(self.process.code, one.process.code)
-            for one in self._live(but=self._path)
-            if one.code
+            member.code == self._code
+            and not any((member.described or ())[3:4])
+            and member.process is not None
+            and not differences(self.process.code, member.process.code)
+            for member in self._live(but=self._path)
+            if member.code
         ]
 
     def has_third_code(self, other: dict[str, str], since_ns: int) -> bool:
         """Tell whether a live process has code that is neither this process's code nor `other`.
 
-        Only a process counts that has sent a command, and has loaded its code after `since_ns`.
+        A process counts only if it has sent a command, and has loaded its code after `since_ns`.
         """
         return any(
             all(differences(code, process.code) for code in (self.process.code, other))
-            for one in self._live()
-            if (process := one.process) and one.has_commanded and one.recency[1] > since_ns
+            for member in self._live()
+            if (process := member.process) and member.has_commanded and member.recency[1] > since_ns
         )
 
     def has_lower_version(self) -> bool:
         """Tell whether a live process that is no client has a lower version than this process."""
-        return any(one.code and one.code[0] < self._code[0] for one in self._live())
+        return any(member.code and member.code[0] < self._code[0] for member in self._live())
 
     def has_higher_version(self) -> bool:
         """Tell whether a live process that is no client has a higher version than this process."""
-        return any(one.code and one.code[0] > self._code[0] for one in self._live())
+        return any(member.code and member.code[0] > self._code[0] for member in self._live())
 
     def _is_alike(self, other: Member) -> bool:
         return other.code == self._code and other.schedules in (None, self._schedules)
@@ -226,24 +230,24 @@ class Membership:
         """
         kept = set[str]()
         ended = stored.keys() - self._schedules.keys()
-        for one in self._counting():
-            kept |= ended if one.schedules is None else ended & one.schedules.keys()
-            if one.schedules and one.recency > self._recency:
-                kept |= {name for name, _ in stored.items() & one.schedules.items()}
+        for member in self._counting():
+            kept |= ended if member.schedules is None else ended & member.schedules.keys()
+            if member.schedules and member.recency > self._recency:
+                kept |= {name for name, _ in stored.items() & member.schedules.items()}
         return kept
 
     def retentions(self, *, only_newer: bool = False) -> list[HistorySection]:
         """Return the retentions that the live processes declare."""
         least = self._recency if only_newer else []
         return [
-            HistorySection(*one.history)
-            for one in self._live()
-            if one.history and one.recency > least
+            HistorySection(*member.history)
+            for member in self._live()
+            if member.history and member.recency > least
         ]
 
     def declarations(self) -> Declarations:
         """Return the indexes that the live processes declare."""
-        return frozenset(index for one in self._live() for index in one.indexes)
+        return frozenset(index for member in self._live() for index in member.indexes)
 
     def count(self) -> int:
         """Return how many connections are live; this removes the files of dead ones."""
@@ -260,8 +264,17 @@ class Membership:
                 except BlockingIOError:
                     text = file.read()
                     code, declared = json.loads(text.removesuffix(_HAS_COMMANDED))
-                    indexes = frozenset(tuple(one) for one in declared if one[0])
-                    settings: Any = next((json.loads(one[1]) for one in declared if not one[0]), [])
+                    indexes = frozenset(
+                        tuple(declaration) for declaration in declared if declaration[0]
+                    )
+                    settings: Any = next(
+                        (
+                            json.loads(declaration[1])
+                            for declaration in declared
+                            if not declaration[0]
+                        ),
+                        [],
+                    )
                     yield Member(code, indexes, text.endswith(_HAS_COMMANDED), *settings[:4])
                 else:
                     path.unlink()

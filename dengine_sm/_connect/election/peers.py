@@ -82,7 +82,7 @@ class Peers:
             send(writer, code)
             while successor := await receive(reader):
                 # The successor is announced before this process steps down, because the other
-                # workers must know whom to let go first once the lock is free.
+                # workers must know which process should try the lock first once it is free.
                 for peer in self.connected:
                     send(peer, successor)
                 on_challenge()

@@ -95,6 +95,7 @@ class WorkerState:
         self.clock: Clock = SystemClock()
         """The election's clock. It is not the directory's clock, which stands still in a sandbox.
         """
+
         self.node: Node | None = None
         """The running node, while this process is the primary worker."""
         self.shared_loop: asyncio.AbstractEventLoop | None = None
@@ -105,6 +106,7 @@ class WorkerState:
 
         The caller's thread sets this, so that a close may abandon the start.
         """
+
         self.obstacle = "the node is starting"
         """The reason why there is no node to call, for the error of a call that times out."""
         self.changed = asyncio.Event()
@@ -125,6 +127,7 @@ class WorkerState:
 
         It is in the future while a worker starts or stops its node, or is about to take over.
         """
+
         self.holder = HolderNote(directory.path)
         self.gave_way = GaveWayNote(directory.path)
         self.forwards_queries = False
@@ -132,11 +135,12 @@ class WorkerState:
         self.membership = Membership(machine, directory, own)
         self.have_commanded = self.membership.is_commanded
         self.unlisted_until_ms = 0.0
-        """Until this time, this process assumes that a live process has another schema.
+        """Until this time since boot, this process assumes that a live process has another schema.
 
         A former primary worker of 0.2.0 keeps no membership file, so it cannot be seen until it has
         reconnected as a standby worker.
         """
+
         self.met: CodeFingerprint | None = None
         """The code of the primary worker to which this process is connected.
 
@@ -231,8 +235,8 @@ class WorkerState:
         Such a worker has called `serve()`, and has then left the node to a worker with the newer
         code. The result is the time of that call, since boot.
         """
-        noted, own = map(CodeFingerprint.from_json, self.gave_way.shown()), self.own.code
-        return max((one.loaded_ns for one in noted if not own.differs_from(one)), default=0)
+        noted, own_code = map(CodeFingerprint.from_json, self.gave_way.shown()), self.own.code
+        return max((code.loaded_ns for code in noted if not own_code.differs_from(code)), default=0)
 
     def note_command(self) -> None:
         """Tell the election and the other workers that this process sends commands."""
@@ -246,13 +250,14 @@ class WorkerState:
 
         A setting that keeps less history deletes data, so it waits for a command or a deploy.
         """
-        if (own := self.directory.history) is None or self.own.has_set_retention:
+        if (declared := self.directory.history) is None or self.own.has_set_retention:
             return
+
         stored = self.directory.stored_history()
-        is_settled = stored in (own, *self.membership.retentions(only_newer=True))
-        event = RetentionCompared(is_settled, covering(own, stored) == own, is_deploying)
+        is_settled = stored in (declared, *self.membership.retentions(only_newer=True))
+        event = RetentionCompared(is_settled, covering(declared, stored) == declared, is_deploying)
         if self.report(event) is Action.STORE_RETENTION:
-            self.directory.store_history(own)
+            self.directory.store_history(declared)
         elif self.node and not (event.is_settled or event.is_longer):
             text = "%s: the shorter retention waits for a command, or for serve()"
             warn_once(logger.name, text, str(self.directory.path))
@@ -260,8 +265,8 @@ class WorkerState:
     def retention(self) -> HistorySection:
         """Return the stored retention, extended so that it keeps what live processes declare."""
         # The node starts before this process has a membership file, so its own retention is added.
-        own = self.directory.history or HistorySection()
-        return covering(own, self.directory.stored_history(), *self.membership.retentions())
+        declared = self.directory.history or HistorySection()
+        return covering(declared, self.directory.stored_history(), *self.membership.retentions())
 
     def new_retention(self) -> HistorySection | None:
         """Return the retention that will apply once this process has stored its own.
@@ -274,7 +279,7 @@ class WorkerState:
             return None
         stored = directory.stored_history()
         if own.is_client or (own.has_set_retention and stored != directory.history):
-            return None  # a later deploy has replaced it
+            return None  # a later deploy has replaced this process's retention
         return covering(directory.history, *self.membership.retentions())
 
     def have_other_schema(self) -> bool:

@@ -1,1 +1,1 @@
-"""What the primary worker does to start, serve and stop the node of its directory."""
+"""Starts, serves and stops the node of a directory, in the primary worker."""

@@ -1,4 +1,4 @@
-"""What the election loop and the node's start ask of a kind of machine."""
+"""The protocol that each kind of machine implements for the election loop and the node's start."""
 
 from __future__ import annotations
 

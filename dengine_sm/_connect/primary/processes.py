@@ -62,9 +62,10 @@ class LiveProcesses:
         self._membership.service = service
         if rank is ServiceRank.SERVICE and is_alone:
             self._process = attrs.evolve(self._process, has_served=True)
+
         if rank is ServiceRank.SERVICE or worker.clock.boot_ms() < self.keeps_node_until_ms:
             return
-        if any(service.rank_of(one) > rank for one in self.other_processes()):
+        if any(service.rank_of(process) > rank for process in self.other_processes()):
             logger.info("%s: the service takes over", worker.directory.path)
             self.keeps_node_until_ms = worker.clock.boot_ms() + _OUTRANKED_MS
             worker.report(Happened.OUTRANKED)

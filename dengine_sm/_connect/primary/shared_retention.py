@@ -42,8 +42,8 @@ class SharedRetention:
             self._seen, self._known = log.retention, HistorySection(*log.retention[1:])
 
     async def __aenter__(self) -> None:
-        if not self._log.retention.set_ns and (own := self._directory.history):
-            self._directory.store_history(own)  # also if the cache was deleted with its copy
+        if not self._log.retention.set_ns and (declared := self._directory.history):
+            self._directory.store_history(declared)  # also if the cache and its copy were deleted
         await self._pass_on()
         self._polling = asyncio.create_task(self._poll())
 
@@ -63,9 +63,9 @@ class SharedRetention:
         stored = directory.stored_history() if directory.has_stored_history() else self._known
         # A deleted cache has no retention, which must not be copied to the log as a change.
         if stored != self._known and directory.has_stored_history():
-            # The later change wins also if this computer's clock is behind.
+            # The later change wins even if this host's clock is slow.
             new = Retention(max(time.time_ns(), self._seen.set_ns + 1), *attrs.astuple(stored))
-            with suppress(DEngineError):  # the next round repeats it
+            with suppress(DEngineError):  # the next poll tries again
                 await self._log.store_retention(new)
                 self._seen = new
                 self._known = stored

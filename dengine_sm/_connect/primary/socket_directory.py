@@ -1,6 +1,6 @@
 """Keeps the directory of the sockets private to the user who runs the service.
 
-That user may change. Kubernetes then gives the volume's group all rights, but leaves the owners.
+That user may change. Kubernetes then gives the volume's group all rights, but changes no owners.
 """
 
 from __future__ import annotations
@@ -30,17 +30,17 @@ def take_from_earlier_user(directory: Path) -> None:
         _move_files(earlier, directory)  # a process may have been killed during the move
         if directory.is_dir() and directory.stat().st_uid != os.geteuid():
             try:
-                directory.chmod(0o700)  # root may, and leaves the directory to the service's user
+                directory.chmod(0o700)  # this works for root, and the service's user stays owner
             except PermissionError:
-                if directory.is_symlink():  # the files that it leads to would stay behind
+                if directory.is_symlink():  # a rename would not move the files in the link's target
                     raise
-                os.listdir(directory)  # if its files cannot be moved, nothing is changed
+                os.listdir(directory)  # fail before any change if the files cannot be moved
                 directory.rename(earlier)
                 _move_files(earlier, directory)
 
 
 def _move_files(earlier: Path, directory: Path) -> None:
-    if earlier.is_symlink():  # the files that it leads to are not the service's
+    if earlier.is_symlink():  # the files in the link's target are not the service's
         earlier.unlink()
     elif earlier.is_dir():
         directory.mkdir(mode=0o700, exist_ok=True)

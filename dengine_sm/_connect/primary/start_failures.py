@@ -71,8 +71,8 @@ class StartFailures:
             return False
         if is_lasting(error):
             return False
-        is_of_files = isinstance(error, StorageError | SnapshotError | OSError)
-        return is_of_files or not os.path.exists(directory.path / "LOCK")
+        is_file_error = isinstance(error, StorageError | SnapshotError | OSError)
+        return is_file_error or not os.path.exists(directory.path / "LOCK")
 
     def is_lasting(self, error: Exception) -> bool:
         """Tell whether a start has failed in a custom machine's code, and so would fail again."""
@@ -103,6 +103,7 @@ class StartFailures:
         is_due = since_ms is not None and worker.clock.boot_ms() >= since_ms + _AFTER_LASTING_MS
         if is_due and not isinstance(error, UpgradeRequiredError):
             self.gave_up_ms = None
+
         # This code is too old for the data, and another process can take over.
         if isinstance(error, StorageFormatError) and worker.membership.has_higher_version():
             raise ClientError(str(error), code="UNAVAILABLE")
@@ -130,7 +131,10 @@ def is_machines_own(error: Exception) -> bool:
 
 
 def _is_passing(error: Exception) -> bool:
-    """Tell whether a start has failed for a shortage, other than in a command that may cause it."""
+    """Tell whether a start has failed for lack of a resource, such as memory, and may work later.
+
+    A shortage in a command does not count, because the command may have caused it.
+    """
     return is_shortage(error) and not failed_command(error)
 
 
