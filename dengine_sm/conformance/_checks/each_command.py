@@ -113,7 +113,7 @@ class _Search:
             yield first + [_Step(chunk, True) for chunk in in_chunks_of(1, later)]
 
     def _one_by_one(self, commands: _Timed) -> list[_Step]:
-        """Return a step for each command, with a snapshot if the command's effect is still rare.
+        """Turn commands into steps, each with a snapshot if the command's effect is still rare.
 
         A scratch machine applies the commands to find their effects. Effects differ by the kind of
         command, by whether a read shows them, and by whether they add or remove items. Each example

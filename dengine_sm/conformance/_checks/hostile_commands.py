@@ -1,6 +1,7 @@
 """Applies hostile commands, and finds what rejected commands leave in memory (APPLY-5).
 
-A *mutant* is a variant of a valid command that has a hostile value in one field, or is truncated.
+A *mutant* is a variant of a command with a hostile value in one field. Truncated commands and the
+inputs in `FIXED` are applied in the same way.
 """
 
 from __future__ import annotations

@@ -101,7 +101,8 @@ class AimedKills:
             is_first_call = all(call[0] != name for call in self._calls[: aim.at])
             is_set_up = is_first_call and not losses_in(aim.upkeep)
 
-            # A first call that only creates files never recurs, and a restart follows every kill.
+            # A method's first call that destroys nothing is a set-up, which never recurs. A restart
+            # follows every kill anyway.
             if aim.upkeep and not is_set_up and name not in _RESTARTS:
                 if aim.upkeep in firsts:
                     others.append(aim)
