@@ -77,10 +77,12 @@ def compare_records(what: str, written: Written, records: Sequence[Record]) -> N
     """
     observed = {record.position: (record.kind, record.data) for record in own(records)}
     for position in sorted({*written, *observed}):
-        ours = written.get(position)
-        theirs = observed.get(position)
-        if ours != theirs:
-            raise MismatchError(f"record {position} {what}", _described(ours), _described(theirs))
+        appended = written.get(position)
+        read_back = observed.get(position)
+        if appended != read_back:
+            raise MismatchError(
+                f"record {position} {what}", _described(appended), _described(read_back)
+            )
 
 
 async def compare_trimmed(reader: StoreClient, written: Written, kept: Record, end: int) -> None:

@@ -1,4 +1,4 @@
-"""The check SIZE: the clauses must hold for more data than a store's pages and batches take."""
+"""The check SIZE: the clauses must hold for more data than fits into a store's page or batch."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ async def _records(
         await write_record(writers[0], written, b"end")
 
     async def follow() -> None:
-        while all(one.data != b"end" for one in followed[-20:]):
+        while all(record.data != b"end" for record in followed[-20:]):
             followed.extend(await trial.until("a record", partial(reader.read, reader.place)))
 
     await together([write_all(), follow()])
@@ -105,19 +105,21 @@ async def _records(
             expect(what, position, await connection.call("append", *call))
 
     compare_records("for a reader that follows", written, followed)
+
     late = await first.another()
     end = await late.tail()
     require("tail of a long log", end >= max(written), f"at least {max(written)}", end)
     records = await late.read_to(end, Place())
     compare_records("for a reader that catches up", written, records)
+
     for kept in records[len(records) // 14], records[-len(records) // 14]:
         await first.call("trim", kept.position)
         await compare_trimmed(late, written, kept, end)
 
     # A trim that stops early must not leave a hole, which a reader would skip or wait in.
-    for at in range(0, kept.position, max(kept.position // 8, 1)):
+    for trimmed in range(0, kept.position, max(kept.position // 8, 1)):
         other = await first.another()
-        await is_trimmed(other, place_of(records[at - 1]) if at else Place(), records)
+        await is_trimmed(other, place_of(records[trimmed - 1]) if trimmed else Place(), records)
         await other.close()
 
     await reader.read_to(end, reader.place)
@@ -160,15 +162,18 @@ async def _blobs(trial: StoreTrial, writer: StoreClient, reader: StoreClient) ->
 
     writer.attempts = reader.attempts = math.inf
     expect(f"a blob of {len(chunks)} chunks", digest(b"".join(chunks)), digest(observed))
-    # There are enough blobs for their numbers to gain a digit. They have equal chunks, because a
-    # store that keeps those only once must not delete them in the trim of one blob.
+
+    # There are enough blobs for their numbers to gain a digit. The blobs have equal chunks, because
+    # a store that deduplicates chunks must not delete the shared ones when it trims one blob.
     small = [[b"equal", b"equal", b"%d" % number] for number in range(11 * min(trial.scale, 10))]
-    references = [await writer.write_blob(one) for one in small]
+    references = [await writer.write_blob(blob_chunks) for blob_chunks in small]
     await writer.publish(b"kept")
     await writer.call("trim_blobs", references[1])
-    for reference, one in zip(references[1:], small[1:], strict=True):
+    for reference, blob_chunks in zip(references[1:], small[1:], strict=True):
         expect(
-            "one of many blobs after trim_blobs", b"".join(one), await reader.read_blob(reference)
+            "one of many blobs after trim_blobs",
+            b"".join(blob_chunks),
+            await reader.read_blob(reference),
         )
 
     for reference in large, references[0]:

@@ -1,6 +1,9 @@
 """Builds long chains from the examples, in which each item names the one before it.
 
 Code that follows such a chain by recursion raises `RecursionError` on every node.
+
+A *link* adds one item. It is *lenient* if its command also accepts an unknown previous item. A
+chain is *cut* if the kit ended it early because the machine got slow.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ _MOST_CANDIDATES = 60
 _BUDGET_S = 1.5
 """The budget of a `Pace` for building one chain, which is then replayed twice."""
 _LENIENT_BUDGET_S = 0.25
-"""The same for a lenient link, since most of those link nothing."""
+"""The budget for a chain of lenient links. It is smaller, since most of those link nothing."""
 
 
 @attrs.frozen
@@ -50,7 +53,7 @@ class Chain:
         inside a library. That does not hold for C code from Python 3.12 on, which has a fixed
         limit, nor for code that raises the limit and restores it.
 
-        A correct machine may fail too, so a failure is no finding yet.
+        A correct machine may fail too, so a failure alone is not yet a finding.
         """
         usual_limit = sys.getrecursionlimit()
         lower_limit = usual_limit * len(self.names) // LENGTH
@@ -74,7 +77,7 @@ class Link:
     """
 
     earlier: Sequence[bytes]
-    """The accepted examples up to that one, which is the last."""
+    """The accepted examples in order, ending with the example to repeat."""
     old: str
     new: str | int
     is_lenient: bool = False
@@ -130,14 +133,19 @@ class Link:
         return Chain(commands, names, link, is_cut)
 
     def _next(self, names: Sequence[str]) -> tuple[str, list[bytes]]:
-        """Return the next item's name, unless the answer gives it, and the commands that add it."""
+        """Return the next item's name, and the commands that add that item.
+
+        The name is empty if it will come from the answer.
+        """
         if isinstance(self.new, int):
             return "", [renamed(self.earlier[-1], self.old, names[-1])]
 
         name = _numbered(self.new, len(names))
         # An earlier example may have to create the item that the last one links.
-        creating = [one for one in self.earlier[:-1] if self.new in values_in([one])][:1]
-        link = [renamed(one, self.new, name) for one in creating]
+        creating = [example for example in self.earlier[:-1] if self.new in values_in([example])][
+            :1
+        ]
+        link = [renamed(example, self.new, name) for example in creating]
         return name, [
             *link,
             with_texts(self.earlier[-1], {self.old: names[-1], self.new: name}.get),
@@ -166,40 +174,43 @@ def links_in(trial: Trial, examples: Sequence[bytes]) -> Iterator[Link]:
 def _candidates(trial: Trial, examples: Sequence[bytes]) -> Iterator[Link]:
     answers: list[bytes | None] = []
     with Case(trial, trial.with_settings(at_once(examples))) as case:
-        answers = [one.value for one in case.open().apply_all(case.chunks)][-len(examples) :]
+        answers = [result.value for result in case.open().apply_all(case.chunks)][-len(examples) :]
 
-    for place, (example, answer) in enumerate(zip(examples, answers, strict=False)):
-        link = partial(Link, examples[: place + 1])
+    for number, (example, answer) in enumerate(zip(examples, answers, strict=False)):
+        link = partial(Link, examples[: number + 1])
         values = values_in([example])[:_MOST_VALUES]
         yield from (link(old, new) for old, new in permutations(values, 2))
 
         # A value that an earlier answer has at the same position may be an id.
-        for at in range(len(values_of(bytes(answer or b""))[:_MOST_VALUES])):
-            ids = {_value_at(at, one) for one in answers[:place]}
-            yield from (link(old, at) for old in values if old in ids)
+        for position in range(len(values_of(bytes(answer or b""))[:_MOST_VALUES])):
+            ids = {_value_at(position, earlier) for earlier in answers[:number]}
+            yield from (link(old, position) for old in values if old in ids)
 
 
 def _may_be_alias(link: Link, examples: Sequence[bytes]) -> bool:
     """Tell whether a link that accepts unknown items has two values that may be of one kind."""
-    is_shared = sum(link.old in values_in([one]) for one in examples) > 1
+    is_shared = sum(link.old in values_in([example]) for example in examples) > 1
     return is_shared and isinstance(link.new, str) and link.old.isdigit() == link.new.isdigit()
 
 
 def visits(examples: Sequence[bytes], link: Link, built: Chain, end: str) -> list[bytes]:
     """Return the examples with one end of a chain in place of the items of its first link."""
-    rest = [one for one in examples if one not in link.earlier]
+    rest = [example for example in examples if example not in link.earlier]
     with_end = (
-        [renamed(one, name, end) for one in (*rest, *link.earlier)] for name in built.names[1::-1]
+        [renamed(example, name, end) for example in (*rest, *link.earlier)]
+        for name in built.names[1::-1]
     )
     # The examples may use the item under any other name, too.
-    others = (renamed(one, value, end) for one in rest for value in values_in([one])[:2])
+    others = (
+        renamed(example, value, end) for example in rest for value in values_in([example])[:2]
+    )
     return [*dict.fromkeys(chain(*with_end, others))]
 
 
 def _value_at(position: int, answer: bytes | None) -> str:
     values = [value for _, value in values_of(bytes(answer or b""))]
     return next(
-        (str(one) for one in values[position : position + 1] if type(one) in (int, str)), ""
+        (str(value) for value in values[position : position + 1] if type(value) in (int, str)), ""
     )
 
 

@@ -1,4 +1,7 @@
-"""The random changes to commands and histories, with the constants of the author's code."""
+"""The guided search's random edits of commands and histories, which use the code's constants.
+
+A *verb* is a word of the author's code that selects the operation of an example, such as `deposit`.
+"""
 
 from __future__ import annotations
 
@@ -35,32 +38,33 @@ _MOST_REFUSALS = 5
 
 
 class Editor:
-    """Makes the random choices of the search. Its methods look at the run so far, for values.
+    """Makes the search's random edits. Its methods take values from the run so far.
 
     Args:
         rng: the source of all choices.
         constants: the numbers and texts of the author's code.
-        examples: show which words are verbs.
-        near: if given, only these constants are tried, which are near a branch that was not taken.
+        examples: the example steps, from which the editor learns which words are verbs.
+        near: the constants near a branch that was not taken. If given, only these are tried.
     """
 
     def __init__(
         self, rng: Random, constants: Constants, examples: Sequence[Step], near: Constants = ()
     ) -> None:
         self._rng = rng
-        self._words = {word: at for at, word in enumerate(_words_in(constants))}
+        self._words = {word: position for position, word in enumerate(_words_in(constants))}
         self._verbs = {
-            one.value
+            field.value
             for step in examples
-            for at, one in enumerate(step.message.fields)
-            if isinstance(one.value, str) and one.value in self._words
-            if one.name in _VERB_NAMES or (at == 0 and one.path[-1] in (0, 1))
+            for position, field in enumerate(step.message.fields)
+            if isinstance(field.value, str) and field.value in self._words
+            if field.name in _VERB_NAMES or (position == 0 and field.path[-1] in (0, 1))
         }
+
         self._all_words = [*self._words]
         self._word_list = _words_in(near) or self._all_words or ["x"]
         self._numbers = _numbers_in(near) or [*dict.fromkeys([0, 1, 2, *_numbers_in(constants)])]
         self._is_aimed = bool(near)
-        self.sizes = sorted({int(one) for one in self._numbers if one >= 2})
+        self.sizes = sorted({int(number) for number in self._numbers if number >= 2})
         """The constants that may be a length or a count."""
 
     def varied(self, step: Step, run: Run) -> Step:
@@ -80,7 +84,9 @@ class Editor:
         path = field.path
         old = field.value
         if rng.random() < (0.5 if isinstance(old, Reference) else 0.1):
-            alike = [one for one in message.fields[:12] if type(one.value) is type(old)]
+            alike = [
+                candidate for candidate in message.fields[:12] if type(candidate.value) is type(old)
+            ]
             other = rng.choice(alike or [field])
             if other is not field and not (self._is_verb(old) or self._is_verb(other.value)):
                 swapped = message.holding(path, other.value).holding(other.path, old)
@@ -102,8 +108,8 @@ class Editor:
             for kind, answers in self._some([*run.answers.items()], 3)
             for position, (name, value) in enumerate(values_of(answers[-1 - back % len(answers)]))
         ]
-        for one in run.accepted[-1:] + self._some(run.accepted, 1):
-            offers += [(field.name, field.value, None) for field in one.message.fields[:12]]
+        for earlier in run.accepted[-1:] + self._some(run.accepted, 1):
+            offers += [(field.name, field.value, None) for field in earlier.message.fields[:12]]
 
         if not offers or not message.fields:
             return step
@@ -120,28 +126,28 @@ class Editor:
 
         for field in message.fields[:12]:
             if isinstance(old := field.value, Reference):
-                own = rng.choice((old.back, old.back + back, back, rng.randrange(4)))
-                moved = run.reference(old.kind, old.position, own, old.example)
+                new_back = rng.choice((old.back, old.back + back, back, rng.randrange(4)))
+                moved = run.reference(old.kind, old.position, new_back, old.example)
                 message = message.holding(field.path, moved)
                 places += [field] * (rng.random() < 0.1)
             elif rng.random() < share * self._weight(field):
                 places.append(field)
 
         sources: list[tuple[int, int]] = []
-        for path, field in {one.path: one for one in places}.items():
+        for path, field in {place.path: place for place in places}.items():
             if self._is_verb(old := field.value):
                 continue
 
             old = old.example if isinstance(old, Reference) else old
             # A value that merely looks alike must not crowd out the answers.
-            some = [one for one in offers if one[2]] if rng.random() < 0.5 else []
+            from_answers = [offer for offer in offers if offer[2]] if rng.random() < 0.5 else []
             weights = [
                 _likeness(field.name, old, name, value) * (5 if source in run.ids else 1)
-                for name, value, source in some or offers
+                for name, value, source in from_answers or offers
             ]
-            ((_, new, source),) = rng.choices(some or offers, weights)
+            ((_, new, source),) = rng.choices(from_answers or offers, weights)
             if source:
-                # Two fields of one kind mostly name two items, as in a transfer.
+                # Two fields of one kind usually name two different items, as in a transfer.
                 new = run.reference(*source, back + sources.count(source), old)
                 sources.append(source)
             elif isinstance(new, Reference):
@@ -154,14 +160,17 @@ class Editor:
         return attrs.evolve(step, message=message)
 
     def scaled(self, steps: Sequence[Step], run: Run) -> list[Step]:
-        """Return steps with one number in most amounts, since a large order needs a large stock."""
-        numbers = [one.value for one in _fields_in(steps) if type(one.value) is int]
+        """Return the steps with most of their integers replaced by one new number.
+
+        Amounts must often change together: a large order needs a large stock.
+        """
+        numbers = [field.value for field in _fields_in(steps) if type(field.value) is int]
         new = int(self._number(1, run))
-        olds = [one for one in dict.fromkeys(numbers) if self._rng.random() < 0.8]
+        olds = [number for number in dict.fromkeys(numbers) if self._rng.random() < 0.8]
         return [_with_values(step, olds, lambda _: new) for step in steps]
 
     def delayed(self, step: Step, run: Run) -> Step:
-        """Return a step after a wait, such as a duration that the code or a command names."""
+        """Return the step with a wait before it, such as a duration from the code or a command."""
         rng = self._rng
         number = rng.choice([self._used_number(run), rng.choice(self._numbers)])
         wait_ms = number * rng.choice(_UNITS_MS) + rng.choice((-1, 0, 0, 1, 1000))
@@ -181,22 +190,28 @@ class Editor:
     def with_latest_answers(step: Step) -> Step:
         """Return a step whose references lead to the latest answers, as after fresh commands."""
         references = step.message.references
-        least = min((one.back for one in references), default=0)
-        return _with_values(step, references, lambda one: attrs.evolve(one, back=one.back - least))
+        least = min((reference.back for reference in references), default=0)
+        return _with_values(
+            step, references, lambda reference: attrs.evolve(reference, back=reference.back - least)
+        )
 
     def _names_in(self, steps: Sequence[Step]) -> list[Any]:
         """Choose the values that differ in each repetition of some steps: none, some, or all."""
         rng = self._rng
-        fields = (one for one in _fields_in(steps) if self._weight(one) == 1)
-        names = [one.value for one in fields if type(one.value) in (str, bytes, int)]
-        texts = [one for one in names if not isinstance(one, int)]
-        some = self._some(names, rng.choice((1, len(names) // 2 + 1)))
+        fields = (field for field in _fields_in(steps) if self._weight(field) == 1)
+        names = [field.value for field in fields if type(field.value) in (str, bytes, int)]
+        texts = [name for name in names if not isinstance(name, int)]
+        sample = self._some(names, rng.choice((1, len(names) // 2 + 1)))
         # With these, each repetition of a single step takes another of the earlier items.
         references = steps[0].message.references * (len(steps) == 1 and rng.random() < 0.4)
-        return [*rng.choice([[], some, some, texts, names, names]), *references]
+        return [*rng.choice([[], sample, sample, texts, names, names]), *references]
 
     def repeated(self, steps: Sequence[Step], count: int, run: Run) -> Iterator[Step]:
-        """Yield some steps `count` times. If the last is rejected, other values are numbered."""
+        """Yield `count` repetitions of some steps, in which chosen values differ each time.
+
+        A repetition whose last step is rejected does not count, and the values to vary are then
+        chosen anew. The repetitions end early after `_MOST_REFUSALS` such rejections.
+        """
         names = self._names_in(steps)
         rounds = 0
         refusals = 0
@@ -211,7 +226,7 @@ class Editor:
     def count(self, most: int) -> int:
         """Return a length or a number of repetitions, mostly one that is next to a constant."""
         rng = self._rng
-        sizes = [one for one in self.sizes if one <= most]
+        sizes = [size for size in self.sizes if size <= most]
         size = rng.choice(sizes if sizes and self._is_aimed else [*sizes, 3, 3, 10])
         return rng.choice((size - 1, size, size, size + 1, size + 1, 2 * size + 1))
 
@@ -219,7 +234,7 @@ class Editor:
         return self._rng.sample(items, min(len(items), count))
 
     def _weight(self, field: Field) -> float:
-        """Return how much a field is worth varying. Another verb mostly spoils the command."""
+        """Return how much a field is worth varying. Changing a verb usually spoils the command."""
         message = field.message
         path = field.path
         value = field.value
@@ -238,6 +253,7 @@ class Editor:
         return self._rng.choices(fields, [*map(self._weight, fields)])[0]
 
     def _other(self, old: Any, form: str, run: Run) -> Any:
+        """Return a random value to replace `old` in a message of the given form."""
         rng = self._rng
         new: Any
         if rng.random() < 0.08:
@@ -272,10 +288,10 @@ class Editor:
     def _used_number(self, run: Run) -> float:
         """Return a number from an earlier command or answer, or else a constant."""
         rng = self._rng
-        values = [one.value for one in _fields_in(self._some(run.accepted, 2))]
+        values = [field.value for field in _fields_in(self._some(run.accepted, 2))]
         for answers in self._some([*run.answers.values()], 1):
             values += (value for _, value in values_of(answers[-1]))
-        numbers = [one for one in values if type(one) in (int, float) and abs(one) < 1e30]
+        numbers = [value for value in values if type(value) in (int, float) and abs(value) < 1e30]
         number: float = rng.choice(numbers or self._numbers)
         return number
 
@@ -283,8 +299,8 @@ class Editor:
         rng = self._rng
         choice = self._rng.random()
         if old in self._words and choice < 0.6:  # the alternatives are near it in the code
-            at = self._words[old] + rng.randint(-5, 5)
-            return self._all_words[at % len(self._all_words)]
+            position = self._words[old] + rng.randint(-5, 5)
+            return self._all_words[position % len(self._all_words)]
 
         if re.fullmatch(r"-?[0-9]{1,18}(\.[0-9]{1,9})?", old) and choice < 0.6:
             whole, point, fraction = old.partition(".")
@@ -306,13 +322,15 @@ class Editor:
     def _reshaped(self, message: Message, run: Run) -> Message:
         """Add or remove a field, or give a list as many items as a constant."""
         rng = self._rng
-        place = rng.choice([one for one in message.places if isinstance(one.value, dict | list)])
+        place = rng.choice(
+            [place for place in message.places if isinstance(place.value, dict | list)]
+        )
         path = place.path
         old = place.value
         words = self._word_list
         number = self._number(1, run)
-        word = words[at := rng.randrange(len(words))]
-        following = words[(at + 1) % len(words)]  # as in `get("tier") == "gold"`
+        word = words[position := rng.randrange(len(words))]
+        following = words[(position + 1) % len(words)]  # as in `get("tier") == "gold"`
         extra = rng.choice([following, following, rng.choice(words), number, number, True])
         if message.form != "raw" and rng.random() < 0.2 and message.fields:
             extra = rng.choice(message.fields).value
@@ -348,15 +366,17 @@ def _fields_in(steps: Sequence[Step]) -> list[Field]:
 
 
 def _words_in(constants: Constants) -> list[str]:
-    texts = [one for one in constants if isinstance(one, str)]
-    words = (one for text in texts for one in (text, *re.findall(r"\w+", text), *text.split()))
-    return [one for one in dict.fromkeys(words) if 0 < len(one) <= _MOST_WORD]
+    texts = [constant for constant in constants if isinstance(constant, str)]
+    words = (word for text in texts for word in (text, *re.findall(r"\w+", text), *text.split()))
+    return [word for word in dict.fromkeys(words) if 0 < len(word) <= _MOST_WORD]
 
 
 def _numbers_in(constants: Constants) -> list[float]:
     """Return the numbers, also those within a text such as a regular expression or SQL."""
-    numbers = [one for one in constants if not isinstance(one, str) and abs(one) < 1e30]
-    for text in (one for one in constants if isinstance(one, str)):
+    numbers = [
+        constant for constant in constants if not isinstance(constant, str) and abs(constant) < 1e30
+    ]
+    for text in (constant for constant in constants if isinstance(constant, str)):
         numbers += map(int, re.findall(r"\b[0-9]{1,18}\b", text))
     return [*dict.fromkeys(numbers)]
 
@@ -365,17 +385,19 @@ def _lengthened(old: Any, count: int, *, is_words: bool, is_same: bool) -> Any:
     """Return a list or a dict with `count` items, which are variants of its last one."""
     if isinstance(old, dict):
         key = [*old][-1]
-        return old | {_numbered(key, at): old[key] for at in range(1, count - len(old) + 1)}
+        return old | {_numbered(key, number): old[key] for number in range(1, count - len(old) + 1)}
     if not is_words:
         return old + [
-            _numbered(old[-1], at * (not is_same)) for at in range(1, count - len(old) + 1)
+            _numbered(old[-1], number * (not is_same)) for number in range(1, count - len(old) + 1)
         ]
     gap, *word = old[-1]  # an unknown number of words precedes the list
-    return old + [[gap or " ", *_numbered(word, at * (not is_same))] for at in range(1, count)]
+    return old + [
+        [gap or " ", *_numbered(word, number * (not is_same))] for number in range(1, count)
+    ]
 
 
 def _numbered(value: Any, number: int) -> Any:
-    """Return a variant of a value for each number, and the value itself for 0."""
+    """Return the variant of a value that has this number. Variant 0 is the value itself."""
     if not number or isinstance(value, bool):
         return value
     if isinstance(value, Reference):
@@ -400,10 +422,11 @@ def _numbered(value: Any, number: int) -> Any:
 
 
 def _with_values(step: Step, olds: Sequence[Any], new_for: Any) -> Step:
+    """Return the step with `new_for(value)` for each value in `olds` among its first 24 fields."""
     message = step.message
-    for one in message.fields[:24] if olds else ():
-        if one.value in olds:
-            message = message.holding(one.path, new_for(one.value))
+    for field in message.fields[:24] if olds else ():
+        if field.value in olds:
+            message = message.holding(field.path, new_for(field.value))
     return step if message is step.message else attrs.evolve(step, message=message)
 
 
@@ -423,7 +446,7 @@ def _outline(value: Any) -> tuple[str, int]:
 
 @functools.lru_cache(maxsize=4096)
 def _outline_of_text(text: str | bytes) -> tuple[str, int]:
-    """Return the kinds of character in a text, and its length. Ids of one kind share them."""
+    """Return a text's pattern of character classes, and its length, which similar ids share."""
     if isinstance(text, bytes):
         return "bytes", len(text)
     return re.sub(r"\d+", "9", re.sub(r"[0-9a-fA-F]{8,}|[^\W\d]+", "a", text)), len(text)

@@ -84,8 +84,10 @@ class Histories:
 
         yield History(self._steps([*examples[::-1], *chain(*zip(examples, examples, strict=True))]))
         for time_ms in AWKWARD_TIMES_MS:
-            still = [*self._drawn(rng.choice([0, 3])), *examples, *self._drawn(3)]
-            yield History(self._steps(still, rng.choices(examples, k=4) + self._drawn(8), time_ms))
+            at_one_time = [*self._drawn(rng.choice([0, 3])), *examples, *self._drawn(3)]
+            yield History(
+                self._steps(at_one_time, rng.choices(examples, k=4) + self._drawn(8), time_ms)
+            )
 
         for size in (6, 6, 12, 12, 60)[-trial.if_fast(5) :]:
             steps = self._steps(self._drawn(size), self._drawn(size))
@@ -101,17 +103,20 @@ class Histories:
         Further histories take all names from a small pool. The last history repeats unchanged
         examples many times, to exceed any fixed capacity.
         """
-        accepted = [one for one, reason in self._tally.commands.items() if reason is None]
-        examples = ([one for one in self._examples if one in accepted] or accepted)[:12]
+        accepted = [command for command, reason in self._tally.commands.items() if reason is None]
+        examples = ([example for example in self._examples if example in accepted] or accepted)[:12]
         queries = self._trial.workload.queries
         values = values_in(examples)
         for old in self._rng.sample(values, min(len(values), self._trial.if_fast(_MOST_VALUES))):
             names = [old, *similar_to(old)[:13]]
-            groups = [[*dict.fromkeys(renamed(one, old, new) for new in names)] for one in examples]
+            groups = [
+                [*dict.fromkeys(renamed(example, old, new) for new in names)]
+                for example in examples
+            ]
             steps = self._steps([])
             for group in groups:
                 steps += self._entries(group, FIRST_TIME_MS) + [None] * (len(group) > 1)
-            asked = {renamed(one, old, new): None for one in queries[:4] for new in names[:5]}
+            asked = {renamed(query, old, new): None for query in queries[:4] for new in names[:5]}
             steps += self._entries(examples, FIRST_TIME_MS)
             yield History(steps, [*asked], uses_processes=True)
 
@@ -120,8 +125,8 @@ class Histories:
             yield History(self._steps(pool.commands(60), pool.commands(10)), pool.queries)
 
         steps = self._steps(examples)
-        for one in examples[:2]:
-            steps += [*self._entries([one] * self._trial.if_fast(110), FIRST_TIME_MS), None]
+        for example in examples[:2]:
+            steps += [*self._entries([example] * self._trial.if_fast(110), FIRST_TIME_MS), None]
 
         yield History(steps)
 
@@ -141,15 +146,16 @@ class Histories:
             later = visits(examples, link, built, end)
             steps = [*self._steps([]), *self._entries(built.commands, FIRST_TIME_MS), None]
             steps += [*self._entries(later, FIRST_TIME_MS), None]
-            asked = [renamed(one, name, end) for one in queries for name in built.names[:2]]
+            asked = [renamed(query, name, end) for query in queries for name in built.names[:2]]
             yield History(steps, [*dict.fromkeys(asked)], is_short=True)
 
     def with_other_spellings(self) -> Iterator[History]:
         """Yield histories in which one command spells a value differently from the examples.
 
-        If the commands take two spellings for one name and `load` does not, or the reverse, a
-        reload changes the state. A reload follows that command, the next few examples with the same
-        value, and a repetition of the examples, after which the machine has seen both spellings.
+        If the commands treat two spellings as one name and `load` does not, or the reverse, a
+        reload changes the state. The history has a reload after that command, after each of the
+        next few examples with the same value, and after a repetition of the examples, when the
+        machine has seen both spellings.
         """
         trial = self._trial
         # A generated example may be accepted only after later ones.
@@ -158,9 +164,9 @@ class Histories:
 
         most = trial.if_fast(trial.effort(40, 200, 2000))
         accepted = (
-            one
-            for one in _spellings_in(examples)[: 4 * most]
-            if are_accepted(trial, [*examples[: one.place], one.command])[-1]
+            spelling
+            for spelling in _spellings_in(examples)[: 4 * most]
+            if are_accepted(trial, [*examples[: spelling.place], spelling.command])[-1]
         )
 
         for place, command, value in chain(islice(accepted, most), joined_names(trial, examples)):
@@ -169,7 +175,7 @@ class Histories:
 
             # Another example may delete the item, so a reload at the end would not be enough.
             rest = examples[place + 1 :]
-            related = [one for one in rest if value in values_in([one])][:_MOST_RELATED]
+            related = [example for example in rest if value in values_in([example])][:_MOST_RELATED]
             for later in rest:
                 steps += self._entries([later], FIRST_TIME_MS) + [None] * (later in related)
 
@@ -179,7 +185,9 @@ class Histories:
     def malformed(self) -> Steps:
         """Return a history of examples with a missing or wrong field, likely mistakes first."""
         examples = self._examples[:_MOST_EXAMPLES]
-        fields = [field for one in examples for field in fields_of(one) if field.form != "raw"]
+        fields = [
+            field for example in examples for field in fields_of(example) if field.form != "raw"
+        ]
         kinds = [*map(truncations, examples), *(mutants_of(field) for field in fields), FIXED]
         drawn = islice(
             filter(None, chain(*zip_longest(*kinds))), self._trial.if_fast(_MOST_MALFORMED)
@@ -193,8 +201,8 @@ class Histories:
         return [*filter(None, self._steps(commands))]
 
     def _drawn(self, count: int) -> list[bytes]:
-        """Return random commands, and fewer of those that were always rejected so far."""
-        weights = [1 if self._tally.commands.get(one) else 6 for one in self._commands]
+        """Return random commands. Those that were always rejected so far are drawn less often."""
+        weights = [1 if self._tally.commands.get(command) else 6 for command in self._commands]
         return self._rng.choices(self._commands, weights, k=count)
 
     def _steps(

@@ -1,4 +1,4 @@
-"""Says in three lines how far the checks of a plugin that has passed have gone.
+"""Summarizes in three lines what the checks of a passing plugin have covered, and what not.
 
 Each check measures its own figures in `BaseTrial.reach`, and a summary shows the largest of each.
 """
@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 
 class _Figure(NamedTuple):
-    """The words for a count, for what lies beyond it, and for a count of zero."""
+    """The summary's texts for a figure: the count reached, what lies beyond it, and if it is 0."""
 
     reached: str
     beyond: str = ""
@@ -37,7 +37,7 @@ _OF_OTHERS = {
     "steps": _Figure("{:,} steps and faults in one history of nodes", "a longer history"),
 }
 _CUTS = {"cut_chain": "a chain at {:,} items", "cut_log": "a long log at {:,} commands"}
-"""The words for what a budget has shortened. Only a check that was cut reports such a figure."""
+"""The texts for what a budget has shortened. Only a check that was cut reports such a figure."""
 _NEXT_PROFILE = {"quick": "standard", "standard": "deep"}
 
 
@@ -56,9 +56,9 @@ def lines(figures: Mapping[str, int], profile: str, *, is_command: bool) -> list
     """
     # The library applies the log of a `Machine`, so only the search tests the author's code.
     words = _OF_A_MACHINE if "calls" in figures else _OF_OTHERS
-    counts = [(one, figures[name]) for name, one in words.items() if name in figures]
-    reached = [one.reached.format(count) for one, count in counts if count]
-    missed = [one.beyond.format(count) if count else one.if_zero for one, count in counts]
+    counts = [(figure, figures[name]) for name, figure in words.items() if name in figures]
+    reached = [figure.reached.format(count) for figure, count in counts if count]
+    missed = [figure.beyond.format(count) if count else figure.if_zero for figure, count in counts]
 
     if longer := _NEXT_PROFILE.get(profile):
         further = f"--profile {longer}" if is_command else f"--dengine-sm-profile={longer}"

@@ -1,4 +1,8 @@
-"""One history of the search on a machine, in which a value may refer to an earlier answer."""
+"""Runs one history of the guided search, in which a value may refer to an earlier answer.
+
+The search measures its work in *steps*. An ordinary command or query costs about one step, and the
+`*_IN_A_STEP` and `_STEPS_OF_*` constants convert other work into steps.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,7 @@ _MOST_WATCHED = 150
 _STATEMENTS_IN_A_STEP = 200
 _BYTES_IN_A_STEP = 1000
 _ENTRIES_IN_A_STEP = 4000
-"""A step counts once more for this many entries before it, since a large state is slower."""
+"""A step costs one more for every this many earlier entries, since a large state is slower."""
 _LAST_TIME_MS = FIRST_TIME_MS + 50 * 365 * 86_400_000
 """Time stands still from here on. A correct machine need not handle dates in a far future."""
 _STEPS_OF_A_START = 20
@@ -67,10 +71,10 @@ class Done(NamedTuple):
 class Run:
     """Runs one plan, and notices cheaply whether the machine may have broken a clause.
 
-    A suspicion is no finding. `Diagnosis` tests the history, and names the clause.
+    A suspicion is not yet a finding: `Diagnosis` then tests the history, and names the clause.
 
     Args:
-        trial: has the machine.
+        trial: the trial that provides the machine.
         is_watchful: whether to compare the state before and after each rejected command.
         reloads: whether to reload a replica where the plan says so, or only to note the place.
         until_s: the processor time of this process at which the run ends early.
@@ -89,6 +93,7 @@ class Run:
         self._is_watchful = is_watchful
         self._has_replica = reloads
         self._most_cost = trial.effort(3000, 80_000, 2_500_000)
+
         self.steps: list[Step | None] = []
         """The steps that have begun, including one that has raised."""
         self.done: list[Done] = []
@@ -98,10 +103,12 @@ class Run:
         self.ids: set[tuple[int, int]] = set()
         """The kind and position of each value in answers that an accepted command has used."""
         self.query_errors: list[tuple[bytes, QueryError]] = []
+
         self.is_suspicious = False
         self.cost = 0.0
         """The work that the run has taken, in steps. A long or slow step counts as several."""
         self.time_ms = FIRST_TIME_MS
+
         self._log: list[Entry] = []
         self._results: list[ApplyResult] = []
         self._reloads: list[int] = []
@@ -110,9 +117,11 @@ class Run:
         self._accepted_at_ms = 0
 
     def follow(self, plan: Plan, *, restarts: bool = False, elsewhere: bool = False) -> None:
-        """Run the steps. A replica from a snapshot, or after a restart, repeats the later ones.
+        """Run the steps of a plan, and compare the machine with a replica.
 
-        With `elsewhere`, a process with another hash seed repeats all of them too.
+        At each None of the plan, a new replica installs a snapshot, or with `restarts` replays the
+        log and restarts. It then repeats the later commands. With `elsewhere`, a process with
+        another hash seed repeats all commands too. Without `reloads`, there is no replica.
         """
         trial = self._trial
         with Case(trial) as case:
@@ -143,16 +152,16 @@ class Run:
 
         `reloads_before` is the position in `self.done` of a step that gets a reload before it too.
         """
-        places = {*self._reloads, len(self._log)}
+        positions = {*self._reloads, len(self._log)}
         if reloads_before is not None:
-            places.add(sum(not one.step.is_query for one in self.done[:reloads_before]))
+            positions.add(sum(not done.step.is_query for done in self.done[:reloads_before]))
         steps: list[Entry | None] = [*self._log]
-        for at in sorted(places, reverse=True):
-            steps.insert(at, None)
+        for position in sorted(positions, reverse=True):
+            steps.insert(position, None)
         return History(steps, self._asked(), uses_processes=True)
 
     def _asked(self) -> list[bytes]:
-        """Return the latest queries, and rather those that were answered."""
+        """Return the latest `_MOST_QUERIES` queries, preferring those that were answered."""
         return sorted(self._queries, key=self._queries.__getitem__)[-_MOST_QUERIES:]
 
     def _open(self, case: Case, *directory: Any, name: str = "a replica") -> Driver:
@@ -190,6 +199,7 @@ class Run:
         return driver.state(query_reads(asked))
 
     def _until_reload(self, driver: Driver, plan: Plan) -> bool:
+        """Run steps up to the plan's next None; return False if the run has ended instead."""
         for step in plan:
             self.steps.append(step)
             if step is None:
@@ -202,25 +212,33 @@ class Run:
     def _do(self, driver: Driver, step: Step) -> None:
         take = self._trial.probes.take
         form = step.message.form
-        data = step.message.encoded(lambda one: converted(self.value_of(one), one.example, form))
+        data = step.message.encoded(
+            lambda reference: converted(self.value_of(reference), reference.example, form)
+        )
         self.time_ms = min(self.time_ms + step.wait_ms, _LAST_TIME_MS)
+
         # At a new time, even a rejected command may let something expire.
         is_still = self._accepted_at_ms == self.time_ms and not driver.has_deadlines
         is_watched = self._is_watchful and is_still and len(self._log) < _MOST_WATCHED
         before = self._state(driver) if is_watched and not step.is_query else None
+
         take()
         is_accepted, answer = (self._ask if step.is_query else self._apply)(driver, data)
         counts, answer = take(), bytes(answer or b"")  # a bytearray is not hashable
         self.done.append(Done(step, is_accepted, counts, answer))
+
         self.cost += 1 + sum(counts.values()) / _STATEMENTS_IN_A_STEP
         self.cost += (len(data) + len(answer)) / _BYTES_IN_A_STEP
         self.cost += len(self._log) / _ENTRIES_IN_A_STEP
+
         if is_accepted and answer:
             self.answers[step.kind].append(answer)
 
         if is_accepted and data and not step.is_query:
             self.accepted.append(step)
-            self.ids.update((one.kind, one.position) for one in step.message.references)
+            self.ids.update(
+                (reference.kind, reference.position) for reference in step.message.references
+            )
             self._accepted_at_ms = self.time_ms
         elif before is not None:
             self.is_suspicious |= differ(before, self._state(driver))
@@ -249,13 +267,15 @@ class Run:
         return Reference(kind, position, back % max(len(self.answers.get(kind, ())), 1), example)
 
     def pinned(self, step: Step) -> Step:
-        """Return a step whose references keep their present answers, whatever answers follow."""
+        """Return the step with its references fixed, so that later answers do not move them."""
         message = step.message
         for field in message.fields:
             path = field.path
-            one = field.value
-            if isinstance(one, Reference) and (count := len(self.answers.get(one.kind, ()))):
-                message = message.holding(path, attrs.evolve(one, back=one.back % count - count))
+            value = field.value
+            if isinstance(value, Reference) and (count := len(self.answers.get(value.kind, ()))):
+                message = message.holding(
+                    path, attrs.evolve(value, back=value.back % count - count)
+                )
         return attrs.evolve(step, message=message)
 
     def value_of(self, reference: Reference) -> Any:
@@ -269,11 +289,13 @@ class Run:
     def accepted_answers(self) -> set[bytes]:
         """Return the distinct answers of the accepted commands."""
         pairs = zip(self._log, self._results, strict=False)
-        return {bytes(one.value or b"") for entry, one in pairs if entry.data and one.succeeded}
+        return {
+            bytes(result.value or b"") for entry, result in pairs if entry.data and result.succeeded
+        }
 
 
 def _in_its_thread(driver: Driver, function: Callable[[], bool]) -> bool:
-    """Call a function in the machine's own thread, if it has one, which saves most of the time."""
+    """Call a function in the machine's own thread, if it has one, which is much faster."""
     if getattr(driver.machine.apply_chunk, "__func__", None) is Adapter.apply_chunk:
         return bool(driver.machine.runner.thread.call(function))
     return function()
