@@ -249,14 +249,10 @@ def decide(own: Candidate, others: Others, event: Event) -> Decision:
             is_later_version = own.primary is not None and own.code.version > own.primary.version
             return _insist(own) if is_later_version else (own, Action.NOTHING)
         case Happened.PRIMARY_ANSWERS:
-            other_code = own.primary if own.has_other_code else None
-            warned_of = own.warned_of
-            is_news = other_code is not None and (
-                warned_of is None or other_code.is_edit_of(warned_of)
-            )
-            return attrs.evolve(
-                own, warned_of=other_code
-            ), Action.WARN if is_news else Action.NOTHING
+            other = own.primary if own.has_other_code else None
+            warned = own.warned_of
+            is_news = other is not None and (warned is None or other.is_edit_of(warned))
+            return attrs.evolve(own, warned_of=other), Action.WARN if is_news else Action.NOTHING
 
         case PrimaryMet(primary, True, gave_way_ns) if gave_way_ns > primary.loaded_ns and (
             own.code.is_edit_of(primary)
@@ -291,11 +287,9 @@ def decide(own: Candidate, others: Others, event: Event) -> Decision:
             # The pause is finite, because the successor may die before it takes the lock.
             if own.is_outranked and not own.code.has_commanded:
                 return own, Action.DEFER_LONGER
-            is_second_choice = own.is_superseded or own.failure is not None
+            is_second = own.is_superseded or own.failure is not None
             gives_way = bool(own.code.gives_way) and others.have_other_schema()
-            return own, (Action.COMPETE, Action.DEFER, Action.DEFER_LONGER)[
-                is_second_choice + gives_way
-            ]
+            return own, (Action.COMPETE, Action.DEFER, Action.DEFER_LONGER)[is_second + gives_way]
 
         case Happened.NODE_STARTING | Happened.NODE_START_ENDED:
             return attrs.evolve(own, is_starting=event is Happened.NODE_STARTING), Action.NOTHING
