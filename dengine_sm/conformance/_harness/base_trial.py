@@ -1,4 +1,7 @@
-"""One run of a check, for any kind of plugin: its effort, its seed, its findings, its verdict."""
+"""One run of a check, for any kind of plugin: its effort, its seed, its findings, its verdict.
+
+A *finding* is one way in which the plugin breaks a clause. A check fails if it has a finding.
+"""
 
 from __future__ import annotations
 
@@ -44,11 +47,11 @@ class BaseTrial:
         self.properties: list[tuple[str, object]] = []
         """The (name, value) pairs that pytest adds to the test's report, as `user_properties`."""
         self.reach = Counter[str]()
-        """How far this run has gone, by the names in `_search/reach.py`."""
+        """The largest sizes and counts of this run, by the names in `_search/reach.py`."""
         self.clause = ""
         """The clause under which a failure is reported; empty for the check's own clause."""
         self.announce: Callable[[str, str], None] = lambda name, text: None
-        """Shows that a search begins, in the progress of `dengine-sm conformance`."""
+        """A function that shows the start of a search in the output of `dengine-sm conformance`."""
         self._plugin: Sequence[str] = ()
         self._tests: list[pytest.Item] = []
         """The pytest tests that the `reproduce` command selects to repeat this run."""
@@ -63,7 +66,7 @@ class BaseTrial:
             self.findings.setdefault(finding.what, finding)
 
     def note_reach(self, name: str, count: int) -> None:
-        """Keep the largest count of a name in `self.reach`."""
+        """Store `count` under `name` in `self.reach`, unless a larger count is there already."""
         self.reach[name] = max(self.reach[name], count)
 
     def partly_tested(self, what: str, remedy: str) -> None:
@@ -123,8 +126,8 @@ class BaseTrial:
             command += ["--", "-k", " or ".join(test.name for test in self._tests)]
         else:
             tests = (
-                f"{os.path.relpath(one.path)}::{one.nodeid.partition('::')[2]}"
-                for one in self._tests
+                f"{os.path.relpath(test.path)}::{test.nodeid.partition('::')[2]}"
+                for test in self._tests
             )
             command = ["pytest", *tests, f"--dengine-sm-profile={self.profile}"]
 
@@ -154,9 +157,10 @@ class BaseTrial:
         call, _, frames = call.partition("\n")
         hang = Finding(call, f"that it returns within {limit_s:g} s", f"it hangs\n{frames}".strip())
         self.keep([finding := self._with_history(hang)])
-        tests = {clause_of(one): one for one in item.session.items if one.parent is item.parent}
-        broken = finding.clause if finding.clause in tests.keys() - {""} else clause
-        self.blame(broken, item if broken == clause else tests[broken])
+        tests = {clause_of(test): test for test in item.session.items if test.parent is item.parent}
+        broken_clause = finding.clause if finding.clause in tests.keys() - {""} else clause
+        self.blame(broken_clause, item if broken_clause == clause else tests[broken_clause])
+
         # The hanging thread cannot be stopped, so this thread reports the failure in its place.
         failure = pytest.CallInfo.from_call(lambda: self._judge(clause), "call")
         if capture := plugins.getplugin("capturemanager"):
@@ -193,14 +197,25 @@ class BaseTrial:
             return
 
         clause = self.clause or clause
-        findings = [self._located(one, clause) for one in self.findings.values()]
-        self.properties += [("broken", clause), ("findings", [one.as_json() for one in findings])]
-        warnings = [one for name, one in self.properties if name == "warning"]
+        findings = [self._located(finding, clause) for finding in self.findings.values()]
+        self.properties += [
+            ("broken", clause),
+            ("findings", [finding.as_json() for finding in findings]),
+        ]
+
+        warnings = [value for name, value in self.properties if name == "warning"]
         text = failure_text(clause, findings, self._reproduce(), *warnings)
-        if self._tests and (long := [one for one in findings if len(one.history) > MOST_LINES]):
+
+        if self._tests and (
+            long_findings := [finding for finding in findings if len(finding.history) > MOST_LINES]
+        ):
             descriptor, path = tempfile.mkstemp(".txt", "dengine-sm-history-")
             with open(descriptor, "w", encoding="utf-8", errors="backslashreplace") as file:
-                print(*("\n".join(one.history) for one in long), sep="\n\n", file=file)
+                print(
+                    *("\n".join(finding.history) for finding in long_findings),
+                    sep="\n\n",
+                    file=file,
+                )
             text = text.replace("\nreproduce: ", f"\nthe whole history: {path}\nreproduce: ")
 
         pytest.fail(text, pytrace=False)
@@ -210,6 +225,7 @@ class BaseTrial:
         return hang
 
     def _located(self, finding: Finding, clause: str) -> Finding:
+        """Add the source lines of the plugin to a finding; by default, return it unchanged."""
         return finding
 
 

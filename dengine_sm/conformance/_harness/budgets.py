@@ -1,14 +1,17 @@
-"""The clocks by which a search gives a slow plugin less work."""
+"""The clocks by which a search gives a slow plugin less work.
+
+To *cut* a log is to make it shorter than the check wanted, so that it fits a budget of time.
+"""
 
 from time import monotonic, process_time
 
 ITEMS_IN_A_STEP = 50
 """The number of items that a state gains between two calls of `Pace.note_step`."""
 FEWEST_ITEMS = 300
-"""A chain or a long log is cut only at this length, or at twice or four times it, and so on.
+"""A chain of commands or a long log is cut only at this length, or at 2, 4, 8, ... times it.
 
 Each such length takes four times the work of the previous one. So a second run with the same seed
-nearly always makes the same cut, although its times differ.
+nearly always makes the same cut, although its timings differ.
 """
 _LATEST_STEPS = 3
 _CLEAR_SLOWDOWN = 3
@@ -16,7 +19,10 @@ _PROFILE_FACTORS = {"quick": 1, "standard": 10, "deep": 300}
 
 
 def work_s() -> float:
-    """Return a clock for a budget. Waiting counts little, since the host may only be busy."""
+    """Return the time on a clock for budgets: the processor time, plus a sixth of the wall time.
+
+    Waiting counts little, since the host may only be busy.
+    """
     return process_time() + monotonic() / 6
 
 
@@ -27,7 +33,7 @@ class Pace:
     a machine that is always slow exceeds the budget.
 
     Args:
-        profile: the profile of the run. The longer ones have a multiple of the budget.
+        profile: the profile of the run. `standard` and `deep` get a multiple of the budget.
         budget_s: the time that the slowdown may add to all steps together in `quick`.
     """
 
@@ -47,7 +53,7 @@ class Pace:
         return self._latest_s() > factor * self._first_s()
 
     def affordable(self, items: int, wanted: int) -> int:
-        """Return to how many of `wanted` items a state may grow that has `items` items now.
+        """Return the number of items, at most `wanted`, to which a state of `items` may grow.
 
         `items` must be a length at which `may_cut` allows a cut.
         """
@@ -64,11 +70,11 @@ class Pace:
         return wanted
 
     def _first_s(self) -> float:
-        """Return the time of an early step. The very first may also have filled caches."""
+        """Return the shorter time of the first two steps; the first may have filled caches."""
         return min(self._steps_s[:2])
 
     def _latest_s(self) -> float:
-        """Return the time of a late step. A slower one may have met a compaction."""
+        """Return the shortest time of the latest steps; a slower step may include a compaction."""
         return min(self._steps_s[-_LATEST_STEPS:])
 
 

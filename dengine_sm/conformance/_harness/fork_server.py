@@ -1,6 +1,9 @@
 """A fork server that has loaded the backend, and starts processes that a check can kill.
 
 A check runs a generator function in a process of its own, and gets what it yields.
+
+The *subject* is the state machine under test. A *sign* is a byte with which the server tells the
+kit that it has imported the kit, loaded the subject, or received the connection for a new process.
 """
 
 from __future__ import annotations
@@ -65,7 +68,7 @@ class Process:
         return self
 
     def __next__(self, waits: bool = True) -> Any:
-        """Return the next value. After the last one, wait for the end of the process if `waits`.
+        """Return the next value. After the last value, wait for the process to end if `waits`.
 
         Raises:
             ProcessFailedError: the function raised, the process died, or a call of it hangs.
@@ -119,14 +122,14 @@ class Process:
 
     def kill(self) -> list[Any]:
         """Kill the process; return the yielded values that were not read yet."""
-        rest = []
+        unread = []
         if not self.connection.closed:
             with suppress(ProcessLookupError):
                 os.kill(self.pid, signal.SIGKILL)
             with suppress(ProcessFailedError):
                 for value in self:
-                    rest.append(value)
-        return rest
+                    unread.append(value)
+        return unread
 
     def wait(self) -> None:
         """Wait until a process that is ending has gone, and so has released its file locks.
@@ -223,7 +226,10 @@ class ForkServer:
             raise StartError("its fork server ended before it loaded the plugin", remedy)
 
     def _wait_for_the_import_of_the_plugin(self) -> None:
-        """Wait without a limit. If the import hangs, the watchdog reports this call by its name."""
+        """Wait until the server has loaded the subject.
+
+        The wait has no limit. If the import hangs, the watchdog reports this method by its name.
+        """
         with suppress(ConnectionError):
             self._control.recv(1)
 
@@ -276,6 +282,10 @@ def _send_sign(control: socket.socket) -> None:
 
 
 def _work(subject: object, connection: Connection) -> None:
+    """Run the generator function that the kit sends, and send back what it yields or raises.
+
+    This runs in the forked process. A second thread answers the kit's requests for stack samples.
+    """
     connection.send(os.getpid())
     function, args = connection.recv()
     watchdog, sending = Watchdog(), threading.Lock()

@@ -49,14 +49,15 @@ def draw_history(rng: Random, counts: Mapping[str, int]) -> list[Step]:
 def shortest_failure(live: Live, history: Sequence[Step], attempts: float) -> list[Finding]:
     """Run a history; if it fails, shrink it, and return a list with the shortest finding.
 
-    `attempts` is the most shorter histories that are tried.
+    `attempts` is the budget for shrinking, as a number of shorter histories to try.
     """
     run = partial(_attempt, live)
     budget = attempts * STEPS_OF_AN_ATTEMPT
-    return [shrunk(one, history, run, budget, lambda _: 0) for one in run(history)]
+    return [shrunk(finding, history, run, budget, lambda _: 0) for finding in run(history)]
 
 
 def _attempt(live: Live, history: Sequence[Step]) -> list[Finding]:
+    """Run a history once, and return a list with its finding, or an empty list if it passes."""
     lines: list[str] = []
     try:
         live(history, lines.append)

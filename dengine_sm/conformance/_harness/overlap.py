@@ -16,11 +16,12 @@ from unittest import mock
 from dengine_sm._base.frames import module_of
 
 _WAITS, _WAIT_S = 10, 0.001
-"""A paused call waits this often for the other call, which may need a lock that the paused call
-holds. Several short waits, unlike a long one, do not all pass while the process gets no CPU.
+"""How often, and for how long each time, a paused call waits for the other call. The wait is
+limited, because the other call may need a lock that the paused call holds. Several short waits,
+unlike one long wait, do not all run out while the process gets no CPU.
 """
 _UNLOCKS = "release", "__exit__"
-"""After these native methods, a paused call waits again, so that the other gets the lock."""
+"""After these native methods, a paused call waits again, so that the other call gets the lock."""
 _STANDARD = "asyncio|concurrent|contextlib|functools|inspect|pathlib|selectors|threading|_weak.*"
 _PLUMBING = re.compile(rf"({_STANDARD}|dengine_sm(?!\.storage\._memory))\b")
 """The modules whose many inner calls would hide the few steps of the plugin."""

@@ -13,9 +13,11 @@ T = TypeVar("T")
 SHRINKING_STEPS = 20_000
 """The number of steps that attempts to shrink a history may replay without much progress."""
 STEPS_OF_AN_ATTEMPT = 50
-"""The steps that an attempt counts in addition to its own, for starting its machines."""
+"""The steps that each attempt costs for starting its machines, besides the steps that it runs."""
 _LONG = 2500
-"""The budget is granted once more for this many steps, which suffices to halve a long history."""
+"""A history gets the budget once more for each `_LONG` steps that it has. That is enough to halve
+a long history.
+"""
 
 
 def shortened(
@@ -24,28 +26,28 @@ def shortened(
     budget: float = SHRINKING_STEPS,
     size_of: Callable[[list[T]], int] = len,
 ) -> list[T]:
-    """Shrink a list of steps by removing ever smaller runs, as long as `fails` stays true.
+    """Shrink a list of steps by removing ever shorter stretches, as long as `fails` stays true.
 
-    It ends when no single step can be removed, or when the attempts have spent `budget` without
-    removing a third of the steps. `size_of` returns the number of steps that an attempt counts.
+    The search ends when no single step can be removed, or when the attempts have spent `budget`
+    without removing a third of the steps. `size_of` returns the number of steps that a list costs.
     """
     best, size = [*steps], max(len(steps) // 2, 1)
     goal = math.inf
-    left = 0.0
+    budget_left = 0.0
     while True:
-        before = len(best)
+        length_before = len(best)
         # Start at the end, because the steps after the failure are the easiest to remove.
-        for end in range(before, 0, -size):
+        for end in range(length_before, 0, -size):
             if (length := size_of(best)) < goal:
                 goal = length * 2 / 3
-                left = budget * (1 + length // _LONG)
-            if left <= 0:
+                budget_left = budget * (1 + length // _LONG)
+            if budget_left <= 0:
                 return best
             fewer = best[: max(end - size, 0)] + best[end:]
-            left -= STEPS_OF_AN_ATTEMPT + size_of(fewer)
+            budget_left -= STEPS_OF_AN_ATTEMPT + size_of(fewer)
             best = fewer if fails(fewer) else best
 
-        if size == 1 and len(best) == before:
+        if size == 1 and len(best) == length_before:
             return best
 
         size = max(min(size, len(best)) // 2, 1)
@@ -57,11 +59,15 @@ def shrunk(
     """Return the same finding from as few steps as possible; `limits` are those of `shortened`."""
 
     def fails(fewer: list[T]) -> bool:
-        same = [one for one in run(fewer) if (one.what, one.error) == (finding.what, finding.error)]
-        found[:] = same or found
-        return bool(same)
+        matches = [
+            candidate
+            for candidate in run(fewer)
+            if (candidate.what, candidate.error) == (finding.what, finding.error)
+        ]
+        shortest[:] = matches or shortest
+        return bool(matches)
 
-    found = [finding]
+    shortest = [finding]
     if not finding.has_hung:
         shortened(steps, fails, *limits)
-    return found[0]
+    return shortest[0]

@@ -24,8 +24,8 @@ TERMINAL = pytest.StashKey[int]()
 SAMPLES = 4
 """The number of stack samples that are taken within the time limit of one call."""
 _OWN_WAITS = ("hypothesis", "multiprocessing")
-"""The modules in which a long call of the kit is no hang: it draws examples there, or waits for a
-process that has its own watchdog.
+"""The modules in which a long call of the kit is not a hang. There the kit draws examples, or waits
+for a process that has its own watchdog.
 """
 _RUN_LOOP = asyncio.BaseEventLoop.run_until_complete.__code__
 
@@ -38,7 +38,9 @@ class Watchdog:
     blob. The call then does not count as hanging.
     """
     pauses = 0
-    """The number of the kit's own processes for whose start it is waiting; see `own_start`."""
+    """The number of the kit's own processes whose start the kit is waiting for; see `own_start`.
+    No samples are taken while it is above zero.
+    """
 
     def __init__(self) -> None:
         self._ages: dict[object, int] = {}
@@ -47,7 +49,7 @@ class Watchdog:
         """Sample all stacks; describe a call that hangs, or return an empty string.
 
         A call hangs if it was in each of the previous `SAMPLES` samples too. The first line names
-        the call. The others name its inner frames, and then the calls of the plugin in other
+        the call. The other lines name its inner frames, and then the calls of the plugin in other
         threads or tasks, for which it may be waiting.
         """
         if self.pauses:
@@ -66,8 +68,8 @@ def _waits(tops: dict[int, FrameType]) -> Iterator[tuple[object, list[list[Frame
     """Yield (key, calls) for each call in progress that could be hanging.
 
     `tops` has the innermost stack frame of each thread. A key stays equal for as long as its call
-    makes no progress, so a key that persists over several samples means a hang. The calls then say
-    which code to name in the report. Each has its frames of the plugin, the outermost first.
+    makes no progress, so a key that persists over several samples means a hang. `calls` then says
+    which code to name in the report. Each call is a list of the plugin's frames, outermost first.
     """
     calls, of_kit, main = [], [], []
     for thread, top in tops.items():
@@ -96,6 +98,7 @@ def _waits(tops: dict[int, FrameType]) -> Iterator[tuple[object, list[list[Frame
 
 
 def _awaiting(coroutine: Any) -> Iterator[FrameType]:
+    """Yield the frames of a coroutine and of the coroutines that it awaits, outermost first."""
     while frame := getattr(coroutine, "cr_frame", None):
         yield frame
         coroutine = coroutine.cr_await

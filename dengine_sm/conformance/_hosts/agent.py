@@ -91,7 +91,7 @@ class Agent:
         """Return what a node concludes from an error of the plugin; see `Attempt.outcome`."""
         if isinstance(error, self.unavailable):
             return "in doubt" if getattr(error, "is_in_doubt", True) else "refused"
-        return next((one.__name__ for one in self.facts if isinstance(error, one)), "broke")
+        return next((fact.__name__ for fact in self.facts if isinstance(error, fact)), "broke")
 
     async def start(self, directory: str) -> None:
         self.node = self.build(Path(directory))
@@ -102,7 +102,9 @@ class Agent:
             await self.node.stop()
 
     async def write(self, commands: list[bytes]) -> list[bool]:
-        return [one.succeeded for one in await asyncio.gather(*map(self.node.propose, commands))]
+        return [
+            result.succeeded for result in await asyncio.gather(*map(self.node.propose, commands))
+        ]
 
     async def give_up(self, commands: list[bytes]) -> None:
         """Test cancellation: for each command, start a write and a read, and cancel both.
@@ -122,7 +124,7 @@ class Agent:
         The version counts the writes of a key, so it reveals a command that was applied twice.
         """
         entries = (await self.node.range(Range(b"a", b"z"))).entries
-        return {one.key: f"{digest(one.value)}, version {one.version}" for one in entries}
+        return {entry.key: f"{digest(entry.value)}, version {entry.version}" for entry in entries}
 
     async def snapshot(self) -> None:
         await self.node.take_snapshot()
@@ -144,19 +146,23 @@ class Agent:
         error's text, and the names of the I/O operations that the call made.
         """
         call, has_ended = asyncio.create_task(self.once(*request)), threading.Event()
-        room = resource.getrlimit(resource.RLIMIT_FSIZE)
+        size_limits = resource.getrlimit(resource.RLIMIT_FSIZE)
         actions: dict[str, Action] = {
             "kill": lambda *_: os.kill(os.getpid(), signal.SIGKILL),
             "stall": lambda *_: has_ended.wait(self.stall_s),
             "cancel": lambda *_: call.get_loop().call_soon_threadsafe(call.cancel),
             "fail": fail,
-            "fill": lambda *_: resource.setrlimit(resource.RLIMIT_FSIZE, (_ROOM_BYTES, room[1])),
+            "fill": lambda *_: resource.setrlimit(
+                resource.RLIMIT_FSIZE, (_ROOM_BYTES, size_limits[1])
+            ),
         }
+
         call.add_done_callback(lambda _: has_ended.set())
         self._tripwire.arm(point, actions.get(fault, lambda *_: self.pause()), is_opaque)
         await asyncio.wait([call])
         operations = self._tripwire.disarm()
-        resource.setrlimit(resource.RLIMIT_FSIZE, room)
+        resource.setrlimit(resource.RLIMIT_FSIZE, size_limits)
+
         if call.cancelled():
             return ["in doubt", None, operations]
 

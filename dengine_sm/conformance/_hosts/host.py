@@ -1,7 +1,7 @@
 """A process that runs an agent, and can be killed.
 
-It is a fork of the test's process, because a fork server cannot reach the test's fixtures. The
-test's process keeps no connection of the plugin open meanwhile, so the fork inherits none.
+The process is a fork of the test's process, because a fork server cannot reach the test's fixtures.
+The test's process keeps no connection of the plugin open meanwhile, so the fork inherits none.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class HostDiedError(ProcessFailedError):
 
 
 class Host:
-    """The kit's handle on an `Agent`, to which it passes requests, also several at once.
+    """The kit's handle on an `Agent`. It passes requests to the agent, even several at once.
 
     The agent runs in the test's process until `fork` moves it into a process of its own.
     """
@@ -52,7 +52,7 @@ class Host:
         self.is_alive = True
 
     async def fork(self) -> None:
-        """Move the agent into a process of its own, and wait until that takes requests."""
+        """Move the agent into a process of its own, and wait until that process takes requests."""
         ours, theirs = socket.socketpair()
         uninherited(lambda: ours)
         with theirs:
@@ -62,6 +62,7 @@ class Host:
                     _serve(self._agent, uninherited(lambda: theirs))
                 finally:
                     os._exit(0)
+
         reader, self._writer = await asyncio.open_connection(sock=ours)
         started = self._expected(_STARTED)
         self._receiving = asyncio.create_task(self._receive(reader))
@@ -79,6 +80,7 @@ class Host:
                 self._answers.pop(number).set_result(answer)
 
     def _expected(self, number: int) -> asyncio.Future[Any]:
+        """Return a future for the agent's next message with this number."""
         self._answers[number] = asyncio.get_running_loop().create_future()
         return self._answers[number]
 
@@ -104,6 +106,7 @@ class Host:
         except TimeoutError:
             expected = f"an end within {self._timeout_s:g} s"
             raise HangError("the last step of the history", expected, "it hangs") from None
+
         Watchdog.steps += 1
         if kind == "returned":
             return value
@@ -112,6 +115,7 @@ class Host:
     async def _exchange(self, request: list[Any]) -> Any:
         if not self._pid:
             return await _answer(self._agent, *request)
+
         answer = self._expected(number := next(self._numbers))
         self._writer.write(_framed(number, request))
         await asyncio.wait([answer, self._receiving], return_when=asyncio.FIRST_COMPLETED)
@@ -143,7 +147,7 @@ async def _answer(agent: Agent, method: str, *arguments: Any) -> list[Any]:
     try:
         return ["returned", await getattr(agent, method)(*arguments)]
     except MismatchError as error:
-        return ["found", [agent.hidden(str(one)) for one in error.args]]
+        return ["found", [agent.hidden(str(argument)) for argument in error.args]]
     except Exception as error:
         return ["raised", agent.hidden(describe_error(error))]
 

@@ -1,4 +1,9 @@
-"""The code that the checks NODES and RESTORE share: processes, faults and a reference replica."""
+"""The code that the checks NODES and RESTORE share: processes, faults and a reference replica.
+
+A *life* is one run of a history of steps. The *twin* is the reference replica. The *victim* is the
+process whose call of the plugin gets a fault. The *rival* is a second caller that competes with
+that call; it runs in the victim, or in another process, the *witness*.
+"""
 
 from __future__ import annotations
 
@@ -192,8 +197,12 @@ class Life:
         await self.twin.ask("write", arrived)
         expected = await self.twin.ask("state")
         for key in sorted({*expected, *observed}):
-            one, other = (f"{key!r}: {state.get(key, 'missing')}" for state in (expected, observed))
-            expect(f"the state of {what}, beside the reference replica's", one, other)
+            expected_row, observed_row = (
+                f"{key!r}: {state.get(key, 'missing')}" for state in (expected, observed)
+            )
+            expect(
+                f"the state of {what}, beside the reference replica's", expected_row, observed_row
+            )
 
     async def sweep(
         self, scenario: Callable[[Disturbed], Awaitable[None]], fault: str, is_costly: bool
@@ -213,18 +222,21 @@ class Life:
         if fault == "fail" and WALK in operations and self.trial.profile == "quick":
             # A plugin that hides such errors passed in release 0.4.0, so the default profile does
             # not fail it.
-            points = [at for at in points if operations[at] != WALK]
+            points = [point for point in points if operations[point] != WALK]
             self.trial.partly_tested(
                 "errors that a glob or os.walk hides", "use the profile standard"
             )
 
         is_costly |= self._is_opaque or any(
-            one.startswith((*NETWORK, "select.")) for one in operations
+            operation.startswith((*NETWORK, "select.")) for operation in operations
         )
-        most = self.trial.effort(4, 16, 64) * (1 if is_costly else 3)
-        if len(points) > most:
+        most_points = self.trial.effort(4, 16, 64) * (1 if is_costly else 3)
+        if len(points) > most_points:
             offset = self.rng.random()
-            points = [points[int((at + offset) * len(points) / most)] for at in range(most)]
+            points = [
+                points[int((number + offset) * len(points) / most_points)]
+                for number in range(most_points)
+            ]
 
         for point in points:
             await scenario(partial(self._attempt, fault, point, operations))
@@ -252,6 +264,11 @@ class Life:
         may_raise: str = "",
         in_a_race: str = "",
     ) -> Attempt:
+        """Make one call with a fault at `point`, run its rival, and check how the call ends.
+
+        If `point` is negative, the call gets no fault, and `operations` is filled with the I/O
+        operations that it makes. See `Disturbed` for the other arguments.
+        """
         victim = await self.victim()
         what = f"{call[0]}()"
         if point < 0:
@@ -260,13 +277,13 @@ class Life:
             where = [*operations, "after the last"][point]
             self.note(f"{what} reaches I/O operation {point + 1} ({where}); {_FAULTS[fault]}")
 
-        other = victim if fault in ("cancel", "overlap") else self.witness
+        rival_host = victim if fault in ("cancel", "overlap") else self.witness
         paused = victim.next_pause()
         tasks = [asyncio.create_task(self._faulty_call(fault, point, call))]
         try:
             await asyncio.wait([paused, *tasks], return_when=asyncio.FIRST_COMPLETED)
             began_s = time.monotonic()
-            tasks.append(asyncio.create_task(rival(other)))
+            tasks.append(asyncio.create_task(rival(rival_host)))
             if paused.done():
                 await asyncio.wait(tasks[1:], timeout=self.least_pause_s + 2 * self._rival_s)
                 victim.resume()
@@ -288,6 +305,10 @@ class Life:
         return attrs.evolve(attempt, rival=result, has_raced=paused.done())
 
     async def _faulty_call(self, fault: str, point: int, call: Sequence[Any]) -> Attempt:
+        """Have the victim make a call with a fault at `point`, and return how the call has ended.
+
+        If the fault "fail" leaves the call in doubt, the call is retried until it has an answer.
+        """
         victim = await self.victim()
 
         async def attempt(point: int) -> Attempt:
@@ -328,10 +349,10 @@ async def run_life(trial: BaseTrial, new: Callable[[Note], Life], history: Seque
     async def search(steps: Sequence[Step], attempts: int) -> list[Finding]:
         return await asyncio.to_thread(shortest_failure, live, steps, attempts)
 
-    found = await search(history, 0)
-    if found and len(steps := lives[0].steps) > 1:
+    findings = await search(history, 0)
+    if findings and len(steps := lives[0].steps) > 1:
         # A run takes seconds, and most failures need only the step that shows them.
         attempts = trial.effort(6, 30, 120)
-        found = await search(steps[-1:], 0) or await search(steps, attempts) or found
+        findings = await search(steps[-1:], 0) or await search(steps, attempts) or findings
 
-    trial.keep(found)
+    trial.keep(findings)

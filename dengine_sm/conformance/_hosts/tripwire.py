@@ -66,7 +66,7 @@ _LOOKS = {"posix.stat", "posix.lstat"}
 (`Tripwire.cut_off`). It never makes just one `stat` fail, because `os.path.exists` and
 `os.makedirs` would swallow that error.
 """
-_NAMES = {one.partition(".")[2] for one in _OPERATIONS | _LOOKS}
+_NAMES = {operation.partition(".")[2] for operation in _OPERATIONS | _LOOKS}
 
 
 Action = Callable[[str, Any], object]
@@ -102,7 +102,7 @@ class Tripwire:
         sys.setprofile(self._observe)
 
     def cut_off(self, file_code: int, network_code: int, duration_s: float) -> None:
-        """Make every I/O operation fail that can, for `duration_s` or until `disarm`.
+        """Make every fallible I/O operation fail, for `duration_s` or until `disarm`.
 
         Socket operations get the errno `network_code`, and file operations get `file_code`.
         """
@@ -143,6 +143,7 @@ class Tripwire:
 def _io_operation(
     frame: FrameType, event: str, function: Any, known: set[str] = _OPERATIONS
 ) -> str:
+    """Return the name of the I/O operation that a profiler event starts, or else an empty text."""
     if event != "c_call" or function.__name__ not in _NAMES:
         return ""
 
@@ -169,8 +170,8 @@ def _io_operation(
 def _is_in_memory(operation: str, owner: Any) -> bool:
     """Tell whether an operation works only on a buffer, so that no outage can make it fail.
 
-    An event loop encrypts between buffers, and its socket gets the faults. An `SSLSocket` uses the
-    same native methods as those connections, but there they reach the network.
+    An event loop's TLS connections encrypt between buffers, so only their sockets get the faults.
+    An `SSLSocket` uses the same native methods, but its calls of them reach the network.
     """
     if isinstance(owner, io.BytesIO | io.StringIO | ssl.MemoryBIO):
         return True
@@ -179,6 +180,7 @@ def _is_in_memory(operation: str, owner: Any) -> bool:
 
 
 def _plugin_step(frame: FrameType, event: str, function: Any) -> str:
+    """Return the place of a native call or a return in the plugin's code, or else an empty text."""
     package = frame.f_globals.get("__name__", "").partition(".")[0]
     is_step = event in ("c_call", "return") and package not in _NO_PLUGINS
     return f"line {frame.f_lineno} of {frame.f_code.co_qualname}" if is_step else ""
@@ -190,12 +192,20 @@ def points_for(fault: str, operations: Sequence[str]) -> list[int]:
     A position is left out if the fault would have the same effect as at a neighbouring position.
     """
     if fault == "fail":
-        return [at for at, one in enumerate(operations) if one in _MAY_FAIL]
+        return [point for point, operation in enumerate(operations) if operation in _MAY_FAIL]
     if fault == "fill":  # the disk stays full to the end of the call
         return [0] if operations else []
     if fault == "kill":  # after each change
-        return [at for at, one in enumerate(operations, 1) if not one.endswith(_UNSEEN + _READS)]
-    points = [at for at, one in enumerate(operations) if not at or not one.endswith(_UNSEEN)]
+        return [
+            point
+            for point, operation in enumerate(operations, 1)
+            if not operation.endswith(_UNSEEN + _READS)
+        ]
+    points = [
+        point
+        for point, operation in enumerate(operations)
+        if not point or not operation.endswith(_UNSEEN)
+    ]
     return points[-1:] if fault == "stall" else points  # a stall takes seconds
 
 
@@ -205,11 +215,14 @@ def lacks_sync(operations: Sequence[str]) -> bool:
     A file is published by a link or a rename. The result is false if any operation, such as one of
     SQLite or on a socket, might have made the data durable in another way.
     """
-    made = {*operations} - {"fcntl.flock", "fcntl.lockf"}
+    names = {*operations} - {"fcntl.flock", "fcntl.lockf"}
     return (
-        "io.write" in made
-        and not made.isdisjoint({"posix.link", "posix.rename", "posix.replace"})
-        and all(one.startswith(("posix.", "io.")) and "sync" not in one for one in made)
+        "io.write" in names
+        and not names.isdisjoint({"posix.link", "posix.rename", "posix.replace"})
+        and all(
+            operation.startswith(("posix.", "io.")) and "sync" not in operation
+            for operation in names
+        )
     )
 
 

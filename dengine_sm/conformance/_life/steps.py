@@ -63,12 +63,15 @@ def histories(trial: Trial) -> Iterator[list[Step]]:
         )
         yield steps("large_values flush kill_idle restore")
 
-    for at, _ in enumerate(long_fields(trial)):
-        yield [Step("long_text", at), *steps("flush kill_idle")]
+    for position, _ in enumerate(long_fields(trial)):
+        yield [Step("long_text", position), *steps("flush kill_idle")]
 
 
 class Script:
-    """Turns the steps of one history into actions on a node, each by the method of its name."""
+    """Turns the steps of one history into actions on a node.
+
+    Each step is handled by the method that has the step's name.
+    """
 
     def __init__(self, trial: Trial) -> None:
         self._trial = trial
@@ -81,7 +84,7 @@ class Script:
         """Queries to ask besides the workload's own. They read the items that the steps have added
         under new names.
         """
-        fields = (field for one in trial.workload.queries for field in fields_of(one))
+        fields = (field for query in trial.workload.queries for field in fields_of(query))
         self._query_fields = [field for field in fields if field.form != "raw"]
 
     @property
@@ -108,17 +111,24 @@ class Script:
         return Action(words, Host.look, (reads, takes_snapshot))
 
     def _ask_for(self, growth: Growth, number: int) -> None:
+        """Add queries for the item `number` of `growth` to the reads that show the state."""
         for name in growth.names(number):
             self._queries += [field.holding(name) for field in self._query_fields[:12]]
 
     def _propose(self, commands: Sequence[bytes], size: int, words: str = "") -> Action:
+        """Return an action that commits commands in chunks of `size`; `words` describe them."""
         if not self._trial.is_key_value:  # the scans of a key-value machine show all keys anyway
-            some = commands[:: -(1 + len(commands) // _MOST_KEYS)]
-            self._keys |= {key: None for key in keys_in(some) if len(key) < _MOST_KEY_BYTES}
+            sampled = commands[:: -(1 + len(commands) // _MOST_KEYS)]
+            self._keys |= {key: None for key in keys_in(sampled) if len(key) < _MOST_KEY_BYTES}
+
         if not words:
-            lines = (commands[at : at + _IN_A_LINE] for at in range(0, len(commands), _IN_A_LINE))
+            lines = (
+                commands[start : start + _IN_A_LINE]
+                for start in range(0, len(commands), _IN_A_LINE)
+            )
             words = ",\n  ".join(", ".join(map(self._trial.describe, line)) for line in lines)
-        chunks = (commands[at : at + size] for at in range(0, len(commands), size))
+
+        chunks = (commands[start : start + size] for start in range(0, len(commands), size))
         return Action(f"the node commits {words}", Host.propose, (*chunks,))
 
     def _commands(self, rng: Random) -> Action:
@@ -138,8 +148,8 @@ class Script:
         """Return `action` unchanged, or, half of the time, combined with concurrent commands."""
         if rng.random() < 0.5:
             return action
-        other = self._commands(rng)
-        return Action(f"{action.words}, while {other.words}", Host.together, (action, other))
+        commands = self._commands(rng)
+        return Action(f"{action.words}, while {commands.words}", Host.together, (action, commands))
 
     def commands(self, step: Step) -> Iterator[Action]:
         yield self._commands(step.rng())
@@ -150,7 +160,7 @@ class Script:
     def generations(self, step: Step) -> Iterator[Action]:
         """Take 11 snapshots, and restart a durable machine 11 times, with commands between.
 
-        A counter in the name of a file then has two digits, which shows a wrong sort order.
+        A counter in the name of a file then has two digits, which reveals a wrong sort order.
         """
         rng = step.rng()
         for event in (_SNAPSHOT, _RESTART) if self._trial.subject.is_durable else (_SNAPSHOT,):
@@ -162,12 +172,14 @@ class Script:
     def odd_commands(self, step: Step) -> Iterator[Action]:
         rng = step.rng()
         for example in rng.sample(self._examples, min(len(self._examples), 4)):
-            odd = [*with_odd_texts(example.field), *mutants_of(example.field)]
+            variants = [*with_odd_texts(example.field), *mutants_of(example.field)]
             # Whether a deeply nested value is accepted depends on the depth of the stack.
-            odd = [one for one in odd if len(one) < len(example.command) + 200]
-            rng.shuffle(odd)
+            variants = [
+                variant for variant in variants if len(variant) < len(example.command) + 200
+            ]
+            rng.shuffle(variants)
             words = f"variants of {self._trial.describe(example.command)} with odd values"
-            yield self._propose([*example.earlier, *odd], 50, words)
+            yield self._propose([*example.earlier, *variants], 50, words)
 
     def read(self, step: Step) -> Iterator[Action]:
         rng = step.rng()
@@ -256,7 +268,7 @@ class Script:
         elif growth := trial.growth:
             commands += growth.earlier
             for number, text in enumerate(
-                ["a" * TEXT_SIZES[-1], *(noise(one, rng.randbytes) for one in sizes)]
+                ["a" * TEXT_SIZES[-1], *(noise(size, rng.randbytes) for size in sizes)]
             ):
                 with suppress(Exception):  # the command's format may not hold such a text
                     commands.append(growth.command(number, text))
