@@ -14,6 +14,9 @@ example_commands.py    the fields and kinds of the workload's commands
 large_states.py        the commands that add items to the state
 long_logs.py           shortens a long log if commands get slower as the state grows
 shared_histories.py    changes of many items, long texts and related names, for all checks
+last_entries.py        short histories that end in each kind of entry
+size_limits.py         the limits that the author's code sets for its collections
+unequal_snapshots.py   explains why two snapshots have different checksums
 key_value_workload.py  the commands and reads for key-value machines
 key_value_model.py     the expected results of those commands
 calls.py               the lines that show a history in a finding

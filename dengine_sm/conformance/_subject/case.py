@@ -1,4 +1,7 @@
-"""One history of a check: a log, the machines that apply it, and the expected results."""
+"""One history of a check: a log, the machines that apply it, and the expected results.
+
+A result or a state that is *due* is the expected one.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +58,7 @@ class Case:
         self.findings: list[Finding] = []
         self.history: list[str] = []
         self.clause = ""
-        """The clause that a finding would break at present; empty for that of the check."""
+        """The clause under which a new finding is reported; empty for the check's own clause."""
         self.chunks: list[EntryBlock] = []
         self.log: list[Entry] = []
         self._commands: dict[bytes, bytes | None] = {}
@@ -245,25 +248,33 @@ class Case:
 
     def add(self, what: str, expected: str, observed: str, **fields: Any) -> None:
         """Note a finding, with the calls that led to it; the arguments are those of `Finding`."""
-        if len(self.findings) < _MOST_FINDINGS and all(one.what != what for one in self.findings):
+        if len(self.findings) < _MOST_FINDINGS and all(
+            finding.what != what for finding in self.findings
+        ):
             fields = {"clause": self.clause, "steps": self._noted_log() or self.log, **fields}
             self.findings.append(Finding(what, expected, observed, self.lines(), **fields))
 
     def _noted_log(self) -> list[Entry]:
-        """Return the entries in the history, or none if it lacks the first entry of the log."""
+        """Return the entries that the history shows, or an empty list if it lacks entry 1."""
         calls = [line for line in self.history if isinstance(line, ChunkCall)]
         entries = {entry.index: entry for call in calls for entry in call.entries}
         return [entries[index] for index in sorted(entries)] if 1 in entries else []
 
     def lines(self) -> tuple[str, ...]:
-        """Return the history so far as a finding shows it, after the log if it lacks that."""
+        """Return the history so far, as the lines of a finding.
+
+        If the history does not show the entries of the log, the lines begin with the whole log.
+        """
         lines = self.history
         if lines and not self._noted_log():
             lines = [ChunkCall.of(chunk, False, "the log: ") for chunk in self.chunks] + lines
-        for entry in (one.machine.runner.entry for one in self._drivers if one.has_four_methods):
+
+        for entry in (
+            driver.machine.runner.entry for driver in self._drivers if driver.has_four_methods
+        ):
             # If `apply` hangs, the rest of its chunk has not run.
             if entry and lines and isinstance(last := lines[-1], ChunkCall):
-                begun = [one for one in last.entries if one.index <= entry.index] or [entry]
+                begun = [given for given in last.entries if given.index <= entry.index] or [entry]
                 lines = [*lines[:-1], ChunkCall.of(begun, True, last.prefix)]
         return tuple(spelled_out(lines, self.describe))
 
@@ -293,12 +304,13 @@ class Case:
                 return
 
     def _shown_read(self, name: str, *states: Mapping[str, Any]) -> tuple[str, str]:
+        """Return the answers of one read in two states, as texts that show their difference."""
         values = (state.get(name) for state in states)
-        texts = ("QueryError" if one is QueryError else repr(one) for one in values)
-        one, other = shown_apart(*texts)
+        texts = ("QueryError" if value is QueryError else repr(value) for value in values)
+        first, second = shown_apart(*texts)
         if isinstance(self.trial.unstarted, Adapter):
             name = name.removeprefix("handle_")
-        return f"{name} = {one}", f"{name} = {other}"
+        return f"{name} = {first}", f"{name} = {second}"
 
     def expect_same_results(
         self,
@@ -308,9 +320,9 @@ class Case:
         other: Sequence[ApplyResult],
     ) -> None:
         """Note a finding for the first entry whose result differs between two runs."""
-        for at, pair in enumerate(zip(one, other, strict=True)):
+        for position, pair in enumerate(zip(one, other, strict=True)):
             if pair[0] != pair[1]:
-                command = self.describe(entries[at].data)
+                command = self.describe(entries[position].data)
                 first, second = (f"{command}: {text}" for text in shown_apart(*map(_words, pair)))
                 self.add(what, first, second, has_reference=False)
                 return
@@ -392,7 +404,8 @@ class Oracle:
                 self._model = self._new_model()
                 self._applied = 0
 
-            # Single entries would take quadratic time on a machine that copies its large state.
+            # Skip ahead in chunks, because single entries would take quadratic time on a machine
+            # that copies its large state.
             singles = _LONG_GAP if index < 3 * _LONG_GAP else 1
             while isinstance(self._model, _OneByOne) and index - self._applied > singles:
                 entries = self._log[self._applied : min(self._applied + 100, index)]
@@ -426,7 +439,7 @@ class _OneByOne:
         return self.apply_all([entry])[0]
 
     def apply_all(self, entries: Sequence[Entry]) -> list[tuple[Outcome, bytes | None]]:
-        results = [(one.outcome, one.value) for one in self.driver.apply(entries)]
+        results = [(result.outcome, result.value) for result in self.driver.apply(entries)]
         return [*map(self.model.apply, entries)] if self.model is not None else results
 
     def state(self) -> Mapping[str, Any]:

@@ -1,4 +1,7 @@
-"""Explains why replicas differ or raise: shrinks the history, and finds a rejection to blame."""
+"""Explains why replicas differ or raise: shrinks the history, and finds a rejection to blame.
+
+A step of such a history is a log entry, or None for a reload of the replicas (`Replicas.renew`).
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,9 @@ from dengine_sm.entries import EntryBlock
 
 _MOST_BLAMED = 20
 _MOST_SHRUNK = {"quick": 25_000, "standard": 25_000, "deep": 150_000}
-"""A longer history has filled a collection. Minutes of shrinking would leave it unreadably long."""
+"""The most steps of a history that is shrunk, by profile. A longer history has filled a collection,
+so it would still be unreadably long after minutes of shrinking.
+"""
 _RENEWAL: Sequence[Entry | None] = [None]
 
 
@@ -27,11 +32,13 @@ def run_on_replicas(
     """Call `run` with new `Replicas`, and keep its first finding, with a shrunk history."""
     if trial.findings:  # only the first finding of a check is reported
         return
+
     steps: list[Sequence[Entry] | None] = []
     with Case(trial, trial.with_settings(chunks)) as case:
         replicas = Replicas(case, reads)
         steps = replicas.steps
         run(case, replicas)
+
     if case.findings:  # later findings follow from the first, and have the same history
         singles = [entry for step in steps for entry in step or _RENEWAL]
         trial.keep([explained(trial, singles, reads) or case.findings[0]])
@@ -61,17 +68,22 @@ def explained(trial: Trial, steps: Steps, reads: Reads | None) -> Finding | None
     if len(steps) > _MOST_SHRUNK[trial.profile]:
         return blame(trial, steps, reads)
 
-    if rejected and fails(accepted := [one for at, one in enumerate(steps) if at not in rejected]):
+    if rejected and fails(
+        accepted := [step for position, step in enumerate(steps) if position not in rejected]
+    ):
         steps = accepted
     return blame(trial, shortened(steps, fails, trial.shrinking_steps), reads)
 
 
 def blame_the_snapshot(case: Case, index: int, reads: Reads | None = None) -> None:
-    """Replace a case's findings by one of SNAP-2, if a quiet snapshot at `index` is wrong too."""
+    """Replace a case's findings by a finding of SNAP-2, if an undisturbed snapshot is wrong too.
+
+    That snapshot is taken after the entry `index`, and no entries are applied meanwhile.
+    """
     steps = [*case.log[:index], None, *case.log[index : index + 4]] if case.findings else []
-    found = steps and replay(case.trial, steps, reads, explains=True)[0]
-    if found and found.clause == "SNAP-2":
-        case.findings = [found]
+    finding = steps and replay(case.trial, steps, reads, explains=True)[0]
+    if finding and finding.clause == "SNAP-2":
+        case.findings = [finding]
 
 
 def blame(trial: Trial, steps: Steps, reads: Reads | None) -> Finding | None:
@@ -84,10 +96,12 @@ def blame(trial: Trial, steps: Steps, reads: Reads | None) -> Finding | None:
     # A rejected command can be the cause only if the replicas were reloaded after it, and so have
     # lost what it left in memory.
     replayed = finding.steps if finding else ()
-    renewed = max((at for at, step in enumerate(replayed) if step is None), default=0)
-    for at, entry in [*rejected.items()][-_MOST_BLAMED:]:
-        without = [*steps[:at], attrs.evolve(entry, data=b""), *steps[at + 1 :]]
-        if finding and at < renewed and replay(trial, without, reads)[0] is None:
+    last_reload = max(
+        (position for position, step in enumerate(replayed) if step is None), default=0
+    )
+    for position, entry in [*rejected.items()][-_MOST_BLAMED:]:
+        without = [*steps[:position], attrs.evolve(entry, data=b""), *steps[position + 1 :]]
+        if finding and position < last_reload and replay(trial, without, reads)[0] is None:
             what = f"a rejected command left something in memory: {finding.what}"
             cause = f"without the rejected {trial.describe(entry.data)}, the replicas agree"
             history = (*finding.history, cause)
@@ -106,10 +120,10 @@ def replay(
     """
     rejected = {}
     index = 0
-    at = 0
+    position = 0
     with Case(trial) as case:
         replicas = Replicas(case, reads, explains)
-        for at, step in enumerate(steps):
+        for position, step in enumerate(steps):
             if step is None:
                 if replicas.others:  # compare first, because `renew` replaces a diverged replica
                     replicas.compare()
@@ -118,7 +132,7 @@ def replay(
                 index += 1
                 (result,) = replicas.apply(EntryBlock.of([attrs.evolve(step, index=index)]))
                 if not result.succeeded:
-                    rejected[at] = step
+                    rejected[position] = step
                     case.history.append("  which is rejected")
 
             if case.findings:
@@ -127,6 +141,6 @@ def replay(
             replicas.compare()
 
     for finding in case.findings:
-        return attrs.evolve(finding, steps=steps[: at + 1]), rejected
+        return attrs.evolve(finding, steps=steps[: position + 1]), rejected
 
     return None, rejected

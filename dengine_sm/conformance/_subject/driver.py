@@ -1,4 +1,8 @@
-"""Calls a state machine from code that is not async."""
+"""Calls a state machine from code that is not async.
+
+A machine *has four methods* if its author wrote `apply`, `query`, `save` and `load`, as for a
+`SimpleStateMachine`, and an `Adapter` supplies the rest of the contract.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +47,7 @@ NO_READS: Reads = {}
 
 
 def reads_for(finding: Finding, reads: Reads) -> Reads:
-    """Return the few reads with which a finding is shrunk; a large state has thousands."""
+    """Return the few reads to make while a finding is shrunk; a large state has thousands."""
     names = [finding.read] if finding.read in reads else [*reads][:: 1 + len(reads) // 50]
     return {name: reads[name] for name in names}
 
@@ -86,7 +90,7 @@ class Driver:
         """
         self.has_four_methods = isinstance(machine, Adapter)
         self.applied = 0
-        """The number of entries that the machine has got."""
+        """The number of entries that were passed to the machine."""
         self._runner = asyncio.Runner()
 
     def run(self, call: Awaitable[Result]) -> Result:
@@ -119,7 +123,7 @@ class Driver:
         self.note(ChunkCall.of(entries, self.has_four_methods))
 
     def with_format(self, entries: Sequence[Entry]) -> Sequence[Entry]:
-        """Give a block the format of a class with four methods, as a node does.
+        """Return a block with the machine's format, as on a node, if the machine has four methods.
 
         Otherwise each read of `self.entry` copies the entry in order to add that format, which
         makes a loop over the state several times as slow as on a node.
@@ -127,7 +131,7 @@ class Driver:
         if not (self.has_four_methods and isinstance(entries, EntryBlock)) or entries.format:
             return entries
 
-        # A machine of another version may get the same block.
+        # The block is copied, because a machine of another version may get the same block.
         block = EntryBlock(entries.first_index, entries.term, entries.times, entries.payloads)
         block.format = self.machine.snapshot_format
         return block
@@ -170,8 +174,12 @@ class Driver:
 
         Only these need a test of their own, because the inherited methods call `flush`.
         """
-        methods = {one: attribute(attribute(self.machine, one), "__func__") for one in self.FLUSHES}
-        return [one for one in self.FLUSHES[1:] if methods[one] is not vars(BaseStateMachine)[one]]
+        methods = {
+            name: attribute(attribute(self.machine, name), "__func__") for name in self.FLUSHES
+        }
+        return [
+            name for name in self.FLUSHES[1:] if methods[name] is not vars(BaseStateMachine)[name]
+        ]
 
     def reset(self) -> None:
         """Reset the machine to the empty state."""
@@ -218,7 +226,7 @@ class Driver:
     def snapshot(
         self, directory: Path, meanwhile: Sequence[Sequence[Entry]] = ()
     ) -> SnapshotMetadata:
-        """Write a snapshot into a new directory, and apply the chunks `meanwhile` during that."""
+        """Write a snapshot into a new directory, and apply the chunks `meanwhile` as it is made."""
         directory.mkdir()
         return self.run(self._snapshot(directory, meanwhile))
 
@@ -230,6 +238,7 @@ class Driver:
         self.note(call + " begins" * bool(meanwhile))
         method = "generate_snapshot_data"
         writing = asyncio.ensure_future(coroutine_of(self.machine, method, directory, last))
+
         # As in a node, the machine gets one turn of the event loop to pin its state.
         await asyncio.sleep(0)
         for chunk in meanwhile:

@@ -1,4 +1,8 @@
-"""A reference model of the key-value machine, written as simply as possible in dicts and lists."""
+"""A reference model of the key-value machine, written as simply as possible in dicts and lists.
+
+A *private* lease is one that the machine creates itself, for a session or for a key with a TTL. Its
+number is negative.
+"""
 
 from __future__ import annotations
 
@@ -97,7 +101,7 @@ class KeyValueModel:
     def live(self) -> dict[bytes, KeyValue]:
         """Return the entries of all keys in key order, except those whose lease has expired."""
         due = {number for number, lease in self.leases.items() if lease.deadline_ms <= self._now}
-        return {key: one for key, one in sorted(self.keys.items()) if one.lease not in due}
+        return {key: entry for key, entry in sorted(self.keys.items()) if entry.lease not in due}
 
     def next_deadline(self) -> int | None:
         """Return the elapsed time at which something expires next."""
@@ -106,17 +110,23 @@ class KeyValueModel:
     def range(self, request: Range) -> RangeAnswer:
         """Return the expected answer to a `Range` request."""
         self._check_revision(request.revision)
-        at = request.revision or self.revision
+        revision = request.revision or self.revision
         keys: Mapping[bytes, KeyValue] = self.live()
-        if at < self.revision:
+        if revision < self.revision:
             keys = {
                 key: entry
                 for key, versions in sorted(self._past.items())
-                if (entry := [None, *(one for begun, one in versions if begun <= at)][-1])
+                if (
+                    entry := [None, *(version for begun, version in versions if begun <= revision)][
+                        -1
+                    ]
+                )
             }
 
-        found = [one for key, one in keys.items() if is_in_range(key, request.key, request.end)]
-        count = len(found)
+        matches = [
+            entry for key, entry in keys.items() if is_in_range(key, request.key, request.end)
+        ]
+        count = len(matches)
         if request.count_only:
             return RangeAnswer(self.revision, count, False, ())
 
@@ -126,19 +136,23 @@ class KeyValueModel:
         ]
         is_filtered = any(low or high for low, high, _ in bounds)
         if request.limit and request.sort_order == "none" and not is_filtered:
-            found = found[: request.limit + 1]
+            matches = matches[: request.limit + 1]
 
         is_short = request.keys_only and request.sort_target != "value"
-        self._left -= sum(_size(one.key, b"" if is_short else one.value) for one in found)
+        self._left -= sum(_size(entry.key, b"" if is_short else entry.value) for entry in matches)
         for low, high, name in bounds:
-            found = [one for one in found if low <= getattr(one, name) <= (high or 1 << 63)]
+            matches = [
+                entry for entry in matches if low <= getattr(entry, name) <= (high or 1 << 63)
+            ]
 
         name = _ATTRIBUTES.get(request.sort_target, request.sort_target)
-        found.sort(key=lambda one: getattr(one, name), reverse=request.sort_order == "descend")
-        more = bool(request.limit) and len(found) > request.limit
-        entries = found[: request.limit or None]
+        matches.sort(
+            key=lambda entry: getattr(entry, name), reverse=request.sort_order == "descend"
+        )
+        more = bool(request.limit) and len(matches) > request.limit
+        entries = matches[: request.limit or None]
         if request.keys_only:
-            entries = [attrs.evolve(one, value=b"") for one in entries]
+            entries = [attrs.evolve(entry, value=b"") for entry in entries]
         return RangeAnswer(self.revision, count, more, tuple(entries))
 
     # Entries
@@ -187,7 +201,7 @@ class KeyValueModel:
                 self._users = command
                 return None
             case OpenSession():
-                sessions = sum(one.newest is not None for one in self.leases.values())
+                sessions = sum(lease.newest is not None for lease in self.leases.values())
                 if sessions >= self._limits.max_sessions:
                     raise _RefusedError(None)
                 session = self._new_private_lease(_SESSION_MS, (0, True, None))
@@ -196,6 +210,7 @@ class KeyValueModel:
         return self._change(command)
 
     def _execute_once(self, command: InSession) -> tuple[bool, bytes | None]:
+        """Run a session's command unless it has run already; a repeat gets the stored result."""
         self._expire([-command.session_id])
         session = self.leases.get(-command.session_id)
         if session is None or session.newest is None:
@@ -242,6 +257,7 @@ class KeyValueModel:
     # Transactions
 
     def _choose(self, transaction: Transaction) -> tuple[bool, list[Any]]:
+        """Return whether a transaction's compares hold, and the checked operations to run."""
         holds = all(map(self._holds, transaction.compares))
         chosen: list[Any] = []
         for operation in transaction.success if holds else transaction.failure:
@@ -257,23 +273,26 @@ class KeyValueModel:
         self._ranges += bool(end)
         if self._ranges > _SEARCHED_RANGES:
             self._expire(self._due())
-        names = sorted(one for one in self.keys if is_in_range(one, key, end)) if end else [key]
+        names = sorted(name for name in self.keys if is_in_range(name, key, end)) if end else [key]
         self._expire([self.keys[name].lease for name in names if name in self.keys])
         return [self.keys[name] for name in names if name in self.keys]
 
     def _holds(self, compare: Compare) -> bool:
-        found: list[Any] = self._in_range(compare.key, compare.end)
-        self._read(len(found))
-        if not found:
+        entries: list[Any] = self._in_range(compare.key, compare.end)
+        self._read(len(entries))
+        if not entries:
             if compare.target == "value":
                 return False
-            found = [KeyValue(compare.key, b"", 0, 0, 0, 0)]
-        values = [getattr(one, _ATTRIBUTES.get(compare.target, compare.target)) for one in found]
+            entries = [KeyValue(compare.key, b"", 0, 0, 0, 0)]
+        values = [
+            getattr(entry, _ATTRIBUTES.get(compare.target, compare.target)) for entry in entries
+        ]
         relation = {"=": eq, "!=": ne, "<": lt, ">": gt}[compare.relation]
         return all(relation(value, compare.operand) for value in values)
 
     def _check(self, operation: Put | Delete | Range) -> None:
-        found = self._in_range(operation.key, getattr(operation, "end", b""))
+        """Reject an invalid operation; first expire the overdue leases that it concerns."""
+        entries = self._in_range(operation.key, getattr(operation, "end", b""))
         if isinstance(operation, Range):
             self._check_revision(operation.revision)
 
@@ -283,7 +302,7 @@ class KeyValueModel:
             value = operation.value or b""
             if len(operation.key) > limits.max_key_bytes or len(value) > limits.max_value_bytes:
                 raise _RefusedError(_results.TOO_LARGE)
-            if not found and (operation.value is None or operation.lease is None):
+            if not entries and (operation.value is None or operation.lease is None):
                 raise _RefusedError(_results.KEY_NOT_FOUND)
             if operation.lease and operation.lease not in self.leases:
                 raise _RefusedError(_results.LEASE_NOT_FOUND)
@@ -296,8 +315,8 @@ class KeyValueModel:
 
     def _transact(self, chosen: tuple[bool, list[Any]]) -> TransactionAnswer:
         answers = [
-            self._transact(one) if isinstance(one, tuple) else self._operate(one)
-            for one in chosen[1]
+            self._transact(operation) if isinstance(operation, tuple) else self._operate(operation)
+            for operation in chosen[1]
         ]
         return TransactionAnswer(self.revision, chosen[0], tuple(answers))
 
@@ -313,12 +332,12 @@ class KeyValueModel:
                 self._spend([previous])
                 return PutAnswer(self.revision, previous)
             case Delete(key, end, wants_previous):
-                found = [one for _, one in sorted(self.keys.items())]
-                found = [one for one in found if is_in_range(one.key, key, end)]
-                for one in found:
-                    self._set(one.key, None)
-                self._spend(returned := found if wants_previous else [])
-                return DeleteAnswer(self.revision, len(found), tuple(returned))
+                deleted = [entry for _, entry in sorted(self.keys.items())]
+                deleted = [entry for entry in deleted if is_in_range(entry.key, key, end)]
+                for entry in deleted:
+                    self._set(entry.key, None)
+                self._spend(returned := deleted if wants_previous else [])
+                return DeleteAnswer(self.revision, len(deleted), tuple(returned))
             case Range(revision=revision):
                 answer = self.range(operation)
                 later = sum(event.revision > revision for event in self.events) if revision else 0
@@ -328,12 +347,14 @@ class KeyValueModel:
                 return answer
 
     def _read(self, count: int) -> None:
+        """Count rows as read; reject the command if it had read too many before."""
         if self._rows_read > _MOST_ROWS:
             raise _RefusedError(_results.TOO_LARGE)
         self._rows_read += count
 
     def _spend(self, previous: Iterable[KeyValue]) -> None:
-        self._left -= sum(_RECORD_BYTES + _size(one.key, one.value) for one in previous)
+        """Charge returned entries to the size limit of the answer; reject the command beyond it."""
+        self._left -= sum(_RECORD_BYTES + _size(entry.key, entry.value) for entry in previous)
         if self._left < 0:
             raise _RefusedError(_results.TOO_LARGE)
 
@@ -395,8 +416,8 @@ class KeyValueModel:
         return LeaseAnswer(self.revision, number, lease.ttl_ms)
 
     def _revoke(self, number: int) -> int:
-        """End a lease, and return how many keys went with it."""
-        attached = sorted(key for key, one in self.keys.items() if one.lease == number)
+        """End a lease, and return the number of keys that were deleted with it."""
+        attached = sorted(key for key, entry in self.keys.items() if entry.lease == number)
         for key in attached:
             self._set(key, None)
         self.leases.pop(number, None)
@@ -415,7 +436,7 @@ class KeyValueModel:
     def _due(self) -> list[int]:
         """Return the leases that are due, the earliest first."""
         due = (number for number, lease in self.leases.items() if lease.deadline_ms <= self._now)
-        return sorted(due, key=lambda one: (self.leases[one].deadline_ms, one % (1 << 64)))
+        return sorted(due, key=lambda number: (self.leases[number].deadline_ms, number % (1 << 64)))
 
     def _expire(self, numbers: Iterable[int]) -> int:
         """End each of the given leases that is due; return how many leases and keys have gone."""

@@ -69,7 +69,7 @@ class _Model(KeyValueModel):
         live = self.live()
         return {
             **{f"get({key!r})": live[key].value if key in live else None for key in KEYS},
-            "scan_prefix(b'')": tuple((key, one.value) for key, one in live.items()),
+            "scan_prefix(b'')": tuple((key, entry.value) for key, entry in live.items()),
             "range()": tuple(live.values()),
             "events()": (self.revision, list(self.events)),
             "len()": len(live),
@@ -87,6 +87,7 @@ def _commands() -> list[bytes]:
     in_sessions = [InSession(*fields) for fields in product(range(1, 13), (1, 2, 3), changes)]
     limits = [Configure(*fields) for fields in product((1, 100), (20, 100), (1, 2, 3), (500, 5000))]
     ranges = [Delete(*fields) for fields in product(KEYS, (b"\0", b"b"))]
+
     commands: list[Command] = [*puts * 6, *map(Delete, KEYS * 4), *expiring * 4, *swaps]
     commands += [*[OpenSession()] * 60, *in_sessions, *limits, *ranges, *_leases() * 3]
     commands += [SetUsers(*fields) for fields in product((0, 1, 2), _VALUES)]
@@ -113,6 +114,7 @@ def _transactions() -> list[Command]:
         Compare(b"b", "value", "!=", b"1"),
         Compare(b"a", "lease", "=", 0, b"c"),
     ]
+
     operations: list[Operation] = [
         Put(b"a", b"4", returns_previous=True),
         Put(b"b", None, lease=1),
@@ -123,9 +125,10 @@ def _transactions() -> list[Command]:
         Range(b"a", b"\0", 1, 5),
         Transaction((compares[1],), (Put(b"a", b"7"),), (Delete(b"b"),)),
     ]
+
     return [
-        Transaction((compare,), (one, other), (other,))
-        for compare, one, other in product(compares, operations, operations)
+        Transaction((compare,), (first, second), (second,))
+        for compare, first, second in product(compares, operations, operations)
     ]
 
 

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 REMEDY = "give Workload.grow or an example that adds an item; declare a fixed size as is_bounded"
 
 PROBES = 12
+"""The number of commands over which `measure` measures the growth of a state."""
 _MOST_FIELDS = 150
 _MOST_KEYS = 24
 _FIRST = 1000
@@ -40,7 +41,7 @@ class Growth:
     earlier: Sequence[bytes] = ()
     """The commands that must be applied before the first command that adds an item."""
     key: Callable[[int], bytes] | None = None
-    """Returns the key under which `get` finds an item, if that is known."""
+    """A function that returns the key under which `get` finds an item; None if that is unknown."""
 
     def commands(self, count: int, text: str = "") -> list[bytes]:
         """Return the commands that add `count` different items, each of which holds `text`."""
@@ -48,8 +49,8 @@ class Growth:
 
     def names(self, number: int) -> list[str]:
         """Return the texts in the command for an item that the next item's command lacks."""
-        own, other = (keys_in([self.command(one, "")]) for one in (number, number + 1))
-        return [key.decode(errors="ignore") for key in own if key not in other]
+        keys, next_keys = (keys_in([self.command(item, "")]) for item in (number, number + 1))
+        return [key.decode(errors="ignore") for key in keys if key not in next_keys]
 
 
 def find_growth(trial: Trial) -> Growth | None:
@@ -64,14 +65,14 @@ def find_growth(trial: Trial) -> Growth | None:
         return Growth(trial.workload.grow)
 
     best = None
-    most = PROBES
+    largest_size = PROBES
     for growth in _candidates(trial):
         items, size = measure(trial, growth)
         if items >= PROBES:
             return _with_key(trial, growth)
-        if size > most:  # `len()` may count something else, such as lists that get longer
+        if size > largest_size:  # `len()` may count something else, such as lists that get longer
             best = growth
-            most = size
+            largest_size = size
 
     return best
 
@@ -97,12 +98,16 @@ def name_fields(trial: Trial) -> list[Example]:
     """Return the fields of accepted commands that may hold the name of an item."""
     if trial.is_key_value or trial.workload.is_bounded or trial.logs_effects:
         return []
-    examples = [one for one in trial.examples if one.is_accepted and _takes_names(one.field)]
+    examples = [
+        example for example in trial.examples if example.is_accepted and _takes_names(example.field)
+    ]
     return examples[:_MOST_FIELDS]
 
 
 def _candidates(trial: Trial) -> list[Growth]:
-    return [Growth(partial(_renamed, one.field), one.earlier) for one in name_fields(trial)]
+    return [
+        Growth(partial(_renamed, example.field), example.earlier) for example in name_fields(trial)
+    ]
 
 
 def measure(trial: Trial, growth: Growth, text: str = "") -> tuple[int, int]:
@@ -138,12 +143,15 @@ def keys_in(commands: Iterable[bytes]) -> list[bytes]:
 
     The kit does not know under which key a command stores an item, so it guesses these.
     """
-    messages = (next(one for one in readings(data) if one.form != "raw") for data in commands)
+    messages = (
+        next(reading for reading in readings(data) if reading.form != "raw") for data in commands
+    )
     values = (field.value for message in messages for field in message.fields[:_MOST_KEYS])
-    return sorted({bytes_of(one) for one in values if type(one) in (str, int, bytes)})
+    return sorted({bytes_of(value) for value in values if type(value) in (str, int, bytes)})
 
 
 def _with_key(trial: Trial, growth: Growth) -> Growth:
+    """Return `growth` with its `key` set, if `get` finds an added item under the kit's key."""
     chunks = trial.with_settings(at_once(growth.earlier, growth.commands(1)))
     with Case(trial, chunks) as case:  # `get` may raise for a key that it does not know
         driver = case.open(applied=case.chunks)
@@ -167,6 +175,7 @@ def _put(number: int, text: str) -> bytes:
 
 
 def _renamed(field: Field, number: int, text: str) -> bytes:
+    """Return the field's command, with the name or number of the item `number` in that field."""
     is_number = isinstance(field.value, int) or (field.form == "words" and field.value.isdigit())
     if is_number or field.form == "raw":
         return field.holding(_FIRST + number)

@@ -1,7 +1,8 @@
 """Short histories that end in each kind of entry, after other entries that are not flushed.
 
-A machine may take a short cut for a chunk that changes little or nothing, such as storing only its
-id. The next ordinary chunk repairs that, so only a crash right after such a chunk shows it.
+A machine may take a shortcut for a chunk that changes little or nothing, such as storing only the
+chunk's id. The next ordinary chunk repairs any harm, so only a crash right after such a chunk
+reveals it.
 """
 
 from __future__ import annotations

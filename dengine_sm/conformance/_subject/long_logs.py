@@ -27,7 +27,7 @@ BUDGET_S = 0.4
 SMALL_BUDGET_S = 0.15
 """The budget for a check that goes on with thousands of commands on the large state."""
 _STEADY = 1.5
-"""A machine that has slowed by less than this factor needs no longer measurement."""
+"""If a machine has slowed by less than this factor, the measurement need not go on."""
 _MEASURED_ITEMS = 2 * FEWEST_ITEMS
 """A measurement has at least this many commands, unless the budget does not allow them."""
 
@@ -37,8 +37,8 @@ def affordable_length(
 ) -> int:
     """Return how many of `wanted` commands a log may have, and note a cut for the summary.
 
-    The commands are those of `growth`, or else random ones. A log is not cut before a size limit
-    in the author's code that it would pass, since that is where mistakes are likely.
+    The commands are those of `growth`, or else random commands. If the whole log would pass a size
+    limit in the author's code, it is not cut before that limit, since mistakes are likely there.
     """
     # The library runs the commands on an engine, and takes no longer as the state grows.
     if wanted <= FEWEST_ITEMS or trial.is_only_an_engine:
@@ -59,7 +59,7 @@ def affordable_length(
 
 def _measured_length(trial: Trial, growth: Growth | None, wanted: int, budget_s: float) -> int:
     """Apply the beginning of a log, and return the length that fits the budget."""
-    # An exception leaves the log whole, so that the check meets it too, and reports it.
+    # After an exception the log is not cut, so that the check gets the exception and reports it.
     with Case(trial) as case, _scratch_machine(case) as apply:
         apply([command for chunk in trial.with_settings([]) for command, _ in chunk])
         apply(growth.earlier if growth else [])

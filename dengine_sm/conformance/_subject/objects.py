@@ -27,39 +27,48 @@ def objects_of(machine: object, most_items: int = 200) -> dict[str, str]:
     `self.jobs.keys()[0]`, so that a changed order is a difference. `most_items` is the limit for
     one container.
     """
-    found = dict[str, str]()
+    objects = dict[str, str]()
     seen = dict[int, str]()
     with suppress(Exception):  # a thread of the machine may change a container meanwhile
-        queue = deque((f"self.{k}", v) for k, v in attributes_of(authors_object(machine)).items())
-        while queue and len(found) < 10 * most_items:
+        queue = deque(
+            (f"self.{name}", value)
+            for name, value in attributes_of(authors_object(machine)).items()
+        )
+        while queue and len(objects) < 10 * most_items:
             path, value = queue.popleft()
             if isinstance(value, (str, bytes, int, float, bytearray)) or value is None:
-                found[path] = repr(value)
+                objects[path] = repr(value)
                 continue
 
             package, kind = type(value).__module__.partition(".")[0], type(value).__name__
-            found[path] = repr(value) if package in _SCALARS else f"of type {kind}"
+            objects[path] = repr(value) if package in _SCALARS else f"of type {kind}"
             if package in _NO_STATE | _SCALARS or callable(value) or isinstance(value, ModuleType):
                 continue
 
             if seen.setdefault(id(value), path) != path and not isinstance(value, tuple):
-                found[path] += f", the same object as {seen[id(value)]}"
+                objects[path] += f", the same object as {seen[id(value)]}"
                 continue
 
             if isinstance(value, (dict, list, tuple, set, frozenset, deque)):
-                of = f"{path}.keys()" if isinstance(value, dict) else path
-                queue += [(f"{of}[{at}]", one) for at, one in enumerate(islice(value, most_items))]
+                container = f"{path}.keys()" if isinstance(value, dict) else path
+                queue += [
+                    (f"{container}[{position}]", item)
+                    for position, item in enumerate(islice(value, most_items))
+                ]
                 queue += [(f"len({path})", len(value))] * (len(value) > most_items)
 
             if isinstance(value, dict):
-                queue += [(f"{path}[{k!r}]", v) for k, v in islice(dict.items(value), most_items)]
+                queue += [
+                    (f"{path}[{key!r}]", item)
+                    for key, item in islice(dict.items(value), most_items)
+                ]
 
             slots = ["maxlen"] if isinstance(value, deque) else getattr(value, "__slots__", ())
             for name in getattr(value, "__dict__", slots):
                 if not isinstance(getattr(type(value), name, None), cached_property):
                     queue.append((f"{path}.{name}", getattr(value, name, None)))
 
-    return found
+    return objects
 
 
 def changed(old: dict[str, str], new: dict[str, str]) -> list[str]:
@@ -79,7 +88,7 @@ def shown_changes(one: object, other: object, when: str, ignored: Container[str]
         was, now = shown_apart(old.get(path, "absent"), new.get(path, "absent"))
 
         # A correct machine may drop a private cache, sort its keys, or load a tuple as a list. So
-        # these differences come last, and hide no other.
+        # these differences come last, and do not hide other differences.
         rank = "._" in attribute, "()" in path, was[:7] == now[:7] == "of type", attribute
         lines.setdefault(rank, f"  {attribute} differs {when}: {path} was {was}, and is {now}")
     return [lines[rank] for rank in sorted(lines)[:4]]

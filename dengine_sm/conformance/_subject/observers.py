@@ -34,7 +34,8 @@ any two lines of the machine's code.
 NEEDS_THREADS = "  this needs two threads: the same calls pass without the other thread"
 """The last line of the history of a finding that has vanished without the other threads."""
 _Look = Callable[..., None]
-"""Makes the named reads of a `Driver`, or else all reads, and notes their answers."""
+"""A function that makes the named reads of a `Driver`, or else all reads, and records the answers.
+"""
 _HAS_THREADS = ContextVar("has_threads", default=True)
 
 
@@ -89,7 +90,7 @@ def has_other_threads() -> bool:
 
 @contextmanager
 def without_threads() -> Iterator[None]:
-    """Let a check repeat its calls without its readers, to see whether a finding needs them."""
+    """Let a check repeat its calls without reader threads, to see whether a finding needs them."""
     token = _HAS_THREADS.set(False)
     try:
         yield
@@ -98,7 +99,7 @@ def without_threads() -> Iterator[None]:
 
 
 def read_beside(name: str, read: Callable[..., object], *arguments: Any) -> None:
-    """Make a read beside a write; if it raises, let the finding name the read and not the write."""
+    """Make a read during a write; if it raises, let the finding name the read and not the write."""
     try:
         read(*arguments)
     except MismatchError:
@@ -113,7 +114,10 @@ def log_to_observe(trial: Trial) -> Chunks:
     if trial.is_only_an_engine or trial.logs_effects:  # the library applies their entries
         return trial.sample(trial.effort(100, entries, entries))
     commands = [*trial.given_examples * 2, *(kind[0] for kind in trial.kinds)]
-    pairs = [[(one, 0) for one in commands[at : at + 2]] for at in range(0, len(commands), 2)]
+    pairs = [
+        [(command, 0) for command in commands[start : start + 2]]
+        for start in range(0, len(commands), 2)
+    ]
     return [*pairs, *trial.mixed(*[8] * (entries // 16)), *trial.sample(entries // 2)]
 
 
@@ -134,9 +138,9 @@ def observe(case: Case, reads: Reads | None = None) -> list[Observation]:
 
     def look(driver: Driver, *names: str) -> None:
         for name in names or reads:
-            if (one := _observation(driver, name, reads[name])) != latest.get(name):
-                latest[name] = one
-                seen.append(one)
+            if (observation := _observation(driver, name, reads[name])) != latest.get(name):
+                latest[name] = observation
+                seen.append(observation)
             has_read.set()
 
     def read_until(has_ended: threading.Event) -> None:
@@ -152,7 +156,7 @@ def observe(case: Case, reads: Reads | None = None) -> list[Observation]:
                 has_read.clear()
                 driver.apply(chunk)
 
-        # The library's own reads of the other machines are atomic.
+        # The kinds of machine that are skipped here are read by the library, which is atomic.
         if not (driver.has_four_methods or case.trial.is_only_an_engine or case.trial.logs_effects):
             case.history = []
             with ThreadPoolExecutor(1) as thread:
@@ -193,16 +197,20 @@ def _overtake_reads(case: Case, thread: Executor, names: list[str], look: _Look)
 
 
 def _pause_at_each_step(case: Case, thread: Executor, names: list[str], look: _Look) -> None:
-    """Read at each step of chunks, of a flush and of reads; then apply at each step of reads."""
+    """Overlap calls at each of their steps, as `overlap` counts them.
+
+    First, reads run at each step of some chunks, of a flush, and of other reads. Then chunks are
+    applied at each step of some reads.
+    """
     trial = case.trial
     most = case.trial.if_fast(case.trial.effort(10, 60, 600))
     driver = case.open()
-    some = partial(trial.rng.sample, names, min(len(names), 1 + most // 4))
-    chunks: list[Any] = [partial(driver.apply, one) for one in case.chunks[:most]]
-    for call in [*chunks, driver.flush, partial(look, driver, *some())]:
-        overlap(thread, call, None, partial(look, driver, *some()), pauses_here=True)
+    sample_names = partial(trial.rng.sample, names, min(len(names), 1 + most // 4))
+    chunks: list[Any] = [partial(driver.apply, chunk) for chunk in case.chunks[:most]]
+    for call in [*chunks, driver.flush, partial(look, driver, *sample_names())]:
+        overlap(thread, call, None, partial(look, driver, *sample_names()), pauses_here=True)
 
-    for name in some():
+    for name in sample_names():
         applies = map((driver := case.open()).apply, case.chunks[: 5 * most])
         for _ in applies:
             overlap(thread, partial(look, driver, name), None, partial(next, applies, None))
@@ -226,27 +234,32 @@ def expect_whole_chunks(case: Case, reads: Reads | None = None) -> None:
 
 
 def _add_torn_read(case: Case, seen: Observation) -> None:
-    """Note a finding with the nearest right answer, and only the chunks next to that answer.
+    """Add a finding for a read whose answer fits the state at the end of no chunk.
 
-    The history is not shrunk, because a race may not recur.
+    The finding shows the most similar correct answer, and only the chunks next to that answer. The
+    history is not shrunk, because a race may not recur.
     """
     what, observed = f"{seen.name} in another thread", repr(seen.value)
-    if any(one.what == what for one in case.findings):
+    if any(finding.what == what for finding in case.findings):
         return
 
     # The chunk after `seen.after` may have begun to change the state.
     first = max(bisect_right(case.ends, seen.before.index) - 1, 0)
     last = max(bisect_right(case.ends, seen.after.index), first)
-    right = {end: repr(case.due.state(end)[seen.name]) for end in case.ends[first : last + 1]}
-    end = min(right, key=lambda one: _distance(right[one], observed))
-    at = case.ends.index(end)
+    correct = {end: repr(case.due.state(end)[seen.name]) for end in case.ends[first : last + 1]}
+    end = min(correct, key=lambda index: _distance(correct[index], observed))
+    position = case.ends.index(end)
+
     lines = [
         f"entries 1 to {len(case.log)} are applied, while other threads read",
         f"the read begins at last_applied() {seen.before.index}, and ends at {seen.after.index}",
         "left out: all chunks but those next to the expected answer",
-        *(ChunkCall.of(one, False) for one in case.chunks[max(at - 1, first) : min(at + 1, last)]),
+        *(
+            ChunkCall.of(chunk, False)
+            for chunk in case.chunks[max(position - 1, first) : min(position + 1, last)]
+        ),
     ]
-    expected, observed = shown_apart(right[end], observed)
+    expected, observed = shown_apart(correct[end], observed)
     expected = f"what it is at the end of a chunk; the nearest is after entry {end}:\n{expected}"
     history = tuple(spelled_out(lines, case.describe))
     case.findings.append(Finding(what, expected, observed, history, steps=case.log))

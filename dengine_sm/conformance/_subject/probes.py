@@ -7,6 +7,8 @@ A function loses its probes at the moment when other code asks for its `__code__
 hash or compile it, as cloudpickle and numba do. Such code thus gets what it would get on a node.
 Repeating a failed check without probes would not do, because a real race may not recur.
 
+A statement has *met* a fault, such as a kill, if it ran in a process that then suffered that fault.
+
 `sys.settrace` would not do. It slows the whole kit, each thread has only one trace function, which
 a debugger or coverage.py may own, and a `RecursionError` switches it off unnoticed.
 """
@@ -67,7 +69,8 @@ class Probes:
         self._places: list[tuple[SourceFile, ast.stmt | None]] = []
         """The statement that each probe precedes, or None for a probe within an expression."""
         self.previous: dict[int, int] = {}
-        """For each probe, that of the statement before it, or else of the one around it."""
+        """For each probe, the probe of the previous statement, or else of the enclosing one."""
+
         trees = {file: file.parsed() for file in self.code.files}
         writing = writing_statements(trees.values())
         self._compiled = {file: self._with_probes(file, trees[file]) for file in trees}
@@ -75,9 +78,12 @@ class Probes:
         self._ran: set[int] = set()
         """The probes that `take` has seen, and those of functions that could not be replaced."""
         self._functions = [*self._replacements()]
-        self._exempt = {at for at, (_, one) in enumerate(self._places) if one not in writing}
+        self._exempt = {
+            probe for probe, (_, statement) in enumerate(self._places) if statement not in writing
+        }
         """The probes whose statements write no state, or cannot be counted."""
         self._exempt |= self._ran
+
         self._imports: _Imports | None = None
         self._noted: list[int] = []
         """The counts of the other processes at the last call of `note_fault`."""
@@ -94,17 +100,21 @@ class Probes:
             self._places.append((file, statement))
             return len(self) - 1
 
-        starts = {(one.lineno, one.col_offset) for one in file.reached}
+        starts = {(statement.lineno, statement.col_offset) for statement in file.reached}
         probed = file.compiled(_Inserter(starts, probe).visit(tree))
         return self._with_originals(probed, file.compiled(file.tree))
 
     def _with_originals(self, probed: CodeType, plain: CodeType) -> CodeType:
-        """Give code, at any depth, two last constants from which `_remove_if_read` restores it."""
+        """Append two constants to probed code and to all code within it.
+
+        They are the placeholder of the counters, and the plain code, which `_remove_if_read` needs
+        in order to restore a function.
+        """
         constants = [*probed.co_consts]
-        inner = [one for one in plain.co_consts if isinstance(one, CodeType)]
-        for at, code in enumerate(constants):
+        inner = [constant for constant in plain.co_consts if isinstance(constant, CodeType)]
+        for position, code in enumerate(constants):
             if isinstance(code, CodeType) and _key(code) in (keys := [*map(_key, inner)]):
-                constants[at] = self._with_originals(code, inner.pop(keys.index(_key(code))))
+                constants[position] = self._with_originals(code, inner.pop(keys.index(_key(code))))
         original = _ORIGINAL, plain, self._probes_in(plain)
         return probed.replace(co_consts=(*constants, _PLACEHOLDER, original))
 
@@ -112,9 +122,9 @@ class Probes:
         """Return the probes of a function's statements, also of those in its inner functions."""
         first, last = code.co_firstlineno, max(end or 0 for _, end, _, _ in code.co_positions())
         return tuple(
-            at
-            for at, (file, one) in enumerate(self._places)
-            if one and file.path == code.co_filename and first <= one.lineno <= last
+            probe
+            for probe, (file, statement) in enumerate(self._places)
+            if statement and file.path == code.co_filename and first <= statement.lineno <= last
         )
 
     def _replacements(self) -> Iterator[tuple[FunctionType, CodeType, CodeType]]:
@@ -138,7 +148,11 @@ class Probes:
     @contextmanager
     def inserted(self) -> Iterator[None]:
         """Let the author's functions run with probes for the block, in all threads."""
-        changed = [one for one in self._functions if one[0].__code__ is one[1]]
+        changed = [
+            replacement
+            for replacement in self._functions
+            if replacement[0].__code__ is replacement[1]
+        ]
         for function, _, new in changed:
             function.__code__ = new
         try:
@@ -150,9 +164,9 @@ class Probes:
     def take(self) -> dict[int, int]:
         """Return how often each probe has run in this process since the previous call."""
         counters = self._counters
-        counts = {at: counters[at] for at in compress(range(len(counters)), counters)}
-        for at in counts:
-            counters[at] = 0
+        counts = {probe: counters[probe] for probe in compress(range(len(counters)), counters)}
+        for probe in counts:
+            counters[probe] = 0
         self._ran.update(counts)
         return counts
 
@@ -164,7 +178,8 @@ class Probes:
     def elsewhere(self, load: Callable[[], Any] | None) -> Callable[[], Any]:
         """Return a function for another process, which imports the code with probes.
 
-        It then returns what `load` does. Only such a process shows which lines run at import.
+        The function returns the result of `load`. Only such a process shows which lines run at
+        import.
         """
         if self._imports is None:
             descriptor, path = tempfile.mkstemp(prefix="dengine-sm-probes-")
@@ -172,8 +187,8 @@ class Probes:
             with open(descriptor, "wb") as file:
                 file.write(bytes(ctypes.sizeof(_COUNTER) * (1 + len(self))))
             modules = {
-                os.path.realpath(one.path): (one.module.__name__, marshal.dumps(code))
-                for one, code in self._compiled.items()
+                os.path.realpath(source.path): (source.module.__name__, marshal.dumps(code))
+                for source, code in self._compiled.items()
             }
             self._imports = _Imports(path, modules)
         return partial(self._imports.load, load)
@@ -184,9 +199,14 @@ class Probes:
         return self._without({*self._ran, *compress(range(len(self)), self._counts_elsewhere())})
 
     def note_fault(self, *faults: str) -> None:
-        """Note that what other processes have run since the previous call has met these faults."""
+        """Record that the statements which other processes have run since the last call met faults.
+
+        Without `faults`, those statements count for no fault.
+        """
         before, self._noted = self._noted, self._counts_elsewhere()
-        ran = [at for at, count in enumerate(before) if count % _IMPORTED != self._noted[at]]
+        ran = [
+            probe for probe, count in enumerate(before) if count % _IMPORTED != self._noted[probe]
+        ]
         for fault in faults:
             self._met.setdefault(fault, set()).update(ran)
 
@@ -199,12 +219,20 @@ class Probes:
         return [*memoryview(data).cast("Q")]
 
     def _without(self, ran: set[int]) -> list[tuple[str, int, int, str]]:
-        statements = [(at, file, one) for at, (file, one) in enumerate(self._places) if one]
-        lines = {(file, one.lineno) for at, file, one in statements if at in ran}
+        """Return the statements on whose lines none of the probes `ran` is, as in `never_ran`."""
+        statements = [
+            (probe, file, statement)
+            for probe, (file, statement) in enumerate(self._places)
+            if statement
+        ]
+        lines = {(file, statement.lineno) for probe, file, statement in statements if probe in ran}
         missed = {
-            (file.path, one.lineno): (_last_line(one), file.lines[one.lineno - 1].strip())
-            for _, file, one in statements
-            if (file, one.lineno) not in lines
+            (file.path, statement.lineno): (
+                _last_line(statement),
+                file.lines[statement.lineno - 1].strip(),
+            )
+            for _, file, statement in statements
+            if (file, statement.lineno) not in lines
         }
         return [(*place, *missed[place]) for place in sorted(missed)]
 
@@ -224,7 +252,7 @@ class _Inserter(ast.NodeTransformer):
             self._is_reached |= (node.lineno, node.col_offset) in self._starts
 
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            if not self._is_reached:  # it may define a class that is
+            if not self._is_reached:  # the function may define a class that is reached
                 self.generic_visit(node)
             else:
                 self._is_in_function = True
@@ -260,16 +288,17 @@ class _Inserter(ast.NodeTransformer):
     def _block(self, statements: list[ast.stmt]) -> list[ast.stmt]:
         block = []
         around = self._previous
-        for one in statements:
-            is_text = isinstance(one, ast.Expr) and isinstance(one.value, ast.Constant)
-            if not (is_text or isinstance(one, ast.Global | ast.Nonlocal)):
-                self._previous = self._probe(one, self._previous)
-                block.append(_placed(f"{_PLACEHOLDER!r}[{self._previous}] += 1", one))
-            block.append(self.visit(one))
+        for statement in statements:
+            is_text = isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)
+            if not (is_text or isinstance(statement, ast.Global | ast.Nonlocal)):
+                self._previous = self._probe(statement, self._previous)
+                block.append(_placed(f"{_PLACEHOLDER!r}[{self._previous}] += 1", statement))
+            block.append(self.visit(statement))
         self._previous = around
         return block
 
     def _marked(self, value: ast.expr) -> ast.expr:
+        """Return an expression that sets a new probe to 1, and then evaluates `value`."""
         probe = self._probe(None, self._previous)
         mark = _placed(f"{_PLACEHOLDER!r}.__setitem__({probe}, 1)", value)
         return ast.copy_location(ast.BoolOp(ast.Or(), [mark.value, value]), value)
@@ -294,7 +323,7 @@ def _all_functions() -> list[FunctionType]:
     """Return every function, since a table or a decorator may hold the only reference to one."""
     was_frozen = gc.get_freeze_count() > 0  # the collector lists no frozen objects
     gc.unfreeze()
-    functions = [one for one in gc.get_objects() if type(one) is FunctionType]
+    functions = [value for value in gc.get_objects() if type(value) is FunctionType]
     if was_frozen:
         gc.freeze()
     return functions
@@ -306,16 +335,18 @@ def _key(code: CodeType) -> _Key:
 
 def _functions_in(code: CodeType) -> dict[_Key, CodeType]:
     """Return the code of each named function, at any depth."""
-    found: dict[_Key, CodeType] = {}
+    functions: dict[_Key, CodeType] = {}
     for inner in code.co_consts:
         if isinstance(inner, CodeType):
-            found |= _functions_in(inner)
+            functions |= _functions_in(inner)
             if not inner.co_name.startswith(("<", "__annotate__")):
-                found[_key(inner)] = inner
-    return found
+                functions[_key(inner)] = inner
+    return functions
 
 
 def _bound(code: CodeType, counters: object) -> CodeType:
+    """Return a copy of code in which `counters` replaces each `_PLACEHOLDER`, at any depth."""
+
     def replaced(value: object) -> object:
         if isinstance(value, CodeType):
             return _bound(value, counters)
@@ -331,7 +362,10 @@ def _add_audit_hook() -> None:
 
 
 def _remove_if_read(event: str, args: tuple[Any, ...]) -> None:
-    """Give a function its original code back; Python audits a read of `__code__` beforehand."""
+    """Remove a function's probes when other code is about to read its `__code__`.
+
+    This is an audit hook, which Python calls before the read.
+    """
     if event != "object.__getattr__" or args[1] != "__code__":
         return
 
@@ -344,14 +378,18 @@ def _remove_if_read(event: str, args: tuple[Any, ...]) -> None:
         case [*_, counters, (bytes(mark), plain, probes)] if mark == _ORIGINAL:
             if not (reader and _is_harmless(reader.f_code, reader.f_lasti)):
                 args[0].__code__ = plain
-                for at in probes:  # a line that cannot be counted is not reported as never run
-                    counters[at] += 1
+                for probe in probes:  # a line that cannot be counted is not reported as never run
+                    counters[probe] += 1
 
 
 @cache
 def _is_harmless(reader: CodeType, offset: int) -> bool:
     """Tell whether a read of `__code__` only leads to a field, as in `f.__code__.co_argcount`."""
-    following = (one.argrepr for one in dis.get_instructions(reader) if one.offset > offset)
+    following = (
+        instruction.argrepr
+        for instruction in dis.get_instructions(reader)
+        if instruction.offset > offset
+    )
     return next(following, "") in _SAME_WITH_PROBES
 
 
@@ -374,8 +412,8 @@ class _Imports:
         counters, get_code = hashable.from_buffer(memory), SourceFileLoader.get_code
 
         def with_probes(loader: SourceFileLoader, name: str) -> CodeType | None:
-            if found := self.modules.get(os.path.realpath(loader.path)):
-                return _bound(marshal.loads(found[1]), counters)  # noqa: S302 - our own code
+            if module := self.modules.get(os.path.realpath(loader.path)):
+                return _bound(marshal.loads(module[1]), counters)  # noqa: S302 - our own code
             return get_code(loader, name)
 
         setattr(SourceFileLoader, "get_code", with_probes)  # noqa: B010 - the process is the kit's

@@ -44,11 +44,11 @@ class Replicas:
             self.others[_RESTARTED] = case.open(self._directory, name=_RESTARTED)
 
         twins = [self.steady, case.open(is_noted=False)] if explains else []
-        self._unique = changed(*(objects_of(one.machine) for one in twins)) if twins else None
+        self._unique = changed(*(objects_of(twin.machine) for twin in twins)) if twins else None
         """With `explains`, the items that differ between two new instances, such as a path."""
 
     def _each(self) -> Iterator[tuple[str, Driver]]:
-        """Yield the other replicas. A finding or an exception meanwhile gets their clause."""
+        """Yield the other replicas, and meanwhile set the clause that a finding on each breaks."""
         for name, other in self.others.items():
             # Until the first reload, a replica is only a second instance.
             self._case.clause = _CLAUSES[name] if _INSTALLED in self.others else ""

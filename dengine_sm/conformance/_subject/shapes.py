@@ -95,7 +95,7 @@ OF_ENGINES: Mapping[str, str] = {
 
 
 class ShapeError(MismatchError):
-    """A method has returned the wrong type, which breaks `clause` in whichever check it happens."""
+    """A method has returned the wrong type. That breaks `clause`, whichever check is running."""
 
     clause = ""
 
@@ -131,7 +131,9 @@ def returned(machine: object, method: str, value: Any) -> Any:
     elif method == "scan_prefix":
         read(machine, "last_applied")  # a wrong id in a scan usually comes from that method
     elif method == "apply_chunk" and _is_list(value):
-        observed = f"a list with {brief(next(one for one in value if not _is_result(one)))}"
+        observed = (
+            f"a list with {brief(next(result for result in value if not _is_result(result)))}"
+        )
 
     raise _error(machine, method, clause, expected, observed)
 

@@ -35,19 +35,28 @@ _MOST_NAMES = 5
 
 
 def are_accepted(trial: Trial, commands: Sequence[bytes]) -> list[bool]:
-    """Tell which commands a new machine accepts. If one raises, all count as accepted."""
+    """Tell which commands a new machine accepts. If any command raises, all count as accepted."""
     with Case(trial, trial.with_settings(at_once(commands))) as case:
-        return [one.succeeded for one in case.open().apply_all(case.chunks)[-len(commands) :]]
+        return [result.succeeded for result in case.open().apply_all(case.chunks)[-len(commands) :]]
     return [True] * len(commands)  # the caller's check meets the exception too, and reports it
 
 
 def joined_names(trial: Trial, examples: Sequence[bytes]) -> Iterator[tuple[int, bytes, str]]:
-    """Yield a few accepted results of `with_separators`, with the separators in the code."""
-    separators = [one for one in separators_in(trial.probes.code.constants()) if one != " "]
+    """Yield a few variants of the examples from `with_separators` that the machine accepts.
+
+    The separators are taken from the constants in the author's code.
+    """
+    separators = [
+        separator for separator in separators_in(trial.probes.code.constants()) if separator != " "
+    ]
     most = trial.if_fast(trial.effort(10, 50, 500))
 
     variants = islice(with_separators(examples, separators), 4 * most)
-    accepted = (one for one in variants if are_accepted(trial, [*examples[: one[0]], one[1]])[-1])
+    accepted = (
+        variant
+        for variant in variants
+        if are_accepted(trial, [*examples[: variant[0]], variant[1]])[-1]
+    )
     return islice(accepted, most)
 
 
@@ -60,28 +69,28 @@ def item_reads(trial: Trial, items: int, step: int = 1) -> Reads:
 
 
 def changes(trial: Trial, rng: Random, items: int, count: int) -> list[bytes]:
-    """Return the workload's commands, mixed with ones that repeat, change or delete grown items.
+    """Return the workload's commands, mixed with commands that repeat, change or delete items.
 
     `items` is the number of items that `trial.growth` has added.
     """
     commands = rng.choices(trial.commands, k=count)
     fields = name_fields(trial)
-    for at in range(count):
+    for position in range(count):
         if (growth := trial.growth) is None or (choice := rng.random()) < 0.3:
             continue
         number = rng.randrange(items)
         if choice > 0.5 and trial.is_key_value and growth.key:
-            commands[at] = encode_command(Delete(growth.key(number)))
+            commands[position] = encode_command(Delete(growth.key(number)))
         elif choice > 0.5 and fields and (names := growth.names(number)):
-            commands[at] = holding_text(rng.choice(fields).field, rng.choice(names))
+            commands[position] = holding_text(rng.choice(fields).field, rng.choice(names))
         else:
-            commands[at] = growth.command(number, rng.choice(("", "new")))
+            commands[position] = growth.command(number, rng.choice(("", "new")))
 
     return commands
 
 
 def long_fields(trial: Trial, sizes: Sequence[int] = TEXT_SIZES) -> Iterator[tuple[Example, int]]:
-    """Yield a few fields that accept long texts, each with the longest of `sizes` for it."""
+    """Yield a few fields that accept long texts, each with the largest of `sizes` that it takes."""
 
     def longest(example: Example) -> int:
         length = 0
@@ -92,21 +101,23 @@ def long_fields(trial: Trial, sizes: Sequence[int] = TEXT_SIZES) -> Iterator[tup
         return length
 
     examples = () if trial.is_key_value or trial.logs_effects else trial.examples[:_MOST_EXAMPLES]
-    texts = (one for one in examples if one.is_accepted and one.field.takes_text)
-    return islice(((one, size) for one in texts if (size := longest(one))), trial.effort(2, 6, 32))
+    texts = (example for example in examples if example.is_accepted and example.field.takes_text)
+    return islice(
+        ((example, size) for example in texts if (size := longest(example))), trial.effort(2, 6, 32)
+    )
 
 
 def long_texts(trial: Trial) -> Iterator[tuple[Sequence[bytes], list[bytes]]]:
-    """Yield commands that store, replace, shorten and delete long texts, after their set-up."""
+    """Yield set-up commands, with commands that store, replace, shorten and delete long texts."""
     for example, size in long_fields(trial, TEXT_SIZES[:-1]):
-        one, other = (example.field.holding(noise(size, trial.rng.randbytes)) for _ in "12")
+        first, second = (example.field.holding(noise(size, trial.rng.randbytes)) for _ in "12")
         kinds = trial.given_examples or [kind[0] for kind in trial.kinds]
-        later = [command for kind in kinds[:12] for command in (one, kind)]
-        yield example.earlier, [one, other, example.command, *later]
+        later = [command for kind in kinds[:12] for command in (first, kind)]
+        yield example.earlier, [first, second, example.command, *later]
 
 
 class NamePool:
-    """Draws commands that take all names from a pool of four or five, so that their items relate.
+    """Draws commands that take all names from a pool of four or five, so that they share items.
 
     A value of the examples is a name if it has a digit, or if the machine accepts the same examples
     with another value in its place. Names of one shape, such as lower-case words, share a pool.
@@ -120,7 +131,7 @@ class NamePool:
         self._examples = [*compress(examples, accepted)] * 2 + examples
         for value in values_in(compress(examples, accepted))[: 2 * _MOST_EXAMPLES]:
             for other in alike(value)[:1]:
-                others = (renamed(one, value, other) for one in examples)
+                others = (renamed(example, value, other) for example in examples)
                 if any(map(str.isdigit, value)) or are_accepted(trial, [*others]) == accepted:
                     by_shape[shape_of(value)].append(value)
 
@@ -135,7 +146,9 @@ class NamePool:
     def commands(self, count: int) -> list[bytes]:
         """Return a history that begins in the order of the examples, which sets up their items."""
         rng, examples = self._rng, [*dict.fromkeys(self._examples)]
-        first = [one for one in examples for _ in range(rng.choice((0, 3, 6, 9)))][: count // 2]
+        first = [example for example in examples for _ in range(rng.choice((0, 3, 6, 9)))][
+            : count // 2
+        ]
         weights = [rng.expovariate(1) ** 2 for _ in self._examples]
         return self._renamed(first + rng.choices(self._examples, weights, k=count - len(first)))
 
@@ -145,4 +158,4 @@ class NamePool:
         def other(text: str) -> str | None:
             return self._rng.choice(self._pools[text][:size]) if text in self._pools else None
 
-        return [with_texts(one, other) for one in commands]
+        return [with_texts(command, other) for command in commands]

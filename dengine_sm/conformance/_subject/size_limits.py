@@ -73,7 +73,9 @@ def _bindings_in(node: ast.AST) -> Iterator[tuple[str, ast.expr]]:
         case ast.Assign([target], value) | ast.AnnAssign(target, _, ast.expr() as value):
             yield _name(target), value
         case ast.arguments(args=parameters, defaults=defaults):
-            yield from zip((one.arg for one in parameters[::-1]), defaults[::-1], strict=False)
+            yield from zip(
+                (parameter.arg for parameter in parameters[::-1]), defaults[::-1], strict=False
+            )
 
 
 def _collections_in(node: ast.AST) -> Iterator[str]:
@@ -108,10 +110,10 @@ def _bounds_in(node: ast.AST, collections: set[str]) -> Sequence[ast.expr]:
         case ast.Subscript(owner, ast.Slice(lower, upper)):
             if not collections.isdisjoint(map(_name, ast.walk(owner))):
                 ends = filter(None, [lower, upper])
-                return [one.operand if isinstance(one, ast.UnaryOp) else one for one in ends]
+                return [end.operand if isinstance(end, ast.UnaryOp) else end for end in ends]
         case ast.Call(_, [ast.Constant() | ast.JoinedStr() as text, *_]):
-            if found := _SQL_LIMIT.search(ast.unparse(text)):
-                literal = ast.copy_location(ast.Constant(int(found[1] or 0)), text)
-                return [literal, *(one for one in ast.walk(node) if isinstance(one, ast.expr))]
+            if sql_limit := _SQL_LIMIT.search(ast.unparse(text)):
+                literal = ast.copy_location(ast.Constant(int(sql_limit[1] or 0)), text)
+                return [literal, *(part for part in ast.walk(node) if isinstance(part, ast.expr))]
 
     return []

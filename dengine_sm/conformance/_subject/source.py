@@ -51,8 +51,10 @@ _CLAUSES_OF_CALLS = {
 def clause_of_hang(hang: Finding) -> str:
     """Return the clause of the method that hangs; empty if several methods block each other."""
     names = re.findall(r"(?:^|meanwhile, )\S*?(\w+)\(", f"{hang.what} {hang.observed}")
-    found = [one for one, methods in _CLAUSES_OF_CALLS.items() if {*methods.split()} & {*names}]
-    return found[0] if len(found) == 1 else ""
+    clauses = [
+        clause for clause, methods in _CLAUSES_OF_CALLS.items() if {*methods.split()} & {*names}
+    ]
+    return clauses[0] if len(clauses) == 1 else ""
 
 
 def source_of(finding: Finding, clause: str, machine: object) -> str:
@@ -66,13 +68,15 @@ def source_of(finding: Finding, clause: str, machine: object) -> str:
     if finding.what.startswith(_OF_SNAPSHOTS):
         clause = "SNAP-2"
 
-    four, twenty, of_engine = next(_METHODS[one] for one in _METHODS if clause.startswith(one))
+    of_simple, of_full, of_engine = next(
+        _METHODS[prefix] for prefix in _METHODS if clause.startswith(prefix)
+    )
     if isinstance(machine, Adapter):
-        owner, names = machine.runner.cls, four.split()
+        owner, names = machine.runner.cls, of_simple.split()
     elif type(machine) is KeyValueStateMachine:
         owner, names = engine_of(machine), of_engine.split()
     else:
-        owner, names = type(machine), twenty.split()
+        owner, names = type(machine), of_full.split()
 
     if (call := re.match(r"(\w+)\(", finding.what)) and hasattr(owner, call[1]):
         names.insert(0, call[1])
@@ -81,7 +85,7 @@ def source_of(finding: Finding, clause: str, machine: object) -> str:
 
 def lines_at(texts: Iterable[str]) -> str:
     """Return the source line at the last place that each text names, as `file:line: text`."""
-    places = dict.fromkeys(one for text in texts for one in _PLACE.findall(text)[-1:])
+    places = dict.fromkeys(place for text in texts for place in _PLACE.findall(text)[-1:])
     return "\n".join(
-        f"{file}:{at}: {linecache.getline(file, int(at)).strip()}" for file, at in places
+        f"{file}:{line}: {linecache.getline(file, int(line)).strip()}" for file, line in places
     )

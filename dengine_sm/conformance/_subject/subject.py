@@ -49,7 +49,7 @@ class Subject:
     """The state machine under test."""
 
     create: Callable[[Path], StateMachine] = attrs.field(converter=adapted)
-    """Constructs a machine on a directory."""
+    """A function that constructs a machine on a directory."""
     survives: Survives
     workload: Workload | None = None
     """The commands and reads to test with; None for a key-value machine, for which the kit has its
@@ -101,7 +101,9 @@ def query_reads(queries: Iterable[bytes]) -> Reads:
 
     If the machine refuses the query, the read returns the class `QueryError`.
     """
-    return {f"handle_query({one!r})": partial(_answer, "handle_query", one) for one in queries}
+    return {
+        f"handle_query({query!r})": partial(_answer, "handle_query", query) for query in queries
+    }
 
 
 def key_reads(keys: Iterable[bytes]) -> Reads:
@@ -144,8 +146,8 @@ def installed_subject(name: str, options: Mapping[str, Any]) -> Subject:
 
 def given_examples() -> list[list[bytes]]:
     """Return the values of `--command`, and those of `--query`."""
-    both = json.loads(os.environ.get(EXAMPLES_VARIABLE, "[[], []]"))
-    return [[*map(os.fsencode, texts)] for texts in both]
+    commands_and_queries = json.loads(os.environ.get(EXAMPLES_VARIABLE, "[[], []]"))
+    return [[*map(os.fsencode, texts)] for texts in commands_and_queries]
 
 
 def with_given_examples(name: str, workload: Workload | None) -> Workload | None:
@@ -164,14 +166,15 @@ def earlier_version(place: str) -> EarlierVersion:
     """Return the directory or the class that a value of `--earlier` names."""
     if Path(place).is_dir():
         return Path(place)
+
     expected = f"--earlier {place}: expected MODULE:CLASS, a data directory or a snapshot"
     try:
-        found: EarlierVersion = import_object(place)
+        factory: EarlierVersion = import_object(place)
     except ValueError as exc:
         raise ConfigError(f"{expected}: {exc}") from exc
-    if not callable(found):
+    if not callable(factory):
         raise ConfigError(expected)
-    return found
+    return factory
 
 
 def subject_of_class(cls: Any, create: Factory) -> Subject:
@@ -181,6 +184,7 @@ def subject_of_class(cls: Any, create: Factory) -> Subject:
     if list(signature_of(fixture).parameters) == ["self"] and "<" not in cls.__qualname__:
         file = inspect.getfile(cls)
         load = partial(_subject_of_class_named, cls.__module__, file, cls.__qualname__)
+
     owner = next(base for base in cls.__mro__ if "survives" in vars(base))
     is_default = owner.__module__.startswith("dengine_sm.conformance.")
     survives = declared_survives(create) if is_default else Survives(cls.survives)
@@ -188,6 +192,7 @@ def subject_of_class(cls: Any, create: Factory) -> Subject:
 
 
 def _subject_of_class_named(module: str, file: str, name: str) -> Subject:
+    """Import a test class in another process, and return its subject; see `Subject.load`."""
     # pytest imports test files under names that sys.path may not lead to.
     sys.path.insert(0, str(Path(file).parents[module.count(".")]))
     cls = attrgetter(name)(importlib.import_module(module))

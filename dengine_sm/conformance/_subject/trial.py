@@ -86,17 +86,21 @@ class Trial(BaseTrial):
         self.is_key_value = subject.workload is None
         commands = self.workload.commands
         self.given_examples = [*commands] if isinstance(commands, Sequence) else []
+
         self.run_check: Callable[[Trial, str, Callable[[], None]], None] = lambda _, __, run: run()
         """The function through which each check is run. By default it just calls the check. The
         pytest fixture `trial` replaces it by `Causes.run`, so that one mistake in a plugin fails
         only one test.
         """
         self.note_fault: Callable[..., None] = lambda *faults: None
-        """Gets the faults that the latest process has just met; see `Probes.note_fault`."""
+        """A function that is told which faults the latest process has just suffered; see
+        `Probes.note_fault`.
+        """
         self.shrinking_steps = SHRINKING_STEPS
         """The steps that one search for a shorter history may replay."""
         self.cases: list[Case] = []
-        """The cases in progress, the latest last. The report of a hang shows its history."""
+        """The cases in progress, oldest first. The report of a hang shows the newest's history."""
+
         self._numbers = itertools.count(1)
         self._server = server
         self._seeded: dict[int, ForkServer] = {}
@@ -109,7 +113,7 @@ class Trial(BaseTrial):
         return max(count // 5, 1) if self._is_slow else count
 
     def affordable(self, count: int, budget_s: float = BUDGET_S) -> int:
-        """Return `count`, or less if so long a `large_sample` exceeds `budget_s`; see `Pace`.
+        """Return `count`, or less if a `large_sample` that long exceeds `budget_s`; see `Pace`.
 
         The answer stays the same throughout a check, so that a history can be shrunk.
         """
@@ -176,9 +180,11 @@ class Trial(BaseTrial):
         return shown_command(command) if command else "an entry without data"
 
     def _with_history(self, hang: Finding) -> Finding:
-        # The commands of a `Machine` may have any name.
-        own = "" if "unstarted" in vars(self) and self.logs_effects else clause_of_hang(hang)
-        return attrs.evolve(hang, history=self.cases[-1].lines() if self.cases else (), clause=own)
+        # The commands of a `Machine` may have any name, so a method's name implies no clause.
+        clause = "" if "unstarted" in vars(self) and self.logs_effects else clause_of_hang(hang)
+        return attrs.evolve(
+            hang, history=self.cases[-1].lines() if self.cases else (), clause=clause
+        )
 
     def _located(self, finding: Finding, clause: str) -> Finding:
         machine = vars(self).get("unstarted")  # its constructor may be the call that hangs
@@ -235,14 +241,14 @@ class Trial(BaseTrial):
         if self.subject.load is None:
             not_tested("another process cannot call open_state_machine", LOAD_REMEDY)
 
-        self._states.update(one for one in args if isinstance(one, Path))
+        self._states.update(argument for argument in args if isinstance(argument, Path))
         server = self._server(self.subject.load)
         if hash_seed != 1 and hash_seed not in self._seeded:
             module = function.__module__
             self._seeded[hash_seed] = ForkServer(self.subject.load, module, hash_seed=hash_seed)
             self._seeded[hash_seed].timeout_s = server.timeout_s
 
-        self.note_fault()  # the lines of earlier processes do not meet the faults of this one
+        self.note_fault()  # the faults of this process must not count for earlier processes' lines
         process = self._seeded.get(hash_seed, server).start(function, *args)
         self._processes.append(process)
         return process
@@ -293,7 +299,7 @@ class Trial(BaseTrial):
         drawn = [command for chunk in _sample(self.workload, self.seed) for command, _ in chunk]
         if self.is_key_value or self.logs_effects:
             return drawn
-        # Within one history, hypothesis repeats a few kinds of command, so add single ones.
+        # Within one history, Hypothesis repeats a few kinds of command, so add single commands.
         return drawn + self.single_commands
 
     @functools.cached_property
@@ -327,7 +333,7 @@ class Trial(BaseTrial):
         for size in sizes:
             weights = [rng.expovariate(1) ** 2 for _ in self.kinds]
             first, *rest = map(rng.choice, rng.choices(self.kinds, weights, k=size))
-            chunks.append([(first, rng.choice(GAPS_MS)), *((one, 0) for one in rest)])
+            chunks.append([(first, rng.choice(GAPS_MS)), *((command, 0) for command in rest)])
         return chunks
 
     @functools.cached_property
@@ -357,9 +363,15 @@ class Trial(BaseTrial):
         budget = self.shrinking_steps
 
         def fails(chunks: Chunks) -> bool:
-            new = [one for one in self._findings_of(run, chunks) if one.what not in self.findings]
-            same = [one for one in new if not failures or one.what == failures[0][0].what]
-            failures.extend((one, chunks) for one in same[:1])
+            new = [
+                finding
+                for finding in self._findings_of(run, chunks)
+                if finding.what not in self.findings
+            ]
+            same = [
+                finding for finding in new if not failures or finding.what == failures[0][0].what
+            ]
+            failures.extend((finding, chunks) for finding in same[:1])
             return bool(same)
 
         def attempt(chunks: Chunks) -> None:
@@ -380,7 +392,9 @@ class Trial(BaseTrial):
             with suppress(_FoundError, _ShortEnoughError, Flaky):
                 _for_each(_histories(commands), count, self.seed, attempt)
 
-        return self._shrunk(run, *min(reversed(failures), key=lambda one: entries_in(one[1])))
+        return self._shrunk(
+            run, *min(reversed(failures), key=lambda failure: entries_in(failure[1]))
+        )
 
     def attempt(
         self, run: _Run, chunks: Chunks, later: Chunks = (), reads: Reads = NO_READS
@@ -393,15 +407,16 @@ class Trial(BaseTrial):
             later: more chunks, which begin at `Case.half` however far both parts are shrunk.
             reads: see `Case`.
         """
-        found = self._findings_of(run, chunks, later, reads)
-        if found and not self.findings:  # only the first finding of a check is reported
-            found[0] = self._shrunk(run, found[0], chunks, later, reads)
-        self.keep(found)
+        findings = self._findings_of(run, chunks, later, reads)
+        if findings and not self.findings:  # only the first finding of a check is reported
+            findings[0] = self._shrunk(run, findings[0], chunks, later, reads)
+        self.keep(findings)
 
     def _findings_of(
         self, run: _Run, chunks: Chunks, later: Chunks = (), reads: Reads = NO_READS
     ) -> list[Finding]:
-        is_alone = all(one.connection.closed for one in self._processes)
+        """Call `run` with a new `Case` for a history, and return the findings of that case."""
+        is_alone = all(process.connection.closed for process in self._processes)
         with Case(self, self.with_settings([*chunks, *later]), reads) as case:
             case.half = len(case.chunks) - len(later) if later else case.half
             run(case)
@@ -412,12 +427,18 @@ class Trial(BaseTrial):
     def _shrunk(
         self, run: _Run, found: Finding, chunks: Chunks, later: Chunks = (), reads: Reads = NO_READS
     ) -> Finding:
+        """Return the finding `found` with as few of the history's entries as possible."""
+
         def run_with(few: list[tuple[int, tuple[bytes, int]]]) -> list[Finding]:
-            split = sum(at < len(chunks) for at, _ in few)
+            split = sum(chunk_number < len(chunks) for chunk_number, _ in few)
             parts = _in_chunks(few[:split]), _in_chunks(few[split:])
             return self._findings_of(run, *parts, reads_for(found, reads)) if few else []
 
-        numbered = [(at, entry) for at, chunk in enumerate([*chunks, *later]) for entry in chunk]
+        numbered = [
+            (chunk_number, entry)
+            for chunk_number, chunk in enumerate([*chunks, *later])
+            for entry in chunk
+        ]
         return shrunk(found, numbered, run_with, self.shrinking_steps)
 
     def with_settings(self, chunks: Chunks) -> Chunks:
@@ -452,7 +473,11 @@ def entries_in(chunks: Chunks) -> int:
 
 
 def _in_chunks(numbered: Sequence[tuple[int, tuple[bytes, int]]]) -> Chunks:
-    return [[one for _, one in same] for _, same in itertools.groupby(numbered, lambda one: one[0])]
+    """Group entries into chunks again, by the chunk number that each is paired with."""
+    return [
+        [entry for _, entry in group]
+        for _, group in itertools.groupby(numbered, lambda pair: pair[0])
+    ]
 
 
 @functools.lru_cache(maxsize=16)
@@ -509,7 +534,7 @@ class _FoundError(Exception):
 class _ShortEnoughError(BaseException):
     """Raised to stop Hypothesis when the steps for shrinking a history are spent.
 
-    It is a `BaseException`, because Hypothesis does not catch those.
+    It is a `BaseException`, because Hypothesis would catch an ordinary `Exception`.
     """
 
 

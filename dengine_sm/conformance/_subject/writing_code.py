@@ -17,18 +17,30 @@ _EFFECTS = ast.Expr | ast.Assign | ast.AugAssign | ast.Delete
 
 
 def writing_statements(modules: Iterable[ast.Module]) -> set[ast.AST]:
-    """Return the calls, assignments and deletions in the functions that `_WRITING` may lead to."""
-    nodes = [node for one in modules for node in ast.walk(one)]
-    functions = [one for one in nodes if isinstance(one, ast.FunctionDef | ast.AsyncFunctionDef)]
-    # A function that no other one names may handle a command, by way of a table or `getattr`.
-    unnamed = {one.name for one in functions if one.name[:2] != "__"} - _names_in(functions)
+    """Return the calls, assignments and deletions that the methods in `_WRITING` may lead to."""
+    nodes = [node for module in modules for node in ast.walk(module)]
+    functions = [node for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
+
+    # A function that no other function names may handle a command, by way of a table or `getattr`.
+    unnamed = {function.name for function in functions if function.name[:2] != "__"} - _names_in(
+        functions
+    )
+
     names = _WRITING | unnamed
-    found = list[ast.AST]()
-    while new := [one for one in functions if one.name in names - _OTHERS and one not in found]:
-        found += new
+    reached = list[ast.AST]()
+    while new := [
+        function
+        for function in functions
+        if function.name in names - _OTHERS and function not in reached
+    ]:
+        reached += new
         names = _names_in(new)
-    return {node for one in found for node in ast.walk(one) if isinstance(node, _EFFECTS)}
+    return {
+        node for function in reached for node in ast.walk(function) if isinstance(node, _EFFECTS)
+    }
 
 
 def _names_in(trees: Iterable[ast.AST]) -> set[str]:
-    return {getattr(at, "attr", getattr(at, "id", "")) for one in trees for at in ast.walk(one)}
+    return {
+        getattr(node, "attr", getattr(node, "id", "")) for tree in trees for node in ast.walk(tree)
+    }
