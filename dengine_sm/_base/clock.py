@@ -105,7 +105,7 @@ class LogClock:
         self._reached_ms = 0
         """An elapsed time that another node's commands may have seen already.
 
-        Subtracting `margin_ms` from the elapsed time never gives less than this.
+        `margin_ms` is capped, so that subtracting the margin does not hide this time.
         """
         self._wall_at_boot_ms = source.wall_ms() - source.boot_ms()
 

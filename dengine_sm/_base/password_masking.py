@@ -1,7 +1,7 @@
 """Masks passwords and other secrets in a configuration, in a location, and in any text.
 
-The rules differ with what is known. A configuration or a location is the user's own, so all that
-may be a secret is hidden. Other text is somebody's data, which has to stay readable.
+The rules depend on the kind of text. A configuration or a location is the user's own, so all that
+may be a secret is hidden. Any other text is somebody's data, which has to stay readable.
 
 `application/_inspect/masking.py` applies the rules for text to the values of a `Machine`.
 """
@@ -49,12 +49,12 @@ def masked(value: Any, cls: Any = None) -> Any:
     """
     if isinstance(value, Mapping):
         return {
-            name: HIDDEN if _is_secret(cls, name, one) else masked(one, _type_of(cls, name))
-            for name, one in value.items()
+            name: HIDDEN if _is_secret(cls, name, item) else masked(item, _type_of(cls, name))
+            for name, item in value.items()
         }
 
     if isinstance(value, list | tuple):
-        items = [masked(one, cls) for one in value]
+        items = [masked(item, cls) for item in value]
         return items if isinstance(value, list) else tuple(items)
 
     if isinstance(value, Path) and (text := masked(str(value))) != str(value):
@@ -99,9 +99,9 @@ def _class_in(type_: Any) -> Any:
     if isinstance(type_, type) and (attrs.has(type_) or dataclasses.is_dataclass(type_)):
         return type_
 
-    found = next(filter(None, map(_class_in, typing.get_args(type_))), None)
+    cls = next(filter(None, map(_class_in, typing.get_args(type_))), None)
     is_table = typing.get_origin(type_) in (dict, Mapping)
-    return _EachValue(found) if found and is_table else found
+    return _EachValue(cls) if cls and is_table else cls
 
 
 def _is_secret(cls: Any, name: str, value: Any) -> bool:
@@ -117,12 +117,12 @@ def secrets_in(value: Any, cls: Any, is_secret: bool = False) -> Iterator[tuple[
         yield observed_text(value), observed_text(masked(value, cls))
 
     if isinstance(value, Mapping):
-        for name, one in value.items():
-            hides = is_secret or _is_secret(cls, name, one)
-            yield from secrets_in(one, _type_of(cls, name), hides)
+        for name, item in value.items():
+            hides = is_secret or _is_secret(cls, name, item)
+            yield from secrets_in(item, _type_of(cls, name), hides)
     elif isinstance(value, list | tuple):
-        for one in value:
-            yield from secrets_in(one, cls, is_secret)
+        for item in value:
+            yield from secrets_in(item, cls, is_secret)
     elif (shown := HIDDEN if is_secret else masked(value)) != value:
         if isinstance(value, str):
             yield f"{value!r:.80}", repr(shown)
@@ -147,14 +147,16 @@ def shown_location(text: str) -> str:
     """Return a path, a URL or addresses for a message; if it may have a secret, only its scheme."""
     if inputs.scheme(text) and not re.search("[@?=]|%40", text):
         return text
-    if found := re.match(r"[\w+.:-]+://", text):
-        return f"{found[0]}..."
+    if match := re.match(r"[\w+.:-]+://", text):
+        return f"{match[0]}..."
     return "..." if may_hold_password(text) else text
 
 
 def without_secrets(text: str, url: str) -> str:
     """Hide the secrets of a URL in a plugin's message, which may quote any part of the URL."""
-    for secret in filter(None, (one for found in re.findall(_URL_SECRETS, url) for one in found)):
+    for secret in filter(
+        None, (group for groups in re.findall(_URL_SECRETS, url) for group in groups)
+    ):
         for form in filter(None, (secret, unquote(secret), *re.split("[/?#:,@&=]", secret))):
             text = re.sub(rf"(?<!\w){re.escape(form)}(?!\w)", HIDDEN, text)
     return text
@@ -202,7 +204,7 @@ def masked_urls(text: str) -> str:
 
 def masked_command(text: str) -> str:
     """Return a custom machine's command, whose syntax is unknown, without apparent secrets."""
-    return re.sub(_AFTER_WORD, lambda found: (found[1] or f"{found[2]} ") + MASK, masked_urls(text))
+    return re.sub(_AFTER_WORD, lambda match: (match[1] or f"{match[2]} ") + MASK, masked_urls(text))
 
 
 def masked_error(text: str, typed_urls: Iterable[str]) -> str:
@@ -212,4 +214,4 @@ def masked_error(text: str, typed_urls: Iterable[str]) -> str:
         if "@" in url or masked_urls(url) != url:
             for form in (url, repr(url)[1:-1]):
                 text = text.replace(form, f"{inputs.scheme(url)}://...")
-    return re.sub(r"\S+://\S+|\bpassword=\S+", lambda found: masked_urls(found[0]), text)
+    return re.sub(r"\S+://\S+|\bpassword=\S+", lambda match: masked_urls(match[0]), text)

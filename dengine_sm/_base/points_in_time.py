@@ -117,10 +117,10 @@ def date_of(text: str) -> date:
 
 def time_of(text: str) -> time:
     """Parse a time of day with an optional offset from UTC; raise ValueError for other text."""
-    found = _CLOCK.fullmatch(text.strip().upper())
-    if not found or (found["half"] and not 1 <= int(found["hour"]) <= 12):
+    match = _CLOCK.fullmatch(text.strip().upper())
+    if not match or (match["half"] and not 1 <= int(match["hour"]) <= 12):
         raise ValueError(f"expected a time such as 14:05 or 2:05 PM, observed {text!r:.80}")
-    hour, minute, second, half, utc, sign, hours, rest = found.groups("")
+    hour, minute, second, half, utc, sign, hours, rest = match.groups("")
     number = int(hour) % 12 + 12 * (half == "P") if half else int(hour)
     offset = f"{sign}{hours:0>2}{rest}" if sign else utc and "Z"
     return time.fromisoformat(f"{number:02}:{minute:0>2}:{second:0>2}{offset}")
@@ -129,7 +129,7 @@ def time_of(text: str) -> time:
 def datetime_of(given: str, *, is_here_and_now: bool = False) -> datetime:
     """Parse a date and a time; raise ValueError if the text is malformed or ambiguous.
 
-    Only with `is_here_and_now` may the result depend on this computer, as `yesterday` does.
+    Only with `is_here_and_now` may the result depend on this host, as `yesterday` does.
     """
     text = " ".join(given.split()) if len(given) < 100 else ""
     zone = None
@@ -150,16 +150,16 @@ def datetime_of(given: str, *, is_here_and_now: bool = False) -> datetime:
     else:
         day = date_of(parts["day"])
 
-    found = datetime.combine(day, clock)
-    if found.tzinfo or not (zone or is_here_and_now):
-        return found.astimezone(zone) if zone else found
+    value = datetime.combine(day, clock)
+    if value.tzinfo or not (zone or is_here_and_now):
+        return value.astimezone(zone) if zone else value
 
-    first_ms, second_ms = readings_ms(found, zone)
+    first_ms, second_ms = readings_ms(value, zone)
     if first_ms == second_ms:
-        return found.replace(tzinfo=zone)
+        return value.replace(tzinfo=zone)
 
-    both = " or ".join(shown(one, zone) for one in sorted((first_ms, second_ms)))
-    raise inputs.AmbiguousError(f"{found} occurs twice or never, as clocks change; write {both}")
+    both = " or ".join(shown(time_ms, zone) for time_ms in sorted((first_ms, second_ms)))
+    raise inputs.AmbiguousError(f"{value} occurs twice or never, as clocks change; write {both}")
 
 
 def readings_ms(local: datetime, zone: tzinfo | None) -> list[int]:

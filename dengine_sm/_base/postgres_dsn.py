@@ -65,7 +65,7 @@ def options_of(url: str) -> dict[str, Any]:
             raise ConfigError("the URL's parameter timeout_s must be a number") from None
 
     address, _, query = url.strip().partition("?")
-    rest = "&".join(one for one in query.split("&") if unquote(one.split("=")[0]) not in options)
+    rest = "&".join(pair for pair in query.split("&") if unquote(pair.split("=")[0]) not in options)
     return {"dsn": f"{address}?{rest}" if rest else address, **options}
 
 
@@ -73,46 +73,48 @@ def servers_of(dsn: str) -> dict[str, dict[str, str]]:
     """Return libpq's parameters for each host, by a name that has no secret."""
     given, settings = _translated(pairs := _parsed(dsn))
     try:
-        found = _completed(given)
+        completed = _completed(given)
     except ConfigError:
         if not (service := _of_service(given.get("service") or os.environ.get("PGSERVICE", ""))):
             raise
         given, settings = _translated(service | pairs)
         given["service"] = ""
-        found = _completed(given)
+        completed = _completed(given)
 
-    if found.get("target_session_attrs", "any") not in ("any", "primary", "read-write"):
+    if completed.get("target_session_attrs", "any") not in ("any", "primary", "read-write"):
         raise _refusal("target_session_attrs (or PGTARGETSESSIONATTRS) must allow the primary")
-    if _BOOLEANS.get(found.get("replication", "0").lower(), True):
+    if _BOOLEANS.get(completed.get("replication", "0").lower(), True):
         raise _refusal("replication is not supported; a node needs an ordinary connection")
-    if not re.fullmatch(r"\s*[-+]?\d+\s*", found.get("connect_timeout", "0")):
+    if not re.fullmatch(r"\s*[-+]?\d+\s*", completed.get("connect_timeout", "0")):
         raise _refusal("connect_timeout is not a whole number of seconds")
 
     # A node has to reach standbys too, to notice their promotion.
     given |= {"target_session_attrs": "any", "client_encoding": "UTF8"}
-    given |= {key: found[key] for key in ("connect_timeout", "sslcert", "sslkey") if key in found}
+    given |= {
+        key: completed[key] for key in ("connect_timeout", "sslcert", "sslkey") if key in completed
+    }
     if settings:
-        given |= {"options": found.get("options", ""), SETTINGS: " ".join(settings)}
+        given |= {"options": completed.get("options", ""), SETTINGS: " ".join(settings)}
 
-    if found.get("sslrootcert") == "system":  # the OpenSSL in psycopg's wheel has its own paths
+    if completed.get("sslrootcert") == "system":  # the OpenSSL in psycopg's wheel has its own paths
         if not (bundle := ssl.get_default_verify_paths().cafile):
             raise _refusal("sslrootcert is system, but this host has no CA bundle; name a file")
         given |= {"sslrootcert": bundle, "sslmode": "verify-full"}
 
     hosts, addresses, ports = (
-        found.get(key, "").split(",") for key in ("host", "hostaddr", "port")
+        completed.get(key, "").split(",") for key in ("host", "hostaddr", "port")
     )
-    if not all(one.isdecimal() for one in ports if one):
+    if not all(port.isdecimal() for port in ports if port):
         raise _refusal(f"{_FORM}, with one port or one for each host")
 
     servers = {}
     for number in range(max(len(hosts), len(addresses))):  # libpq has compared their lengths
-        host, address, port = (one[number % len(one)] for one in (hosts, addresses, ports))
+        host, address, port = (values[number % len(values)] for values in (hosts, addresses, ports))
         host = host.strip("[]")
         shown = address or host or "default"
         shown = f"[{shown}]" if ":" in shown and shown[0] != "/" else shown
-        own = {"host": host or address, "hostaddr": address, "port": port}
-        servers[f"{shown}:{port or 'default'}"] = given | own
+        of_server = {"host": host or address, "hostaddr": address, "port": port}
+        servers[f"{shown}:{port or 'default'}"] = given | of_server
 
     return servers
 
@@ -122,7 +124,7 @@ def search_path_of(dsn: str) -> str:
     pairs = _parsed(dsn)
     words = map(_unescaped, re.findall(r"(?:\\.|[^\\\s])+", pairs.get("options", "")))
     settings = [re.sub("^-[c-]", "", word).partition("=")[::2] for word in words]
-    settings += [one for one in pairs.items() if one[1]]  # sent later, so they take precedence
+    settings += [pair for pair in pairs.items() if pair[1]]  # sent later, so they take precedence
     path = {key.lower().replace("-", "_"): value for key, value in settings}.get("search_path", "")
     names = [
         name if name.startswith('"') else name.lower()
@@ -135,7 +137,11 @@ def search_path_of(dsn: str) -> str:
 def host_of(parameters: Mapping[str, str]) -> str:
     """Return a server's host; without one, the directory that has its socket, or `localhost`."""
     socket = f".s.PGSQL.{parameters['port'] or 5432}"
-    directories = (one for one in _SOCKET_DIRECTORIES if os.access(f"{one}/{socket}", os.F_OK))
+    directories = (
+        directory
+        for directory in _SOCKET_DIRECTORIES
+        if os.access(f"{directory}/{socket}", os.F_OK)
+    )
     return parameters["host"] or next(directories, "localhost")
 
 
@@ -176,7 +182,11 @@ class KeyPaths(NamedTuple):
 
 @contextmanager
 def private_key(parameters: Mapping[str, str]) -> Iterator[KeyPaths]:
-    """Name the client's key; copy one that others may read, which 0.3.0 took and libpq refuses."""
+    """Yield the paths of the client's private key.
+
+    libpq refuses a key that others may read, whereas release 0.3.0 accepted it. Such a key is
+    therefore copied to a temporary file, which lasts for the block.
+    """
     key = _key_file(parameters)
     if not (os.access(key, os.R_OK) and _is_too_open(key.stat())):
         yield KeyPaths(str(key), str(key))
@@ -219,7 +229,7 @@ def _refusal(problem: str) -> ConfigError:
 
 
 def _translated(pairs: dict[str, str]) -> tuple[dict[str, str], list[str]]:
-    """Return what libpq knows, in its spelling, and the rest as settings of the session."""
+    """Split parameters into those that libpq knows, in its spelling, and session settings."""
     from psycopg import pq  # slow to import, and `options_of` does without it
 
     if mode := pairs.pop("ssl", ""):  # of asyncpg and JDBC
@@ -231,7 +241,8 @@ def _translated(pairs: dict[str, str]) -> tuple[dict[str, str], list[str]]:
         pairs = {"sslmode": os.environ["PGSSLMODE"]} | pairs
     if re.search(r"(?i)(^|,)[^,:]*[a-z][^,:]*(,|$)", pairs.get("hostaddr", "")):
         pairs.setdefault("host", pairs.pop("hostaddr"))  # asyncpg also took a name there
-    known = {one.keyword.decode() for one in pq.Conninfo.get_defaults()} | {"requiressl"}
+
+    known = {option.keyword.decode() for option in pq.Conninfo.get_defaults()} | {"requiressl"}
     given = {}
     settings = []
     for key, value in pairs.items():
@@ -247,28 +258,39 @@ def _translated(pairs: dict[str, str]) -> tuple[dict[str, str], list[str]]:
             given[key] = value
         elif key.lower() not in ("timezone", "datestyle"):  # they cannot affect the log
             settings.append("-c " + re.sub(r"[\s\\]", r"\\\g<0>", f"{key}={value}"))
+
     return given, settings
 
 
 def _completed(given: dict[str, str]) -> dict[str, str]:
     """Let libpq check the parameters, and add those of the service and the variables."""
-    if os.path.exists(f"{_RED_HAT_DIRECTORY}/pg_service.conf"):  # the wheel looks in Debian's
+    # The libpq in psycopg's wheel looks for the service file in Debian's directory.
+    if os.path.exists(f"{_RED_HAT_DIRECTORY}/pg_service.conf"):
         os.environ.setdefault("PGSYSCONFDIR", _RED_HAT_DIRECTORY)
-    # libpq has no call that only completes. An invalid value stops it before it opens a socket.
+
+    # libpq has no call that only completes parameters. So this starts a connection with an invalid
+    # value, which stops libpq before it opens a socket.
     stopped = start_connecting(given | {"gssencmode": "(stop)"})
     try:
         if b"(stop)" not in stopped.error_message:
             raise _refusal(stopped.error_message.decode(errors="replace").strip())
-        return {one.keyword.decode(): os.fsdecode(one.val) for one in stopped.info if one.val}
+        return {
+            option.keyword.decode(): os.fsdecode(option.val)
+            for option in stopped.info
+            if option.val
+        }
     finally:
         stopped.finish()
 
 
 def _of_service(name: str) -> dict[str, str]:
-    """Read a service that libpq refuses: 0.3.0 accepted there all that a `dsn` may have."""
-    own = os.environ.get("PGSERVICEFILE") or os.path.expanduser("~/.pg_service.conf")
+    """Read a service's parameters from the service file, for when libpq refuses them.
+
+    Release 0.3.0 accepted in a service every parameter that a `dsn` may have.
+    """
+    of_user = os.environ.get("PGSERVICEFILE") or os.path.expanduser("~/.pg_service.conf")
     system = Path(os.environ.get("PGSYSCONFDIR") or "/etc/postgresql-common", "pg_service.conf")
-    for path in filter(os.path.exists, (Path(own), system) if name else ()):
+    for path in filter(os.path.exists, (Path(of_user), system) if name else ()):
         try:
             text = path.read_text()
         except (OSError, ValueError):
@@ -276,7 +298,7 @@ def _of_service(name: str) -> dict[str, str]:
 
         if section := re.search(rf"(?ms)^\s*\[{re.escape(name)}\].*?$(.*?)(^\s*\[|\Z)", text):
             lines = map(str.strip, section[1].splitlines())
-            split = [one.partition("=") for one in lines if one and not one.startswith("#")]
+            split = [line.partition("=") for line in lines if line and not line.startswith("#")]
             if not all(key.isidentifier() and key != "service" and eq for key, eq, _ in split):
                 break
             pairs = {key: value for key, _, value in reversed(split)}  # the first one counts
@@ -317,7 +339,7 @@ def _unescaped(text: str) -> str:
 def _of_pairs(dsn: str) -> dict[str, str]:
     if _PAIR.sub("", dsn).strip():
         raise ValueError
-    return {key: _unescaped(one or two) for key, one, two in _PAIR.findall(dsn)}
+    return {key: _unescaped(in_quotes or bare) for key, in_quotes, bare in _PAIR.findall(dsn)}
 
 
 def _of_uri(uri: str) -> dict[str, str]:
@@ -333,8 +355,8 @@ def _of_uri(uri: str) -> dict[str, str]:
         raise ValueError
 
     split = [
-        one.rpartition(":")[::2] if ":" in one.rpartition("]")[2] else (one, "")
-        for one in map(str.strip, servers.split(","))
+        server.rpartition(":")[::2] if ":" in server.rpartition("]")[2] else (server, "")
+        for server in map(str.strip, servers.split(","))
     ]
     hosts, ports = (
         ",".join(part.strip("[]") for part in parts) for parts in zip(*split, strict=True)

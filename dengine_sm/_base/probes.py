@@ -81,7 +81,7 @@ def answering_probes(words: Sequence[str], run: Callable[[], tuple[str, int]]) -
                 is_over.wait(1)
                 continue
 
-            # The client then runs the command, and reports the same error.
+            # After an error, the client runs the command itself, and reports the same error.
             with connection, suppress(Exception):
                 if _is_own_user(connection):
                     connection.sendall(json.dumps([_question(words), run()]).encode())
@@ -107,12 +107,15 @@ def _listen(words: Sequence[str]) -> socket.socket | None:
 
 
 def _expanded(words: Sequence[str]) -> list[str]:
-    """Expand twice, because a variable may hold a URL that names another variable."""
-    return [os.path.expandvars(os.path.expandvars(one)) for one in words]
+    """Expand the variables in the arguments; twice, since one may hold a URL with another."""
+    return [os.path.expandvars(os.path.expandvars(word)) for word in words]
 
 
 def _address(words: Sequence[str]) -> str:
-    """All users see the name, so it has only a checksum; the answer repeats the whole question."""
+    """Return the name of the abstract socket for a command line.
+
+    All users can see the name, so it has only a checksum. The answer repeats the whole question.
+    """
     checksum = zlib.crc32(json.dumps(_expanded(words)).encode())
     return f"\0dengine-sm/probe/{checksum:08x}"
 
@@ -124,7 +127,10 @@ def _question(words: Sequence[str]) -> list[object]:
 
 
 def _is_own_user(connection: socket.socket) -> bool:
-    """An abstract socket has no permissions, so both sides check the other."""
+    """Tell whether the other end of a connection runs as the same user as this process.
+
+    An abstract socket has no permissions, so both sides check the other.
+    """
     packed = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
     _, user, _ = _CREDENTIALS.unpack(packed)
     return bool(user == os.geteuid())

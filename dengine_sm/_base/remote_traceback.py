@@ -29,22 +29,22 @@ def rebuilt(text: str, error: str, file: str, line: int) -> TracebackType | None
         end = text.find(message[:200])
 
     stacks = _STACK.findall(text[:end] + "\n")[-1:] if end >= 0 else _STACK.findall(text)[:1]
-    found = None
+    frames = None
     for path, number, name in reversed(_FRAME.findall("".join(stacks)) or [(file, line, "?")]):
         code = _template.__code__.replace(
             co_filename=path, co_name=name, co_qualname=name, co_firstlineno=int(number)
         )
         # A generator has a frame before it starts, so nothing runs.
-        found = TracebackType(found, FunctionType(code, {})().gi_frame, -1, int(number))
+        frames = TracebackType(frames, FunctionType(code, {})().gi_frame, -1, int(number))
 
-    return found
+    return frames
 
 
 def without_stack(text: str, frames: TracebackType | None) -> str:
     """Remove the stack from the text of another process's traceback, so that it is not shown twice.
 
     `frames` is the traceback object that was rebuilt from the text, and Python prints it too. It
-    shows this computer's source lines. If those differ from the lines in the text, the text keeps
+    shows this host's source lines. If those differ from the lines in the text, the text keeps
     its stack.
     """
     printed = _MARKS.sub("", "".join(traceback.format_tb(frames)))

@@ -34,7 +34,7 @@ def as_written(written: Mapping[str, str]) -> Iterator[None]:
     try:
         yield
     except DEngineError as exc:
-        exc.args = tuple(reworded(one, written) if type(one) is str else one for one in exc.args)
+        exc.args = tuple(reworded(arg, written) if type(arg) is str else arg for arg in exc.args)
         if isinstance(exc, ConfigError):
-            exc.problems = tuple(reworded(one, written) for one in exc.problems)
+            exc.problems = tuple(reworded(problem, written) for problem in exc.problems)
         raise

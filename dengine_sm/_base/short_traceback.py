@@ -39,10 +39,11 @@ def _frames(error: BaseException) -> list[str]:
     They are the first and the last frame in the user's code, and the frame that raised the error.
     """
     stack, lines = [*walk_tb(error.__traceback__)], []
-    own_line = running_at(stack)
-    outside = [one for one in stack if running_at([one])]
-    own = [one for one in outside if running_at([one]) == own_line]
-    for frame, number in dict.fromkeys([*outside[:1], *own[-1:], *stack[-1:]]):
+    user_line = running_at(stack)
+    of_user = [entry for entry in stack if running_at([entry])]
+    at_user_line = [entry for entry in of_user if running_at([entry]) == user_line]
+
+    for frame, number in dict.fromkeys([*of_user[:1], *at_user_line[-1:], *stack[-1:]]):
         file = frame.f_code.co_filename
         lines.append(printable(f'  File "{file}", line {number}, in {frame.f_code.co_name}'))
         if source := linecache.getline(file, number or 0, frame.f_globals).strip():

@@ -32,7 +32,7 @@ _SPARE_DESCRIPTORS = 16
 more than 0, because a library that fails closes the files that it has opened so far.
 """
 _WITHOUT_MEMORY = (MemoryError, SystemError)
-"""Python raises the second if it had no memory left to pass the first on to a caller."""
+"""Python raises `SystemError` if it had no memory left to pass a `MemoryError` on to a caller."""
 _RESERVE_BYTES = 20 << 20
 """This is enough for the stacks of two threads, and for the objects that a stop creates."""
 
@@ -47,7 +47,7 @@ def _reported(error: BaseException | None) -> BaseException | None:
         if isinstance(error, MemoryError) or getattr(error, "errno", None) in _NUMBERS:
             return error
         # Libraries often have only the system's message.
-        if not isinstance(error, _ABOUT_DATA) and any(one in str(error) for one in _TEXTS):
+        if not isinstance(error, _ABOUT_DATA) and any(text in str(error) for text in _TEXTS):
             return error
         error = error.__cause__ or error.__context__
     return None
@@ -59,13 +59,16 @@ def is_shortage(error: BaseException | None) -> bool:
 
 
 def lack_of_memory(error: BaseException) -> str:
-    """Say that memory ran out, if an error or one that caused it reports that; otherwise empty."""
+    """Return a phrase such as "memory ran out" if an error or one of its causes reports that.
+
+    Otherwise, the result is empty.
+    """
     shortage = _reported(error)
     if isinstance(shortage, MemoryError) or getattr(shortage, "errno", None) == errno.ENOMEM:
         return "memory ran out"
     if _NO_THREAD in str(shortage):  # a thread needs memory for its stack
         return "memory or threads ran out"
-    return "memory ran out" if any(one in str(shortage) for one in _MEMORY_TEXTS) else ""
+    return "memory ran out" if any(text in str(shortage) for text in _MEMORY_TEXTS) else ""
 
 
 def keep_reserve() -> None:
@@ -97,9 +100,9 @@ def release_memory(error: BaseException) -> None:
 
     _reserve.clear()
     errors = [error]
-    for one in errors:
-        one.__traceback__ = None
-        causes = one.__cause__, one.__context__
+    for current in errors:
+        current.__traceback__ = None
+        causes = current.__cause__, current.__context__
         errors += [cause for cause in causes if cause is not None and cause not in errors]
     gc.collect()
 
@@ -136,7 +139,7 @@ def raise_if_shortage(error: BaseException, place: Path | str) -> None:
 
 
 def matching(directory: Path, pattern: str) -> list[Path]:
-    """Return what `directory.glob(pattern)` yields, but raise a shortage.
+    """Return what `directory.glob(pattern)` yields, but raise an error that reports a shortage.
 
     Only the last part of `pattern` may have wildcards. Since Python 3.13, `glob` takes a
     directory that it cannot open for an empty one.

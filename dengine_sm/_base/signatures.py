@@ -100,8 +100,12 @@ def mismatches(expected: Method, method: Any) -> list[str]:
         findings.append(f"{name}: expected {'async def' if wants_async else 'def'}")
 
     parameters = [*inspect.signature(expected).parameters.values()][1:]
-    positional = [one.name for one in parameters if one.kind is not one.KEYWORD_ONLY]
-    keywords = {one.name: None for one in parameters if one.kind is one.KEYWORD_ONLY}
+    positional = [
+        parameter.name for parameter in parameters if parameter.kind is not parameter.KEYWORD_ONLY
+    ]
+    keywords = {
+        parameter.name: None for parameter in parameters if parameter.kind is parameter.KEYWORD_ONLY
+    }
     signature: object = "an unknown signature"
     try:
         signature = observed = signature_of(method)
@@ -114,7 +118,7 @@ def mismatches(expected: Method, method: Any) -> list[str]:
 
 
 def _may_return_awaitable(method: Method) -> bool:
-    """Tell whether a method that is no `async def` may still return an awaitable.
+    """Tell whether a method that is not an `async def` may still return an awaitable.
 
     It may if it wraps a coroutine function, takes `*args` to forward them, or is annotated so.
     """
@@ -125,6 +129,9 @@ def _may_return_awaitable(method: Method) -> bool:
     returned = str(signature.return_annotation)
     return (
         inspect.iscoroutinefunction(inspect.unwrap(method))
-        or any(one.kind is one.VAR_POSITIONAL for one in signature.parameters.values())
+        or any(
+            parameter.kind is parameter.VAR_POSITIONAL
+            for parameter in signature.parameters.values()
+        )
         or any(word in returned for word in ("Awaitable", "Coroutine", "Future", "Task"))
     )

@@ -25,7 +25,9 @@ def sorted_parts(keys: Iterable[bytes]) -> Iterator[list[bytes]]:
     runs = [*iter(lambda: sorted(islice(rest, RUN)), [])]
     # Each run is sampled from another offset, or the samples of random keys would cluster at the
     # same quantiles.
-    samples = sorted(key for at, run in enumerate(runs) for key in run[at * 97 % step :: step])
+    samples = sorted(
+        key for number, run in enumerate(runs) for key in run[number * 97 % step :: step]
+    )
     for bound in [*samples[_SAMPLED::_SAMPLED], None]:
         part: list[bytes] = []
         for run in runs:

@@ -18,11 +18,11 @@ _STDLIB = os.path.dirname(inspect.__file__)
 
 def defined_at(owner: object, name: str) -> str:
     """Return ` (file:line)` of a plugin's method, or else of its class; empty if unknown."""
-    for one in (attribute(owner, name), *class_of(owner).__mro__):
-        if _is_plugin(_package(attribute(one, "__module__"))):
-            # its source code is not available
+    for candidate in (attribute(owner, name), *class_of(owner).__mro__):
+        if _is_plugin(_package(attribute(candidate, "__module__"))):
+            # The candidate is skipped if its source code is not available.
             with suppress(OSError, TypeError, ValueError, SyntaxError):
-                source = inspect.unwrap(one)
+                source = inspect.unwrap(candidate)
                 return f" ({inspect.getfile(source)}:{inspect.getsourcelines(source)[1]})"
     return ""
 
@@ -30,10 +30,10 @@ def defined_at(owner: object, name: str) -> str:
 def raised_at(error: BaseException) -> str:
     """Return ` (file:line)` where a plugin raised an error or its cause; empty if it did not."""
     errors = [error]
-    while (cause := errors[-1].__cause__) is not None and all(cause is not one for one in errors):
+    while (cause := errors[-1].__cause__) is not None and all(cause is not seen for seen in errors):
         errors.append(cause)
     errors[:2] = reversed(errors[:2])  # later causes may have only the frames of a library
-    return next(filter(None, (running_at(walk_tb(one.__traceback__)) for one in errors)), "")
+    return next(filter(None, (running_at(walk_tb(exc.__traceback__)) for exc in errors)), "")
 
 
 def running_at(stack: Iterable[tuple[FrameType, int]]) -> str:

@@ -5,24 +5,28 @@ from itertools import count
 
 
 def distinct(names: Sequence[str], reserved: str = "\0") -> list[str]:
-    """Make names valid and distinct for SQLite, which ignores the case of ASCII letters."""
+    """Make names valid and distinct for SQLite, which ignores the case of ASCII letters.
+
+    A name that begins with `reserved`, such as `sqlite_`, gets a leading underscore. A repeated
+    name gets a number, such as `_2`.
+    """
 
     def folded(name: str) -> bytes:
         return name.encode().lower()
 
     valid = [name.replace("\0", "_") for name in names]
     valid = ["_" * folded(name).startswith(reserved.encode()) + name for name in valid]
-    wanted, found = {*map(folded, valid)}, dict[bytes, str]()
+    wanted, chosen = {*map(folded, valid)}, dict[bytes, str]()
     for name in valid:
-        if folded(name) in found:
+        if folded(name) in chosen:
             numbered = (f"{name}_{number}" for number in count(2))
-            name = next(one for one in numbered if folded(one) not in wanted)
+            name = next(candidate for candidate in numbered if folded(candidate) not in wanted)
             wanted.add(folded(name))
-        found[folded(name)] = name
+        chosen[folded(name)] = name
 
-    return [*found.values()]
+    return [*chosen.values()]
 
 
 def quoted(name: str) -> str:
-    """Return a name as an identifier, which no character of the name can end."""
+    """Return a name as a quoted SQL identifier, with any quotes in the name escaped."""
     return '"' + name.replace('"', '""') + '"'

@@ -24,7 +24,10 @@ _Wait: TypeAlias = Coroutine[Any, Any, None]
 
 
 def wait_unless_signalled(run: Callable[[_Wait], None], wait: Callable[[], _Wait]) -> None:
-    """Block in `run`, which runs a coroutine in another thread, until `wait` ends or a signal."""
+    """Block until the coroutine `wait()` has ended, or raise if SIGTERM or Ctrl-C comes first.
+
+    `run` has to run a coroutine in another thread, and block until that coroutine ends.
+    """
     received: list[int] = []
 
     async def watch() -> None:
@@ -50,7 +53,10 @@ def wait_unless_signalled(run: Callable[[_Wait], None], wait: Callable[[], _Wait
 
 @contextmanager
 def loop_ended_by_signals(exit_code: int = _TERMINATED) -> Iterator[None]:
-    """End the running event loop at a signal; raising in a task would look like a failed start."""
+    """End the running event loop if SIGTERM or Ctrl-C comes during the block.
+
+    The exception is raised in a callback of the loop. In a task, it would look like a failed start.
+    """
     loop = asyncio.get_running_loop()
     received: list[int] = []
 
@@ -77,7 +83,10 @@ def _raise_for(number: int, exit_code: int) -> None:
 
 
 class _Handler:
-    """Stands in for a signal's handler while any start waits; async starts end in any order."""
+    """Replaces a signal's handler while any start waits, and calls the earlier handler first.
+
+    All starts share one instance for each signal, because async starts may end in any order.
+    """
 
     def __init__(self, number: signal.Signals) -> None:
         self.earlier = signal.getsignal(number)

@@ -1,6 +1,7 @@
-"""Converts configuration tables to attrs classes, and names every problem. Only it uses cattrs.
+"""Converts configuration tables to attrs classes, and names every problem in a table.
 
-cattrs is imported with the first table, because `import dengine_sm` can do without it.
+Only this module uses cattrs. It imports cattrs with the first table, because `import dengine_sm`
+can do without it.
 """
 
 from __future__ import annotations
@@ -58,13 +59,17 @@ def structure(cls: type[T], table: Mapping[str, Any], *, where: str) -> T:
         return cast("T", _converter().structure(table, cls))
     except (BaseValidationError, ValueError) as exc:
         described = transform_error(exc, where, _describe)
+
     problems = []
     secrets = sorted(secrets_in(table, cls), key=lambda pair: -len(pair[0]))
     for text in described:
         lines, _, place = text.rpartition(" @ ")
         for secret, shown in secrets:  # validators and converters of plugins quote values
             lines = lines.replace(secret, shown)
-        problems += [f"{place.lstrip('.')}: {one}".removeprefix(": ") for one in lines.split("\n")]
+        problems += [
+            f"{place.lstrip('.')}: {line}".removeprefix(": ") for line in lines.split("\n")
+        ]
+
     heading = [f"{len(problems)} problems:"] if len(problems) > 1 else []
     raise ConfigError("\n  - ".join(heading + problems), problems=problems)
 
@@ -116,7 +121,7 @@ def unreadable_fields(cls: type) -> dict[str, Annotation]:
     """Return the fields of an attrs class that no file can set, each with the type at fault."""
     _resolve_types(cls)
 
-    found = {}
+    unreadable = {}
     for field in attrs.fields(cls):
         if not field.init or field.converter or "parse" in field.metadata or field.type is None:
             continue
@@ -125,8 +130,8 @@ def unreadable_fields(cls: type) -> dict[str, Annotation]:
         is_union = option_types.is_mixed_union(field.type)
         for part in () if is_union else parts_of(field.type):
             if part is bytes or (part is not object and _has_no_hook(_converter(), part)):
-                found[field.name] = part
-    return found
+                unreadable[field.name] = part
+    return unreadable
 
 
 def _resolve_types(cls: type) -> None:
@@ -183,7 +188,7 @@ def _choices(type_: Any) -> Any:
         members = [*typing.get_args(type_)]
     elif isinstance(type_, type) and issubclass(type_, Enum) and "_missing_" not in vars(type_):
         members = [*type_]
-    choices = {getattr(one, "value", one): one for one in members if _is_text(one)}
+    choices = {getattr(member, "value", member): member for member in members if _is_text(member)}
     return choices if len(choices) == len(members) else {}
 
 
@@ -197,10 +202,10 @@ def _choice_hook(type_: Any) -> Callable[[Any, Any], Any]:
 
     def hook(value: Any, _: Any) -> Any:
         text = str(getattr(value, "value", value))
-        found = exact[text] if text in exact else folded.get(text.strip().lower())
-        if found is None:
+        choice = exact[text] if text in exact else folded.get(text.strip().lower())
+        if choice is None:
             raise ValueError(f"expected {' or '.join(map(repr, exact))}, {observed_text(value)}")
-        return found
+        return choice
 
     return hook
 

@@ -193,7 +193,10 @@ def _call(
 
 
 def _was_idle(since_s: float, cpu_s: float) -> bool:
-    """Tell whether this process has hardly computed for a while, given both times back then."""
+    """Tell whether this process has used hardly any CPU time for a while.
+
+    `since_s` and `cpu_s` are the monotonic time and the process's CPU time when that while began.
+    """
     took_s = time.monotonic() - since_s
     return took_s > 4 * _WAIT_S and time.process_time() - cpu_s < _IDLE_SHARE * took_s
 
@@ -225,7 +228,9 @@ class QueryThreads:
         self._worker = Worker(_QUERY, _USUAL_THREADS)
         self._few = Worker(_QUERY, _USUAL_THREADS)
         self._usage = -math.inf, 0.0, True
-        """When the process's CPU time was last read, that time, and whether it had grown fast."""
+        """The last sample of the CPU time: when it was taken, its value, and whether the process
+        counted as busy.
+        """
         self._lock = threading.Lock()
         self._is_closed = False
         self._mean_s = self._finished_s = 0.0
@@ -286,7 +291,8 @@ class QueryThreads:
         now_s = time.monotonic()
         (since_s, cpu_s, is_busy) = self._usage
         if (took_s := now_s - since_s) > _STUCK_S / 2:
-            # A sample from an earlier overload says nothing, and a thread cannot be taken back.
+            # A sample from an earlier overload says nothing. The process then counts as busy,
+            # because a thread that was added cannot be taken back.
             is_old = took_s > 2 * _STUCK_S
             is_busy = is_old or time.process_time() - cpu_s > _BUSY_SHARE * took_s
             self._usage = now_s, time.process_time(), is_busy

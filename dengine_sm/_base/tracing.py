@@ -45,8 +45,12 @@ def carrier_in(headers: object) -> Carrier:
     """Return the trace context in a client's headers; a malformed one is ignored, as W3C says."""
     if not isinstance(headers, Mapping):
         return {}
-    found = {name: headers.get(name) for name in _HEADERS}
-    return {k: one for k, one in found.items() if type(one) is str and len(one) <= _LONGEST_HEADER}
+    values = {name: headers.get(name) for name in _HEADERS}
+    return {
+        name: value
+        for name, value in values.items()
+        if type(value) is str and len(value) <= _LONGEST_HEADER
+    }
 
 
 @contextmanager

@@ -65,7 +65,7 @@ class TaskCalls:
 
     def _has_waiting_command(self) -> bool:
         """Tell whether any command's coroutine has neither begun nor been deleted."""
-        return any(one.is_command for one in self.waiting.copy().values())
+        return any(call.is_command for call in self.waiting.copy().values())
 
     def settle(self) -> None:
         """Find out whether the task has forgotten the commands that it has not awaited yet.
@@ -186,5 +186,5 @@ def watched_command(method: F) -> F:
 
 
 def watched_call(method: F) -> F:
-    """Mark an async method that is no command, to report a task that never awaits the call."""
+    """Mark an async method that is not a command, to report a task that never awaits the call."""
     return cast("F", _WatchedMethod(method, is_command=False))

@@ -1,4 +1,4 @@
-"""Imports the plugin of an entry point, and asks its hooks what it registers."""
+"""Imports the plugin of an entry point, and asks its hooks for the *plugs* that it registers."""
 
 from __future__ import annotations
 
@@ -83,24 +83,24 @@ def list_plugs(
     kind: type[Plug], points: Iterable[EntryPoint], reserved: _ReservedNames
 ) -> list[Installed]:
     """List what `load_plugs` gives for each entry point, or else its error."""
-    found = []
-    for point in sorted(points, key=lambda one: one.name):
+    listed = []
+    for point in sorted(points, key=lambda point: point.name):
         item = partial(
             Installed,
             distribution=distribution_of(point),
             entry_point=f"{point.name} = {point.value}",
         )
         try:
-            found += [item(plug.name, plug=plug) for plug in load_plugs(point, kind, reserved)]
+            listed += [item(plug.name, plug=plug) for plug in load_plugs(point, kind, reserved)]
         except PluginError as exc:
-            found.append(item(point.name, error=exc))
+            listed.append(item(point.name, error=exc))
 
-    return found
+    return listed
 
 
 def taking_scheme(scheme: str, listed: Iterable[Installed]) -> list[Any]:
     """Return the listed logs or backup targets that take the URLs of a scheme."""
-    return [one.plug for one in listed if one.plug and scheme in one.plug.schemes]
+    return [item.plug for item in listed if item.plug and scheme in item.plug.schemes]
 
 
 def load_plugs(point: EntryPoint, kind: type[Plug], reserved: _ReservedNames) -> list[Plug]:

@@ -261,7 +261,7 @@ def _storage_in_backend(name: str, application: Backend, setting: str) -> str:
         return setting
 
     # The setting names a `Machine`, which may be another one than the program has given.
-    formats = {format_of(construct(one.factory, Path())) for one in (application, backend)}
+    formats = {format_of(construct(plug.factory, Path())) for plug in (application, backend)}
     if len(formats) > 1:
         logger.warning("backend %r has no effect: the program has chosen %s", setting, name)
     return ""

@@ -16,7 +16,8 @@ def names_a_class(name: str, *, may_load_all_plugins: bool = False) -> bool:
     """Tell whether a name has the form MODULE:CLASS, and no installed backend has it.
 
     A backend for contract version 1 may have no entry point, and is then found only with
-    `may_load_all_plugins`. The kit leaves that off, since each of its processes would import them.
+    `may_load_all_plugins`. The kit leaves that off, since each of its processes would then import
+    all plugins.
 
     Raises:
         PluginError: a plugin has this name, but does not load.

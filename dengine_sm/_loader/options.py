@@ -1,4 +1,4 @@
-"""Configures a plugin with a table of the configuration, and tells which options that has set."""
+"""Turns a table of the configuration into a plugin's options, and tells which options it sets."""
 
 from __future__ import annotations
 
@@ -94,11 +94,11 @@ def _with_variables(table: Any) -> Any:
     for name, value in table.items():
         if not (isinstance(value, str) and _LOCATION_NAME.fullmatch(str(name))):
             continue
-        found = _VARIABLE.fullmatch(value)
-        if found is None:
+        match = _VARIABLE.fullmatch(value)
+        if match is None:
             continue
 
-        if text := os.environ.get(found[1] or found[2]):
+        if text := os.environ.get(match[1] or match[2]):
             expanded[name] = inputs.one_line(text)
         else:
             warning = "the option %s stays %s, because that variable is empty or not set"
@@ -133,15 +133,16 @@ def set_options(backend: Backend, table: object, options: object) -> SetOptions:
 
 
 def _has_default(options: object, field: attrs.Attribute[Any]) -> bool:
-    """Tell whether an option is known to have its default; noting one too many loses no data.
+    """Tell whether an option is known to have its default value.
 
-    No factory or converter of the plugin is called for that. It may have side effects, or read a
-    variable that a later tool does not have.
+    In doubt, the option counts as changed, because noting one option too many loses no data. No
+    factory or converter of the plugin is called to find the default. Such a function may have side
+    effects, or read a variable that a later tool does not have.
     """
     default: Any = field.default
     converter: Any = field.converter
 
-    with suppress(Exception):  # such a value has no plain comparison
+    with suppress(Exception):  # a value may have no plain comparison
         if _is_plain_class(getattr(default, "factory", None)):
             default = default.factory()
         if _is_plain_class(converter):

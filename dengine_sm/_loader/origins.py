@@ -54,5 +54,5 @@ def note_origin(point: EntryPoint, kind: type, name: str) -> None:
 
 def origins_of(kind: type, name: str) -> tuple[PluginStatus, ...]:
     """Return the plugin that has registered a name; a built-in backend or log has none."""
-    found = _loaded.get((kind, name))
-    return () if found is None else (found,)
+    status = _loaded.get((kind, name))
+    return () if status is None else (status,)

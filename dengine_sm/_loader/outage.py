@@ -23,7 +23,8 @@ _OF_A_NETWORK = (ConnectionError, TimeoutError, socket.gaierror)
 def is_outage(error: BaseException, *, is_on_server: bool) -> bool:
     """Tell whether an error at a plugin's first use of its storage says that the storage is down.
 
-    Another `OSError` of a state in a directory is the plugin's mistake, such as a wrong path.
+    For a state in a directory, an `OSError` that is not a network error is the plugin's mistake,
+    such as a wrong path.
     """
     if isinstance(error, StorageError):
         return not isinstance(error, CorruptionError)
@@ -59,7 +60,7 @@ def _without_option(text: str, options: Any, name: str) -> str:
 
 
 def _as_written(value: Any) -> Any:
-    """Return the nested classes of an option as tables."""
+    """Return an option's value with its nested attrs classes and dataclasses turned into dicts."""
     if isinstance(value, list | tuple):
         return [*map(_as_written, value)]
     if isinstance(value, Mapping):

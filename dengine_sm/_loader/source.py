@@ -82,7 +82,10 @@ class MachineSource:
         return machine
 
     def hide_secrets(self, error: BaseException) -> None:
-        """Mask an error of the backend, whose database may go down after the loader's check."""
+        """Mask the secrets in a `StorageError` of the backend, in place.
+
+        This is needed because the backend's database may also go down after the loader's check.
+        """
         if isinstance(error, StorageError) and (text := self.mask(str(error))) != str(error):
             error.args = (text,)
             error.__cause__ = None

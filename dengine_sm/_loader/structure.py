@@ -135,7 +135,7 @@ def check_instance(name: str, machine: object) -> None:
     """
     findings = check_and_warn(name, machine)
 
-    if findings == [f"{one}: {ONLY_A_STUB}" for one in _SNAPSHOT_METHODS]:
+    if findings == [f"{method}: {ONLY_A_STUB}" for method in _SNAPSHOT_METHODS]:
         # Release 0.4.0 runs an instance whose two snapshot methods are stubs. It writes no
         # snapshot, so its log stays whole.
         _warn_of_stubs(machine, StateMachine)

@@ -270,7 +270,10 @@ def no_data_advice(machine: StateMachine, commands: Sequence[bytes]) -> str:
 
 
 def _sees_entries(machine: StateMachine) -> bool:
-    """Tell whether the author wrote `apply_chunk`, and not four methods or an engine."""
+    """Tell whether the machine's author wrote `apply_chunk`, and so handles entries directly.
+
+    That is not so for a class with four methods behind an adapter, or for a storage engine.
+    """
     return not isinstance(machine, Adapter) and _engine_to_check(machine) is None
 
 
@@ -523,8 +526,8 @@ class _EngineRun(_Run):
 
     def _compare_view(self, view: ModelledView, ranges: Iterable[_Range] = _RANGES) -> None:
         self._read(view.get, _KEYS_TO_READ)
-        for one in ranges:
-            self._read(view.scan, one.start, one.stop)
+        for key_range in ranges:
+            self._read(view.scan, key_range.start, key_range.stop)
         view.close()
 
     def _read(self, compare: Callable[..., None], *arguments: object) -> None:
@@ -579,8 +582,8 @@ class _EngineRun(_Run):
         self._when = ""
         self._close_all()
 
-        # Both are restored below, because a failure is reported after this method, and has to name
-        # its own step.
+        # The step and the engines are restored below, because a failure is reported after this
+        # method, and has to name its own step.
         step = self._step
         engines = [*self._engines]
 

@@ -80,8 +80,10 @@ def with_url(config: NodeConfig, url: str = "") -> NodeConfig:
     options = _options_of(backend, url)
     if log.engine.lower() not in (LogSection().engine, backend.name.lower()):
         raise ConfigError(f"log.engine is {log.engine!r}, but the URL is for {backend.name!r}")
-    if both := [name for name, value in options.items() if log.options.get(name, value) != value]:
-        raise ConfigError(f"log.options: the URL has another value for {', '.join(both)}")
+    if conflicting := [
+        name for name, value in options.items() if log.options.get(name, value) != value
+    ]:
+        raise ConfigError(f"log.options: the URL has another value for {', '.join(conflicting)}")
 
     log = attrs.evolve(log, url=url, engine=backend.name, options={**log.options, **options})
     if not is_given(node.data_dir) or _is_earlier_directory(node.data_dir):
@@ -119,7 +121,7 @@ def _options_of(backend: LogBackend, url: str) -> dict[str, object]:
 
 
 def _cache_of(log: LogSection) -> Path:
-    """Return the directory that this user's processes share for a log on this computer.
+    """Return the directory that this user's processes share for a log on this host.
 
     The name is a hash of all options of the log, because even a password may select the database.
     The hash is keyed, so that the name does not reveal the password. The log's identity would not
@@ -141,25 +143,26 @@ def _cache_of(log: LogSection) -> Path:
 
 
 def _cache_roots() -> list[Path]:
-    own = f"dengine-sm-{os.geteuid()}"
+    folder_name = f"dengine-sm-{os.geteuid()}"
     if chosen := os.environ.get("DENGINE_SM_CACHE_DIR"):
         try:
-            return [Path(inputs.path(chosen), own).absolute()]
+            return [Path(inputs.path(chosen), folder_name).absolute()]
         except ValueError as exc:
             raise ConfigError(f"DENGINE_SM_CACHE_DIR: {exc}") from None
-    usual = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), own)
+
+    usual = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), folder_name)
     roots = [usual] if usual.is_absolute() else []
     with suppress(OSError):  # a container may have no writable home, or no temporary directory
-        roots.append(Path(tempfile.gettempdir(), own))
+        roots.append(Path(tempfile.gettempdir(), folder_name))
     return roots
 
 
 def make_private(root: Path) -> None:
     """Create the directory that holds the caches; raise `OSError` if another user controls it."""
     root.mkdir(0o700, parents=True, exist_ok=True)
-    if (found := root.lstat()).st_uid != os.geteuid() or root.is_symlink():
+    if (stat := root.lstat()).st_uid != os.geteuid() or root.is_symlink():
         raise PermissionError("it belongs to another user, or is a link")
-    if found.st_mode & 0o077:
+    if stat.st_mode & 0o077:
         with needing("file modes", may_be_denied=True):
             root.chmod(0o700)
 

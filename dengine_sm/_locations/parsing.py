@@ -58,7 +58,7 @@ class Location:
 
     @property
     def path(self) -> Path:
-        """The location as a `Path`, which is meaningful only if it is no URL and no address."""
+        """The location as a `Path`, which is meaningful only if it is not a URL or an address."""
         return Path(self.text)
 
     @property
@@ -105,9 +105,11 @@ def parse(given: str | os.PathLike[str], *, was_path: bool = False) -> Location:
     """
     if not isinstance(given, str):
         return _at(os.fspath(given))
+
     text = expanded(given)
     if not (text.strip() or was_path):
         raise ConfigError(EMPTY)
+
     if is_url(text) and not (was_path and inputs.has_data(text)):
         return Location(Kind.BACKUP if _is_backup_scheme(text) else Kind.LOG, text)
     if is_address(text, was_path=was_path):
@@ -145,6 +147,6 @@ def no_backup(place: object, names: Iterable[str]) -> str:
 
     `names` are the files that were found there. The message lists a few, to help spot a wrong path.
     """
-    found = ", ".join(map(repr, sorted({name.partition("/")[0] for name in names})[:4]))
-    contents = f"it holds {found}" if found else "it is empty"
+    examples = ", ".join(map(repr, sorted({name.partition("/")[0] for name in names})[:4]))
+    contents = f"it holds {examples}" if examples else "it is empty"
     return f"{place}: holds no data, and has no backup: {contents}"

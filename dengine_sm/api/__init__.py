@@ -25,10 +25,10 @@ def read_descriptors(package: str, name: str) -> tuple[DescriptorPool, list[str]
         The pool, and the names of the `.proto` files.
     """
     pool = DescriptorPool()
-    found = FileDescriptorSet.FromString(files(package).joinpath(name).read_bytes()).file
-    for file in found:
+    proto_files = FileDescriptorSet.FromString(files(package).joinpath(name).read_bytes()).file
+    for file in proto_files:
         pool.Add(file)
-    return pool, [file.name for file in found]
+    return pool, [file.name for file in proto_files]
 
 
 def encode_long(response: Any, entries: list[T], part_of: Callable[[list[T]], Any]) -> bytes:

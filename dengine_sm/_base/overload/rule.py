@@ -1,8 +1,9 @@
-"""The rule of an overload, as a pure function.
+"""Decides how many calls may be under way in an overload, and which are shed, as a pure function.
 
-Once a call times out while more calls wait than were answered in as much time, only as many may be
-under way as take a third of the time limit. If calls go on timing out although the node answers,
-the surplus is shed, until all calls fit again.
+An *overload* begins when a call times out while more calls are pending than the node answers within
+the time limit. From then on, only as many calls may be under way as take a third of the time limit,
+and the others wait. If calls go on timing out although the node answers, the surplus is *shed*: it
+is refused without having run. The overload lasts until all calls fit again.
 
 Without the rule, each call would begin just before its caller gives up. The rule waits for a
 timeout, because a measured speed says nothing about the cost of the calls that wait.
@@ -14,8 +15,8 @@ import math
 from typing import NamedTuple
 
 _SHARE = 1 / 3
-"""The part of its time limit that a call may spend under way, and the part that it may spend
-waiting for that. The rest is a margin for calls of unequal cost.
+"""The part of its time limit that a call may spend under way. It may wait for as long before it
+begins. The rest of the time limit is a margin for calls of unequal cost.
 """
 _ROUND_TRIPS = 1.25
 """An attempt may always take this multiple of the quickest one. On a distant log even a lone call
@@ -48,8 +49,8 @@ class Overload(NamedTuple):
 
     began_s: float
     size: float = 1.0
-    """How many calls take their share of the time limit. It begins at 1, since the node may still
-    work for callers who have gone, and at most doubles with each round of answers.
+    """How many calls together take `_SHARE` of the time limit. It begins at 1, since the node may
+    still work for callers who have gone, and at most doubles with each round of answers.
     """
     quickest_s: float = math.inf
     first_answer_s: float = math.inf
@@ -65,27 +66,33 @@ class Overload(NamedTuple):
 
 
 def after_attempt(state: Overload | None, attempt: Attempt, limit_s: float) -> Overload | None:
-    """Return the state after an attempt of calls with a time limit; None is no overload."""
+    """Return the state of the overload after an attempt of calls whose time limit is `limit_s`.
+
+    Both as `state` and as the result, None means that there is no overload.
+    """
     now_s = attempt.ended_s
     share_s = limit_s * _SHARE
     took_s = max(now_s - attempt.sent_s, 1e-6)
     speed = attempt.answers / took_s
+
     if attempt.is_outage or attempt.pending < attempt.parallel:
         return None
     if state is None:
         if not attempt.is_late or attempt.pending <= speed * limit_s:
             return None
         state = Overload(now_s)
+
     began_s, size, quickest_s, first_s, last_s, is_shedding, _ = state
 
     if attempt.sent_s >= began_s and (attempt.is_answered or attempt.is_late):
         turn_s = share_s
         if attempt.is_answered and (quickest_s := min(quickest_s, took_s)) < limit_s:
             turn_s = max(share_s, _ROUND_TRIPS * quickest_s)
-        # The added call lets the shares of several workers become equal. Each round of answers
-        # moves the size half of the way, which evens out calls of unequal cost.
+        # Adding one call lets the shares of several workers become equal. Each round of answers
+        # moves the size half of the way to `wanted`, which evens out calls of unequal cost.
         wanted = min(speed * turn_s + 1, 3 * size)
         size += (wanted - size) * min(1, attempt.size / size) / 2
+
     if attempt.pending <= round(size):
         return None
 
@@ -95,6 +102,7 @@ def after_attempt(state: Overload | None, attempt: Attempt, limit_s: float) -> O
     elif now_s - last_s > limit_s:  # a silent node may be out of reach
         first_s = math.inf
         is_shedding = False
+
     # The calls that time out together with the first answer may have waited through one pause.
     is_shedding |= attempt.is_late and now_s - first_s >= share_s
     before_s = now_s - share_s if is_shedding and attempt.is_answered else -math.inf

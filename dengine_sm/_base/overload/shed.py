@@ -1,4 +1,4 @@
-"""What callers and operators learn of a shed call, and which calls are spared: never shed."""
+"""The error and the warning about a shed call, and which calls are *spared*, or never shed."""
 
 from __future__ import annotations
 
@@ -42,7 +42,10 @@ LIMIT = ContextVar[Limit | None]("limit", default=None)
 
 
 def is_spared() -> bool:
-    """Tell whether a call that is made now must not be shed; a task would repeat all its work."""
+    """Tell whether a call that is made now must not be shed.
+
+    A task's calls are spared, because the task would otherwise repeat all of its work.
+    """
     return TASK_CALLS.get() is not None or SPARED.get()
 
 
@@ -68,7 +71,7 @@ def was_shed(error: object) -> bool:
 
 
 def warn_of_shedding(logger: str, service: str) -> None:
-    """Log the remedy, once for each service."""
+    """Warn that a service sheds calls, and name the remedies; once for each service."""
     warn_once(
         logger,
         "%s is overloaded: calls time out, so the surplus is now shed with a ClientError. Send "
