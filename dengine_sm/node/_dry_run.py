@@ -24,7 +24,7 @@ def problems_of_start(node: Node) -> Iterator[str]:
     for check in (
         _check_directory,
         _check_backup,
-        lambda one: check_create(one.config, one.log_abilities),
+        lambda node_core: check_create(node_core.config, node_core.log_abilities),
     ):
         try:
             check(core)
@@ -34,11 +34,13 @@ def problems_of_start(node: Node) -> Iterator[str]:
 
 def _check_directory(core: NodeCore) -> None:
     path = Path(core.config.node.data_dir).absolute()
-    if not os.path.isdir(found := next(filter(os.path.exists, (path, *path.parents)))):
-        raise ConfigError(f"node.data_dir: {found} is a file, expected a directory")
+    if not os.path.isdir(nearest := next(filter(os.path.exists, (path, *path.parents)))):
+        raise ConfigError(f"node.data_dir: {nearest} is a file, expected a directory")
+
     if core.config.backup.auto_restore and core.directory.is_unfilled():
         return
     core.check_required()
+
     # `run --machine` may put an application on a key-value backend, whose format then differs.
     source = None if core.traits.kind is MachineKind.KEY_VALUE else core.source
     check_directory(core.directory, source, core.log_abilities)

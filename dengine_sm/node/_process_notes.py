@@ -47,19 +47,19 @@ class _Note:
     def _write(self, text: str) -> None:
         """Replace the note. A full disk must not fail a call, so an error is ignored."""
         _notes(self._data_dir, self._prefix)  # removes the files of dead processes
-        aside = self._path.with_name(f"new-{self._path.name}")
-        earlier = self._file
+        new_path = self._path.with_name(f"new-{self._path.name}")
+        earlier_file = self._file
         with suppress(OSError):
             try:
-                self._file = uninherited_file(aside, "w")
+                self._file = uninherited_file(new_path, "w")
                 lock(self._file.fileno(), is_shared=False)
                 self._file.write(text.encode())
                 # The rename follows the lock, because readers delete an unlocked note as stale.
-                aside.rename(self._path)
+                new_path.rename(self._path)
             finally:
-                if earlier is not None:
-                    earlier.close()
-                aside.unlink(missing_ok=True)
+                if earlier_file is not None:
+                    earlier_file.close()
+                new_path.unlink(missing_ok=True)
 
     def clear(self) -> None:
         """Remove the note, if there is one."""
@@ -138,15 +138,20 @@ def with_live_checks(machine: Mapping[str, Any], nodes: Collection[str]) -> dict
     During a deploy, the status shows how far each node has checked the stored rows. `nodes` has the
     names of the nodes that are alive.
     """
-    return _with_checks(machine, [one for one in machine.get(_KEY, ()) if one["node"] in nodes])
+    return _with_checks(
+        machine, [check for check in machine.get(_KEY, ()) if check["node"] in nodes]
+    )
 
 
 def with_local_checks(machine: Mapping[str, Any], data_dir: Path) -> dict[str, Any]:
     """Return the status of a `Machine`, adding the deploy progress of a directory's processes."""
-    known = machine.get(_KEY, [])
+    known_checks = machine.get(_KEY, [])
     notes = map(json.loads, _notes(data_dir, _CHECK))
-    shown = {one.get("process") for one in known}
-    return _with_checks(machine, [*known, *(one for one in notes if one["process"] not in shown)])
+    known_processes = {check.get("process") for check in known_checks}
+    return _with_checks(
+        machine,
+        [*known_checks, *(note for note in notes if note["process"] not in known_processes)],
+    )
 
 
 def _with_checks(machine: Mapping[str, Any], checks: list[Any]) -> dict[str, Any]:
@@ -155,7 +160,8 @@ def _with_checks(machine: Mapping[str, Any], checks: list[Any]) -> dict[str, Any
 
 
 def _notes(data_dir: Path, prefix: str) -> list[str]:
-    found = set[str]()
+    """Return the distinct texts of the notes of one kind; delete the notes of dead processes."""
+    texts = set[str]()
     paths = list[Path]()
     with suppress(OSError):  # a note is only a hint, which a process without descriptors can miss
         paths += (data_dir / _FOLDER).glob(f"{prefix}*")
@@ -165,11 +171,11 @@ def _notes(data_dir: Path, prefix: str) -> list[str]:
             try:
                 lock(file.fileno(), is_shared=True)
             except BlockingIOError:
-                found.add(file.read().decode(errors="replace"))
+                texts.add(file.read().decode(errors="replace"))
             else:
                 if os.path.samestat(os.fstat(file.fileno()), path.stat()):
                     path.unlink()
                 elif paths.count(path) < _MOST_READS:  # the writer has just replaced the note
                     paths.append(path)
 
-    return sorted(found)
+    return sorted(texts)

@@ -113,7 +113,10 @@ class Role:
 
     @property
     def notes_options(self) -> bool:
-        """Whether the directory notes this node's options; the node of a tool leaves the note."""
+        """Whether the node records in the file `.options` which options of its backend it has set.
+
+        A temporary node, a node on a copy and a trial leave that file as it is.
+        """
         return not (self.is_temporary or self.is_copy or self.is_trial)
 
 

@@ -55,22 +55,26 @@ class Committer:
         self._gathers = gathers
         self._expected = 0
         """The number of requests that ends the pause of `_gather`; 0 outside that pause."""
+
         self.evaluator = evaluator
         self.durations = Durations()
         self.failed = 0
         self._loop = asyncio.get_running_loop()
+
         self._requests: list[Any] = []
         self._callers: list[asyncio.Future[Any]] = []
         self._followers: set[asyncio.Future[Any]] = set()
         """The callers whose requests must not run if the request before them has failed."""
         self._urgent: list[asyncio.Future[Any]] = []
         """The callers whose requests move to the front of the queue before each batch."""
+
         self._was_slow = False
         """Whether the last batch was open to commands, and took longer than `_SLOW_S`."""
         self._handed = 0
         """How many requests at the front of `_requests` the evaluator is working on."""
         self._limits: dict[asyncio.Future[Any], Limit] = {}
         """The limits of the calls that a server's clients have sent with a deadline, by caller."""
+
         self._began_s = 0.0
         self._wake: asyncio.Future[None] | None = None
         self._refusal: DEngineError | None = None
@@ -150,8 +154,8 @@ class Committer:
             if self._limits:
                 self._drop_abandoned()
 
-            most = self._overtake() if self._urgent else MAX_BATCH_COMMANDS
-            requests, began_s = self._requests[:most], time.perf_counter()
+            max_requests = self._overtake() if self._urgent else MAX_BATCH_COMMANDS
+            requests, began_s = self._requests[:max_requests], time.perf_counter()
             self._handed = len(requests)
             try:
                 outcomes = await self.evaluator.commit(requests)
@@ -166,32 +170,33 @@ class Committer:
             if outcomes or not requests:
                 self._began_s = began_s
                 self._was_slow = (
-                    most == MAX_BATCH_COMMANDS and time.perf_counter() - began_s > _SLOW_S
+                    max_requests == MAX_BATCH_COMMANDS and time.perf_counter() - began_s > _SLOW_S
                 )
 
             if self._gathers and len(outcomes) == len(requests):
-                await self._gather(sum(type(one) is not bytes for one in requests))
+                await self._gather(sum(type(request) is not bytes for request in requests))
 
     def _overtake(self) -> int:
         """Move the urgent requests to the front; return how many requests the batch may have."""
-        self._urgent = [one for one in self._urgent if not one.done()]
-        for at in map(self._callers.index, reversed(self._urgent)):
-            self._requests.insert(0, self._requests.pop(at))
-            self._callers.insert(0, self._callers.pop(at))
+        self._urgent = [caller for caller in self._urgent if not caller.done()]
+        for position in map(self._callers.index, reversed(self._urgent)):
+            self._requests.insert(0, self._requests.pop(position))
+            self._callers.insert(0, self._callers.pop(position))
         return len(self._urgent) if self._urgent and self._was_slow else MAX_BATCH_COMMANDS
 
     def _drop_abandoned(self) -> None:
         """In an overload, drop the oldest calls whose clients have given up; none of them has run.
 
-        Nothing has limited the calls before the overload, so they may fill many time limits.
+        No limit applied to the calls that were queued before the overload began, so running them
+        all could take many times their time limit.
         """
         abandoned = takewhile(asyncio.Future.cancelled, self._limits)
-        if gone := {caller for caller in abandoned if self._limits[caller].is_overloaded}:
-            kept = [caller not in gone for caller in self._callers]
+        if dropped := {caller for caller in abandoned if self._limits[caller].is_overloaded}:
+            kept = [caller not in dropped for caller in self._callers]
             self._requests = [*compress(self._requests, kept)]
             self._callers = [*compress(self._callers, kept)]
-            self._followers -= gone
-            for caller in gone:
+            self._followers -= dropped
+            for caller in dropped:
                 del self._limits[caller]
 
     async def _gather(self, count: int) -> None:
@@ -208,7 +213,7 @@ class Committer:
             await self._wake
             timer.cancel()
             self._expected = 0
-            if expected > count:  # the duration of the requests that waited already goes on
+            if expected > count:  # some requests were queued already; their duration goes on
                 self._began_s = began_s
 
     async def _wait(self, timeout_s: float) -> None:
@@ -224,8 +229,8 @@ class Committer:
     def _resolve(self, outcomes: Sequence[Any]) -> None:
         if self._followers and outcomes:
             if isinstance(outcomes[-1], BaseException):
-                behind = takewhile(self._followers.__contains__, self._callers[len(outcomes) :])
-                outcomes = [*outcomes, *(behind_failure() for _ in behind)]
+                followers = takewhile(self._followers.__contains__, self._callers[len(outcomes) :])
+                outcomes = [*outcomes, *(behind_failure() for _ in followers)]
             self._followers.difference_update(self._callers[: len(outcomes)])
 
         count = len(outcomes)
@@ -250,7 +255,7 @@ class Committer:
 
     async def drain(self) -> None:
         """Wait until all accepted requests have their outcomes."""
-        if callers := [one for one in self._callers if not one.done()]:
+        if callers := [caller for caller in self._callers if not caller.done()]:
             await asyncio.wait(callers)
 
     def fail(self, refusal: DEngineError, reason: str) -> None:
@@ -261,3 +266,4 @@ class Committer:
 
 
 _OF_THE_NODE = (NotRunningError, ProposalOutcomeUnknown, CommitLogError, StorageError)
+"""The errors that `Committer.failed` counts: those of the node, and not of the command itself."""

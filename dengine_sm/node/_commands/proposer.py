@@ -53,15 +53,18 @@ class Proposer:
         self._log = log
         self._is_replaced = is_replaced
         self._max_bytes = MAX_BATCH_BYTES
+
         self.queues = (_Queue(), _Queue())
         """The queue for small commands, and the one for large commands."""
         self._appended: set[Batch] = set()
         self._earlier: dict[Batch, Batch] = {}
         """For each waiting batch that continues the commands of one sender, the batch before it."""
         self._has_envelopes = False
+
         self._resumed = asyncio.Event()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._refusal: DEngineError | None = NotRunningError("the node is not running")
+
         self.durations = Durations()
         """A histogram with, for each command, the time from its batch's creation to its result."""
         self.failed = 0
@@ -115,7 +118,7 @@ class Proposer:
     async def propose_many(self, commands: Sequence[bytes]) -> Sequence[ApplyResult]:
         """Commit commands in order; see `Node.propose_many`."""
         if {*map(type, commands)} - {bytes}:
-            raise not_bytes(next(one for one in commands if type(one) is not bytes))
+            raise not_bytes(next(command for command in commands if type(command) is not bytes))
         futures = [future for _, future in self.submit_many(commands)]
         if len(futures) == 1:
             return await futures[0]
@@ -227,7 +230,7 @@ class Proposer:
         """
         # A rebuild may have failed the latest batch meanwhile, which says nothing about the log.
         refusal = latest.error if latest in self._appended else None
-        for failed in [one for one in self._appended if one.error is not None]:
+        for failed in [batch for batch in self._appended if batch.error is not None]:
             self._appended.discard(failed)
             self.failed += len(failed.commands)
 
@@ -303,7 +306,9 @@ class Proposer:
         Its callers then know for certain that nothing has changed, even if the batch is still
         committed.
         """
-        for batch in [one for one in self._appended if all(map(never_runs, one.commands))]:
+        for batch in [
+            appended for appended in self._appended if all(map(never_runs, appended.commands))
+        ]:
             self._appended.discard(batch)
             self.failed += len(batch.commands)
             batch.fail(refusal)

@@ -18,7 +18,7 @@ _DISTANT_S = 0.005
 
 
 class ReadBarriers:
-    """Runs each barrier for all reads that wait when it begins.
+    """Runs the read barriers; each one serves all reads that are waiting when it begins.
 
     Args:
         log: makes the barriers.

@@ -60,7 +60,7 @@ class NewestSnapshot:
     @property
     def regular_index(self) -> int:
         """The log index at which the newest snapshot of the retained history ends; else 0."""
-        return one.metadata.last_included.index if (one := self.regular) else 0
+        return regular.metadata.last_included.index if (regular := self.regular) else 0
 
     def find(self) -> None:
         """Look up the newest snapshot in the data directory; this reads files."""
@@ -84,7 +84,10 @@ class NewestSnapshot:
                 await in_thread(self._store.remove, replaced.directory)
 
     async def replace_trimmed(self) -> None:
-        """Look up the newest snapshot again, if downloads have displaced one that is known here."""
+        """Look up the newest snapshot again, if the files of `regular` are gone.
+
+        That happens when downloaded snapshots have displaced it; see `trim_snapshots`.
+        """
         known = self.snapshot
         regular = self.regular
         if regular is None or await in_thread(os.path.exists, regular.directory):

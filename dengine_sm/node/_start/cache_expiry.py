@@ -25,9 +25,9 @@ def set_aside(directory: DataDirectory, name: str) -> None:
     with storage_errors(path, "set aside"):
         kept.mkdir(0o700)
         # The log's identity goes last, so that an interrupted move is repeated.
-        for one in sorted(path.iterdir(), key=lambda one: one == directory.log):
-            if one.name not in ("LOCK", ".connect"):
-                one.rename(kept / one.name)
+        for child in sorted(path.iterdir(), key=lambda candidate: candidate == directory.log):
+            if child.name not in ("LOCK", ".connect"):
+                child.rename(kept / child.name)
 
     logger.warning(
         "%s was deleted or replaced since this computer last used it; the cache of the earlier "
@@ -45,16 +45,16 @@ def delete_unused(directory: DataDirectory) -> None:
     whenever a URL changes, as with a new password.
     """
     limit_s = time.time() - _UNUSED_DAYS * 86_400
-    for other in directory.path.parent.iterdir():
+    for cache in directory.path.parent.iterdir():
         with suppress(OSError, StorageError):  # in use, or another process is deleting it
-            if other == directory.path or not CACHE_NAME.fullmatch(other.name):
+            if cache == directory.path or not CACHE_NAME.fullmatch(cache.name):
                 continue
-            if (other / DIVERGED).exists():  # a diverged state may be the only right copy
+            if (cache / DIVERGED).exists():  # a diverged state may be the only right copy
                 continue
 
-            if max(one.stat().st_mtime for one in (other, *other.glob("log/PLACE"))) < limit_s:
-                (lock := DirectoryLock(other)).acquire()
+            if max(path.stat().st_mtime for path in (cache, *cache.glob("log/PLACE"))) < limit_s:
+                (lock := DirectoryLock(cache)).acquire()
                 try:
-                    remove_directory(other)
+                    remove_directory(cache)
                 finally:
                     lock.release()

@@ -34,10 +34,18 @@ def check_decimal_context(machine: object) -> None:
 
     def compare() -> None:
         if (observed := _settings(decimal.getcontext())) != expected:
-            own, programs = (
-                ", ".join(sorted(one)) for one in (observed - expected, expected - observed)
+            machine_settings, program_settings = (
+                ", ".join(sorted(settings))
+                for settings in (observed - expected, expected - observed)
             )
-            warn_once("dengine_sm.node", _WARNING, cls.__name__, own, programs, source=cls)
+            warn_once(
+                "dengine_sm.node",
+                _WARNING,
+                cls.__name__,
+                machine_settings,
+                program_settings,
+                source=cls,
+            )
 
     if isinstance(machine, Adapter):
         with suppress(DEngineError):  # the machine has failed, which the node reports

@@ -52,31 +52,31 @@ async def check_log_identity(
         return
 
     check_create(config, abilities)
-    if (asked := abilities.cluster) is None:
+    if (log := abilities.cluster) is None:
         return
 
-    cached = LocalMetadata(directory.log).identity
-    if config.log.create and not (known or cached):
+    cached_identity = LocalMetadata(directory.log).identity
+    if config.log.create and not (known or cached_identity):
         return
 
     try:
-        found = await asked.find_identity(known or cached)
+        identity = await log.find_identity(known or cached_identity)
     except CommitLogError:
         # Opening the log checks the cached identity too, and its error names the cause.
-        if config.log.create and cached:
+        if config.log.create and cached_identity:
             return
         raise
 
-    if known and found != known:
+    if known and identity != known:
         raise replaced_log()
 
-    if not (found or config.log.create):
+    if not (identity or config.log.create):
         raise CommitLogError(
-            f"{asked.store.name} does not exist, and creating a log is forbidden here; check the "
+            f"{log.store.name} does not exist, and creating a log is forbidden here; check the "
             "URL. If the log was lost, run 'dengine-sm cluster seed' with a backup. Only for a "
             "first start, let a service create it when it calls serve(), without create=False",
             is_lasting=True,
         )
 
-    if cached not in ("", found) and is_cache(config):
-        await in_thread(set_aside, directory, asked.store.name)
+    if cached_identity not in ("", identity) and is_cache(config):
+        await in_thread(set_aside, directory, log.store.name)

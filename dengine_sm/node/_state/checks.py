@@ -38,7 +38,7 @@ def check_directory(
     is_embedded = segmented is not None and segmented.segment_directory == directory.log
     directory.refuse_moved()
     directory.refuse_diverged()
-    if is_old := formats.is_first_release(path):
+    if is_first_release := formats.is_first_release(path):
         adapter(EarlierDirectory).check_log_engine(path, is_embedded=is_embedded)
     elif is_embedded:
         formats.refuse_foreign(path)
@@ -49,7 +49,7 @@ def check_directory(
         asks_log = CACHE_NAME.fullmatch(path.name) and abilities.cluster is not None
         check_formats(source, path, checks_kind=not asks_log)
 
-    return is_old and is_embedded
+    return is_first_release and is_embedded
 
 
 def check_formats(source: MachineSource, data_dir: Path, *, checks_kind: bool = True) -> None:

@@ -306,7 +306,9 @@ class DataDirectory:
 
     def _is_data(self, path: Path) -> bool:
         if path in (self.log, self.snapshots) and path.is_dir():  # it may be an empty volume
-            return any(self._is_data(one) and not is_unfinished(one) for one in path.iterdir())
+            return any(
+                self._is_data(child) and not is_unfinished(child) for child in path.iterdir()
+            )
         return not (path.name == "LOCK" or path.suffix in (".new", ".tmp") or is_clutter(path.name))
 
     def close(self) -> None:
@@ -382,7 +384,10 @@ class DataDirectory:
         return _reached(self._record)
 
     def has_files_of_another(self, backend: str) -> bool:
-        """Tell whether another backend has stored a state, which a node with this one replaces."""
+        """Tell whether the stored state has files of a backend other than `backend`.
+
+        A node with `backend` replaces such a state.
+        """
         record = self._record
         if record is None or record.backend in ("", backend):
             return False
@@ -442,10 +447,11 @@ class DataDirectory:
         First, `discard` is called to delete each state directory other than the one in use.
         """
         self.discard_others(discard)
-        taken = filter(None, [self.state, *self.states()])
-        path = self.path / f"state-{max(map(_number_of, taken), default=self._before_first) + 1}"
+        existing = filter(None, [self.state, *self.states()])
+        path = self.path / f"state-{max(map(_number_of, existing), default=self._before_first) + 1}"
         while os.path.lexists(path):
             path = path.with_name(f"state-{_number_of(path) + 1}")
+
         # The name is added to STATES before the directory exists, so a crash leaves only a harmless
         # name. In the other order, it would leave a directory that no node may delete.
         self._list([*self.states(), path])

@@ -42,7 +42,8 @@ class FailedCommand:
     if the entry is uncertain, or if the machine's `apply` has no access to them.
     """
     explanation: str = ""
-    """The loader's words for the mistake, if the machine is an instance and had no trial run."""
+    """The loader's explanation of the mistake, if the machine is an instance without a trial run.
+    """
 
     @classmethod
     def of(
@@ -107,7 +108,7 @@ def locate(
     if first < last:
         place = f"the entries at positions {first} to {last}"
         candidates = [known.index] if known else _entries_in_frames(error)
-        if held := [one for one in candidates if first <= one <= last]:
+        if held := [index for index in candidates if first <= index <= last]:
             first = last = held[-1]
             place += f", of which it held {first}"
 

@@ -103,8 +103,13 @@ def is_first_release(data_dir: Path) -> bool:
     with suppress(OSError):  # a cluster's node has new files before the old ones are moved
         if (data_dir / "log" / "IDENTITY").read_bytes().startswith(b"DSMC"):
             return True
-    old = "log/META", "log/entries/*.seg", "snapshots/snapshot-*.dsnap", "state_machine/LOCK"
-    return _has(data_dir, *old) and not _is_own(data_dir)
+    old_patterns = (
+        "log/META",
+        "log/entries/*.seg",
+        "snapshots/snapshot-*.dsnap",
+        "state_machine/LOCK",
+    )
+    return _has(data_dir, *old_patterns) and not _is_own(data_dir)
 
 
 def refuse_foreign(data_dir: Path) -> None:
@@ -126,9 +131,9 @@ def stored_formats(data_dir: Path) -> dict[Path, str]:
     Raises:
         StorageError, SnapshotError: a version is unknown.
     """
-    found = {}
+    formats = {}
     if record := _read_record(data_dir):
-        found[data_dir / "STATE"] = record.format
+        formats[data_dir / "STATE"] = record.format
     elif _has(data_dir, "STATE"):
         refuse_foreign(data_dir)  # a node would overwrite another program's file STATE
 
@@ -140,11 +145,11 @@ def stored_formats(data_dir: Path) -> dict[Path, str]:
 
         for path in sorted(data_dir.glob(_SNAPSHOTS)):
             try:
-                found[path] = describe(path).metadata.format
+                formats[path] = describe(path).metadata.format
             except SnapshotFormatError:
                 raise
             except (SnapshotError, StorageError) as exc:
                 if is_shortage(exc):
                     raise
 
-    return {path: name for path, name in found.items() if name}
+    return {path: name for path, name in formats.items() if name}

@@ -76,12 +76,14 @@ class SessionTable:
         """The log index of the last entry that the table has seen."""
         self._elapsed_ms: int = fields[1]
         self._now_ms: int = fields[2]
+
         self._sessions = OrderedDict((row[0], (row[1], row[2])) for row in fields[3])
         """For each session id, its highest sequence number and the time of its last use. The least
         recently used session comes first.
         """
         self._results: OrderedDict[int, tuple[int, ApplyResult]] = OrderedDict()
         self._results_bytes = 0
+
         self.strict_version: str = fields[5] if len(fields) > 5 else ""
         """The `snapshot_format` to which the log was last upgraded, if the machine of that upgrade
         has `strict=True`; otherwise empty. Such an upgrade closes all sessions, and this value
@@ -92,6 +94,7 @@ class SessionTable:
         before that upgrade. It is used only to warn that a client with old code still sends
         commands.
         """
+
         for session_id, sequence, index, outcome, value in fields[4]:
             self._remember(session_id, sequence, ApplyResult(index, Outcome(outcome), value))
 
@@ -101,8 +104,8 @@ class SessionTable:
             return b""
         sessions = [(session_id, *row) for session_id, row in self._sessions.items()]
         results = [
-            (session_id, sequence, one.index, one.outcome.value, one.value)
-            for session_id, (sequence, one) in self._results.items()
+            (session_id, sequence, result.index, result.outcome.value, result.value)
+            for session_id, (sequence, result) in self._results.items()
         ]
         fields = [self.index, self._elapsed_ms, self._now_ms, sessions, results]
         return encode([*fields, self.strict_version] if self.strict_version else fields)
@@ -123,15 +126,15 @@ class SessionTable:
         commands = list(block.payloads)
         verdicts = list[Verdict]()
         last_times = None
-        for at, envelope in enumerate(stored.payloads):
-            if type(envelope) is Envelope:
-                session_id, sequence, command = envelope.unwrap()
-                if block.times[at] is not last_times:  # a batch's entries share their times
-                    self._expire((last_times := block.times[at])[1])
+        for position, payload in enumerate(stored.payloads):
+            if type(payload) is Envelope:
+                session_id, sequence, command = payload.unwrap()
+                if block.times[position] is not last_times:  # a batch's entries share their times
+                    self._expire((last_times := block.times[position])[1])
                 kind = self._decide(session_id, sequence)
-                verdicts.append((at, session_id, sequence, kind))
-                commands[at] = command if kind == "first" else b""
-            elif change := change_in(envelope):
+                verdicts.append((position, session_id, sequence, kind))
+                commands[position] = command if kind == "first" else b""
+            elif change := change_in(payload):
                 self._change_version(change)
 
         self.index = block.last_id.index
@@ -217,21 +220,26 @@ class SessionTable:
         A retry gets its remembered result, and a command of an expired session gets a refusal.
         """
         answers = list(results)
-        erased = max((at for at, _, _, kind in verdicts if kind == "erase"), default=-1)
-        for at, session_id, sequence, kind in verdicts:
-            index = answers[at].index
+        last_erase = max(
+            (erase_position for erase_position, _, _, kind in verdicts if kind == "erase"),
+            default=-1,
+        )
+        for position, session_id, sequence, kind in verdicts:
+            index = answers[position].index
             if kind == "first":
-                if at > erased:
-                    self._remember(session_id, sequence, answers[at])
+                if position > last_erase:
+                    self._remember(session_id, sequence, answers[position])
             elif kind == "repeated":
-                known, first = self._results.get(session_id, (0, answers[at]))
+                known_sequence, first_result = self._results.get(session_id, (0, answers[position]))
                 lost = Refusal(index, Outcome.REJECTED, RESULT_LOST)
-                answers[at] = first if known == sequence else lost
+                answers[position] = first_result if known_sequence == sequence else lost
             elif kind in ("passed", "expired"):
                 reason = SEQUENCE_PASSED if kind == "passed" else SESSION_UNKNOWN
-                answers[at] = Refusal(index, Outcome.REJECTED, reason)
+                answers[position] = Refusal(index, Outcome.REJECTED, reason)
             else:
-                answers[at] = ApplyResult(index, Outcome.APPLIED, session_id.to_bytes(8, "big"))
+                answers[position] = ApplyResult(
+                    index, Outcome.APPLIED, session_id.to_bytes(8, "big")
+                )
 
         return answers
 
@@ -245,5 +253,5 @@ class SessionTable:
             self._forget(next(iter(self._results)))
 
     def _forget(self, session_id: int) -> None:
-        if found := self._results.pop(session_id, None):
-            self._results_bytes -= len(found[1].value or b"")
+        if remembered := self._results.pop(session_id, None):
+            self._results_bytes -= len(remembered[1].value or b"")
