@@ -1,7 +1,8 @@
 """Tests one history against the clauses, each clause before those that depend on it.
 
-Each test changes one circumstance of a plain run. So the first difference names its cause: a
-clock makes every later comparison fail, and a query that changes the state spoils a snapshot.
+Each test changes one circumstance of a plain run, so the first test that fails names the cause.
+The order matters: a machine that reads a clock fails every later comparison, and a query that
+changes the state spoils a snapshot.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from dengine_sm.entries import EntryBlock
 
 _PLAIN_TIME = Entry(0, 1, FIRST_TIME_MS, 1, b"")
 _MOST_READS = 400
-"""`with_reads` reads only around this many last entries, since reading a large state is slow."""
+"""`with_reads` reads only around this many of the last entries, since large states are slow."""
 
 
 class Diagnosis:
@@ -51,7 +52,7 @@ class Diagnosis:
             if term:
                 numbered = enumerate(filter(None, steps), len(self.log) + 1)
                 self._chunks.append(
-                    EntryBlock.of([attrs.evolve(one, index=at) for at, one in numbered])
+                    EntryBlock.of([attrs.evolve(entry, index=index) for index, entry in numbered])
                 )
                 self.log += self._chunks[-1]
 
@@ -101,7 +102,7 @@ class Diagnosis:
             trial.clause = "APPLY-5"
             results = driver.apply(EntryBlock.of([entry]))
             trial.clause = "APPLY-1"
-            case.expect("indices of the results", [entry.index], [one.index for one in results])
+            case.expect("indices of the results", [entry.index], [item.index for item in results])
             if not case.findings:
                 trial.clause = "APPLY-2" if entry.data and results[0].succeeded else "APPLY-5"
                 case.expect("last_applied()", entry.log_id, driver.last_applied())
@@ -172,13 +173,14 @@ class Diagnosis:
         what = "an earlier read changes"
         case.expect_same_results(f"{what} the result of an entry", self.log, self.results, results)
         case.expect_same(f"{what} a later answer", self._state, driver.state(self._reads))
-        for at in () if case.findings or driver.has_deadlines else self.still_rejections():
-            if self.states[at] and differ(*self.states[at : at + 2]):
+
+        for position in () if case.findings or driver.has_deadlines else self.still_rejections():
+            if self.states[position] and differ(*self.states[position : position + 2]):
                 self._trial.clause, case.history = "APPLY-5", []
-                case.note_log([self.log[: at + 1]])
-                case.history.append(f"  which is rejected: {reason_of(results[at])}")
+                case.note_log([self.log[: position + 1]])
+                case.history.append(f"  which is rejected: {reason_of(results[position])}")
                 what = "a rejected command changes the state"
-                case.expect_same(what, *self.states[at : at + 2], has_reference=True)
+                case.expect_same(what, *self.states[position : position + 2], has_reference=True)
                 return
 
     def still_rejections(self) -> list[int]:
@@ -188,13 +190,13 @@ class Diagnosis:
         a later time could change the state even though its command is rejected, for example by
         letting something expire.
         """
-        places = []
+        positions = []
         accepted_at = None
-        for at, (entry, result) in enumerate(zip(self.log, self.results, strict=True)):
+        for position, (entry, result) in enumerate(zip(self.log, self.results, strict=True)):
             times = entry.time_ms, entry.elapsed_ms
-            places += [at] * (accepted_at == times and not result.succeeded)
+            positions += [position] * (accepted_at == times and not result.succeeded)
             accepted_at = times if result.succeeded and entry.data else accepted_at
-        return places
+        return positions
 
     def in_chunks(self, case: Case) -> None:
         """Test that applying many entries at once gives the same results and state as one by one.
@@ -206,9 +208,11 @@ class Diagnosis:
 
         driver = case.open()
         results = driver.apply_all(self._chunks)
-        if (indices := [one.index for one in results]) != (due := [one.index for one in self.log]):
+        if (indices := [item.index for item in results]) != (
+            expected := [item.index for item in self.log]
+        ):
             self._trial.clause = "APPLY-1"
-            case.expect("indices of the results", due, indices)
+            case.expect("indices of the results", expected, indices)
             return
 
         where = "as single entries and in chunks"
@@ -284,14 +288,14 @@ def shortest(
         steps = shortened(steps, fails, trial.shrinking_steps)
 
     for time_of in filter(None, [_PLAIN_TIME, *steps[:1]]):  # show times only if they matter
-        if fails(still := [step and attrs.evolve(time_of, data=step.data) for step in steps]):
-            steps = shortened(still, fails, trial.shrinking_steps // 4)
+        if fails(at_one_time := [step and attrs.evolve(time_of, data=step.data) for step in steps]):
+            steps = shortened(at_one_time, fails, trial.shrinking_steps // 4)
             break
 
     # In the longer history, an earlier test may have been left out, or have passed by chance.
     history = attrs.evolve(history, steps=steps)
     if earlier := Diagnosis(trial, history, clauses).run(
-        [*takewhile(lambda one: one is not test, TESTS)]
+        [*takewhile(lambda other: other is not test, TESTS)]
     ):
         return shortest(trial, history, clauses, *earlier)
 

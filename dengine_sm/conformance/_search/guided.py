@@ -1,4 +1,9 @@
-"""Keeps each history that reaches something new in the author's code, and varies it further."""
+"""Keeps each history that reaches something new in the author's code, and varies it further.
+
+A *probe* counts the runs of one statement; see `Probes`. The *kind* of a step is the number of the
+example from which it was derived. A *context* tells apart steps that take the same path, for
+example by the previous command or by the size of an amount.
+"""
 
 from __future__ import annotations
 
@@ -25,13 +30,13 @@ _WORD = re.compile(rb"\w+")
 _MOST_EXAMPLES = 60
 _MOST_EXAMPLE_BYTES = 10_000
 _SHORT = 40
-"""The most repetitions in an ordinary run. Larger counts have their own share of the steps."""
+"""The most repetitions in an ordinary run. Long runs get their own share of the budget of steps."""
 _SHARE_OF_LONG = 0.35
 _STEPS_BETWEEN_SAMPLES = 10_000
 _STEPS_OF_A_DIAGNOSIS = 500
 _MOST_S = 15, 100, 3600
-"""The processor time after which the search gives up, by profile. Its steps take several times
-less, unless a command does much work in native code, which the probes do not count.
+"""The processor time after which the search gives up, by profile. Spending the budget of steps
+takes several times less, unless a command does much work in native code, which probes do not count.
 """
 
 _Key = tuple[tuple[Any, ...], str, int]
@@ -39,7 +44,7 @@ _Key = tuple[tuple[Any, ...], str, int]
 
 
 class GuidedSearch:
-    """Runs ever new variants of the examples, until a number of steps is spent.
+    """Runs new variants of the examples until its budget of steps is spent.
 
     Each run begins with a history that was kept, perhaps edited, and goes on with random steps that
     use the answers so far. A history is kept if its last step takes a new *path*, which is the set
@@ -50,10 +55,11 @@ class GuidedSearch:
         self._trial, self._rng = trial, Random(trial.seed)  # noqa: S311 - no secret
         self._attempts: Counter[int] = Counter()
         """How many runs have tried to get beyond each probe."""
-        commands = trial.given_examples or [one for kind in trial.kinds for one in kind[:4]]
-        commands = [one for one in commands if len(one) <= _MOST_EXAMPLE_BYTES]
-        examples = [(one, False) for one in [*dict.fromkeys(commands)][:_MOST_EXAMPLES]]
-        examples += [(one, True) for one in trial.workload.queries[:_MOST_EXAMPLES]]
+
+        commands = trial.given_examples or [command for kind in trial.kinds for command in kind[:4]]
+        commands = [command for command in commands if len(command) <= _MOST_EXAMPLE_BYTES]
+        examples = [(command, False) for command in [*dict.fromkeys(commands)][:_MOST_EXAMPLES]]
+        examples += [(query, True) for query in trial.workload.queries[:_MOST_EXAMPLES]]
         self._examples = examples
         self.linked: set[tuple[bytes, bool]] = set()
         """The examples that were accepted with an id from an earlier answer in place of their own,
@@ -64,12 +70,14 @@ class GuidedSearch:
             for kind, (data, is_query) in enumerate(examples)
         ]
         """For each example, its readings and then its variants that have taken a new path."""
+
         examples_read = [steps[0] for steps in self._steps]
         self._new_editor = partial(Editor, self._rng, trial.probes.code.constants(), examples_read)
         self._editors: dict[int | None, Editor] = {None: self._new_editor()}
         """The editor with all constants, and for some probes one with the constants near them."""
         self._editor = self._editors[None]
         """The editor of the present run."""
+
         self._readings = [*map(len, self._steps)]
         self._histories: dict[_Key, tuple[list[Step], int, Step]] = {}
         """For each path in each context, the shortest history: `steps[:count]`, and a last step."""
@@ -78,7 +86,7 @@ class GuidedSearch:
         self._visits: Counter[int] = Counter()
         self._paths: set[Hashable] = set()
         self._accepted: set[int] = set()
-        """The kinds of which a step was ever accepted."""
+        """The kinds that have had at least one accepted step."""
         self._tested = {(probe, 1) for probe in trial.probes.take()}
         """The probes, each with a rough count, that a fully tested history has reached."""
         self._long_runs: set[Hashable] = set()
@@ -92,10 +100,14 @@ class GuidedSearch:
         steps = trial.if_fast(size * trial.effort(80, 2200, 40_000))
         if isinstance(trial.unstarted, Adapter):
             return steps
-        return steps // (6 if trial.subject.is_durable else 2)  # their steps take longer
+        # The steps of other machines take longer.
+        return steps // (6 if trial.subject.is_durable else 2)
 
     def runs(self) -> Iterator[tuple[Run, History | None]]:
-        """Yield each run, with its history if that is suspicious or new, and needs all tests."""
+        """Yield each run, with its history if that needs all tests, and otherwise with None.
+
+        A history needs all tests if it is suspicious or new, or is drawn as a periodic sample.
+        """
         budget = self._budget()
         spent = 0.0
         spent_on_long = 0.0
@@ -103,6 +115,7 @@ class GuidedSearch:
         until_s = process_time() + self._trial.effort(*_MOST_S)
         # Reloads use up the budget of a full machine in a few runs, so some without them follow.
         more = 0 if isinstance(self._trial.unstarted, Adapter) else self._trial.if_fast(25)
+
         while self._steps and (spent < budget or (more := more - 1) >= 0):
             run = Run(self._trial, is_watchful=self._rng.random() < 0.3, until_s=until_s)
             is_long = spent > budget / 5 and spent_on_long < _SHARE_OF_LONG * spent
@@ -145,36 +158,41 @@ class GuidedSearch:
             return has_failed
 
         steps = shortened(run.steps, attempt, self._trial.shrinking_steps)
-        for at, step in enumerate(steps if len(steps) < _SHORT else ()):
+        for position, step in enumerate(steps if len(steps) < _SHORT else ()):
             if step and step.wait_ms:
-                still = [*steps[:at], attrs.evolve(step, wait_ms=0), *steps[at + 1 :]]
-                steps = still if attempt(still) else steps
+                without_wait = [
+                    *steps[:position],
+                    attrs.evolve(step, wait_ms=0),
+                    *steps[position + 1 :],
+                ]
+                steps = without_wait if attempt(without_wait) else steps
 
         return best
 
     def rare_commands(self) -> Iterator[list[tuple[bytes, int]]]:
         """Yield the kept histories that end with an accepted command, each command with its wait.
 
-        First come those whose last command reaches a statement that it reaches in no shorter one,
-        the longest first. The shortest of each other path follows, and then the other contexts.
+        First come the histories whose last command reaches a statement that the last command of no
+        shorter history reaches, the longest first. The shortest history of each other path follows,
+        and then those of the other contexts.
         """
         trial = self._trial
         ranked = []
         seen = set[int]()
         ranks: Counter[Hashable] = Counter()
-        by_length = sorted(self._histories.items(), key=lambda one: one[1][1])
+        by_length = sorted(self._histories.items(), key=lambda kept: kept[1][1])
         for (path, *_), (steps, length, last) in by_length:
             if path[0] and not last.is_query and length <= trial.effort(_SHORT, 300, 3000):
                 ranks[path] += 1
                 seen |= (new := {probe for probe, _ in path[1:]} - seen)
                 ranked.append((-length if new else ranks[path], [*steps[:length], last]))
 
-        ranked.sort(key=lambda one: one[0])
+        ranked.sort(key=lambda candidate: candidate[0])
         for _, steps in ranked[: trial.if_fast(trial.effort(15, 200, 2000))]:
             (run := Run(trial, reloads=False)).follow(iter(steps))
             log = [*filter(None, run.history().steps)][len(trial.with_settings([])) :]
             times = pairwise([1, *(entry.elapsed_ms for entry in log)])
-            yield [(one.data, now - then) for one, (then, now) in zip(log, times, strict=True)]
+            yield [(entry.data, now - then) for entry, (then, now) in zip(log, times, strict=True)]
 
     def _learn(self, done: Sequence[Done]) -> int | None:
         """Keep what is new in a run. Return the position of its last step with untested code."""
@@ -183,9 +201,10 @@ class GuidedSearch:
         wait_ms = 0
         previous = 0
         times: Counter[Hashable] = Counter()
-        sources = {value.kind for one in done for value in one.step.message.references}
+        sources = {value.kind for finished in done for value in finished.step.message.references}
         counts_matter = self._trial.profile != "quick"
-        for at, (step, is_accepted, counts, answer) in enumerate(done):
+
+        for position, (step, is_accepted, counts, answer) in enumerate(done):
             rough = [(probe, _rough(count)) for probe, count in counts.items()]
             path, is_command = (is_accepted, *rough), is_accepted and not step.is_query
             times[path] += is_command
@@ -195,7 +214,7 @@ class GuidedSearch:
                 self._paths.add(path)
                 self._steps[step.kind] += [attrs.evolve(step, wait_ms=0)] * (1 + 2 * is_accepted)
                 reached = {(probe, count if counts_matter else 1) for probe, count in rough}
-                new_at = at if reached - self._tested else new_at
+                new_at = position if reached - self._tested else new_at
                 self._tested |= reached
 
             # The same path may leave another state after another command, after many of its own,
@@ -206,7 +225,7 @@ class GuidedSearch:
 
             if is_accepted:
                 keys.append((path, "answer", _rough(len(_WORD.findall(answer, 0, 500)) // 2)))
-                new_at = at if counts_matter and keys[-1] not in self._histories else new_at
+                new_at = position if counts_matter and keys[-1] not in self._histories else new_at
 
             for key in keys:
                 if key not in self._histories:
@@ -215,27 +234,34 @@ class GuidedSearch:
                 if key not in self._histories or len(kept) < self._histories[key][1]:
                     self._histories[key] = kept, len(kept), last
 
-            if is_command or (is_accepted and step.kind in sources):  # others change nothing
+            # Any other step changes nothing, so kept histories leave it out.
+            if is_command or (is_accepted and step.kind in sources):
                 kept.append(last)
                 wait_ms, previous = 0, hash((*counts,))
 
-        accepted = [one.step for one in done if one.is_accepted]
-        self._accepted.update(one.kind for one in accepted)
-        self.linked.update(self._examples[one.kind] for one in accepted if self._is_linked(one))
-        self._visits.update({probe for one in done for probe in one.counts})
+        accepted = [finished.step for finished in done if finished.is_accepted]
+        self._accepted.update(item.kind for item in accepted)
+        self.linked.update(self._examples[step.kind] for step in accepted if self._is_linked(step))
+        self._visits.update({probe for finished in done for probe in finished.counts})
         return new_at
 
     def _is_linked(self, step: Step) -> bool:
         """Tell whether a step is its example with references in place of some of the values."""
         if not step.message.references or self._examples[step.kind] in self.linked:
             return False
-        own = [one for one in step.message.fields if not isinstance(one.value, Reference)]
+        literals = [
+            field for field in step.message.fields if not isinstance(field.value, Reference)
+        ]
         examples = self._steps[step.kind][: self._readings[step.kind]]
-        values = ({field.path: field.value for field in one.message.fields} for one in examples)
-        return bool(own) and any(all(of.get(one.path) == one.value for one in own) for of in values)
+        values = (
+            {field.path: field.value for field in example.message.fields} for example in examples
+        )
+        return bool(literals) and any(
+            all(by_path.get(field.path) == field.value for field in literals) for by_path in values
+        )
 
     def _in_order(self, run: Run) -> Plan:
-        """Yield the examples in order, each with other earlier answers until it is accepted.
+        """Yield the examples in order; retry a rejected one with values from earlier answers.
 
         Some are left out, because an example such as `cancel` may use up what a later one needs.
         """
@@ -259,14 +285,14 @@ class GuidedSearch:
         yield from self._more(10, 0, run)
 
     def _plan(self, run: Run, is_long: bool) -> Plan:
-        """Choose a plan. Half of them aim at a statement that no run has got beyond."""
+        """Choose a plan. About half of the plans aim at a statement that no run has got past."""
         rng = self._rng
         probes = self._trial.probes
         probe = None
         borders = [
             before
-            for at, before in probes.previous.items()
-            if at not in self._keys_with and before in self._keys_with
+            for unreached, before in probes.previous.items()
+            if unreached not in self._keys_with and before in self._keys_with
         ]
         if borders and rng.random() < 0.5:
             probe = min(rng.choices(borders, k=2), key=self._attempts.__getitem__)
@@ -286,15 +312,16 @@ class GuidedSearch:
         return self._edited(self._parent(probe), run)
 
     def _parent(self, probe: int | None = None) -> list[Step]:
-        """Choose a kept history that ends at a probe; by default, rather at a rare one."""
+        """Choose a kept history whose last step reaches `probe`; by default, prefer a rare one."""
         rng = self._rng
         if not self._keys_with:  # the first step has raised, under a clause that is left out
             return [rng.choice(self._steps)[0]]
         probes = rng.choices([*self._keys_with], k=rng.choice((1, 3, 12)))
         probes = probes if probe is None else [probe]
         keys = rng.choices(self._keys_with[min(probes, key=self._visits.__getitem__)], k=2)
-        steps, length, last = min((self._histories[key] for key in keys), key=lambda one: one[1])
-        if probe is None and rng.random() * length > 2 * _SHORT:  # it takes the time of many
+        steps, length, last = min((self._histories[key] for key in keys), key=lambda kept: kept[1])
+        # A long history takes the time of many short ones, so it is chosen less often.
+        if probe is None and rng.random() * length > 2 * _SHORT:
             return self._parent()
         return [*steps[:length], last]
 
@@ -309,11 +336,14 @@ class GuidedSearch:
             step = edit(last, run)
             yield editor.varied(step, run) if rng.random() < 0.2 else step
             # An accepted variant or a wait may have used up the item that the step needs.
-            if tries >= 5 and not any(probe in one.counts for one in run.done[-5:]):
+            if tries >= 5 and not any(probe in finished.counts for finished in run.done[-5:]):
                 return
 
     def _last_postponed(self, steps: list[Step], run: Run) -> Plan:
-        """Yield a kept history with other steps before its last one, which keeps its item."""
+        """Yield a kept history with other steps inserted before its last step.
+
+        The references of the last step are pinned, so that it still acts on the same item.
+        """
         rng = self._rng
         editor = self._editor
         *earlier, last = steps
@@ -350,20 +380,21 @@ class GuidedSearch:
         edits = {rng.choice((last, rng.randint(0, last))) for _ in range(rng.choice((0, 1, 1, 2)))}
         more = rng.choice((10, 30)) + min(len(steps) // 4, 200)
         reload_at = rng.choice((last, last + 1, rng.randint(0, last), last + rng.randrange(more)))
-        for at, step in enumerate(steps):
-            if at == reload_at:
+        for position, step in enumerate(steps):
+            if position == reload_at:
                 yield None
-            yield from self._edit(steps[: at + 1], run) if at in edits else [step]
+            yield from self._edit(steps[: position + 1], run) if position in edits else [step]
 
         yield from self._more(more, reload_at - len(steps), run)
 
     def _edit(self, steps: Sequence[Step], run: Run) -> Iterator[Step]:
-        """Yield what takes the place of the last of some steps."""
+        """Yield the steps that replace the last of `steps`; now and then that step is dropped."""
         rng = self._rng
         editor = self._editor
         step = steps[-1]
         span = self._span(steps)
         choice = rng.random()
+
         if choice < 0.3:
             yield editor.varied(step, run)
         elif choice < 0.4:
@@ -385,22 +416,28 @@ class GuidedSearch:
         if self._rng.random() < 0.6:
             return steps[-self._rng.choice((1, 1, 1, 2, 3, 8)) :]
         span, needed = list[Step](), {steps[-1].kind}
-        is_whole = self._rng.random() < 0.3  # a step may also need what no answer names
+        is_whole = self._rng.random() < 0.3  # a step may also need steps that it does not refer to
         for step in reversed(steps):
-            if (is_whole or step.kind in needed) and all(step.kind != one.kind for one in span):
-                needed.update(one.kind for one in step.message.references)
+            if (is_whole or step.kind in needed) and all(
+                step.kind != chosen.kind for chosen in span
+            ):
+                needed.update(item.kind for item in step.message.references)
                 span.insert(0, step)
-        return [self._editor.with_latest_answers(one) for one in span]
+        return [self._editor.with_latest_answers(step) for step in span]
 
     def _more(self, count: int, reload_at: int, run: Run) -> Plan:
         """Yield random steps. The odds vary, so that deletions do not always keep a state small."""
         rng = self._rng
         editor = self._editor
-        weights = [rng.expovariate(1) * (0.4 if one[0].is_query else 1) for one in self._steps]
-        weights = [one * (1 if kind in self._accepted else 3) for kind, one in enumerate(weights)]
+        weights = [
+            rng.expovariate(1) * (0.4 if variants[0].is_query else 1) for variants in self._steps
+        ]
+        weights = [
+            weight * (1 if kind in self._accepted else 3) for kind, weight in enumerate(weights)
+        ]
         waits = rng.choice((0, 0.1, 0.3))
-        for at in range(count):
-            if at == reload_at:
+        for position in range(count):
+            if position == reload_at:
                 yield None
 
             (steps,) = rng.choices(self._steps, weights)
@@ -421,7 +458,7 @@ class GuidedSearch:
         editor = self._editor
         trial = self._trial
         most = trial.if_fast(trial.effort(300, 12_000, 120_000))
-        sizes = [one for one in editor.sizes if _SHORT < one <= most]
+        sizes = [size for size in editor.sizes if _SHORT < size <= most]
         if not sizes and probe is not None:
             self._editor = self._editors[None]
             yield from self._long(None, run)
@@ -433,8 +470,8 @@ class GuidedSearch:
         for _ in range(20):
             steps = self._parent(probe)[: 2 * _SHORT]
             span = self._span(steps)
-            (size,) = rng.choices(sizes, [one**-0.5 for one in sizes])
-            key = size, *sorted({one.kind for one in span}), rng.randrange(3)
+            (size,) = rng.choices(sizes, [size**-0.5 for size in sizes])
+            key = size, *sorted({step.kind for step in span}), rng.randrange(3)
             # The same repetition is tried a few times, since other values may be numbered.
             if key not in self._long_runs and not span[-1].is_query:
                 break
@@ -451,7 +488,7 @@ class GuidedSearch:
 
 def _magnitude(step: Step) -> int:
     """Return about the number of digits of the largest number in a step, up to 10."""
-    numbers = (one.value for one in step.message.fields[:12] if type(one.value) is int)
+    numbers = (field.value for field in step.message.fields[:12] if type(field.value) is int)
     return min(max(numbers, default=0).bit_length() // 3, 10)
 
 
