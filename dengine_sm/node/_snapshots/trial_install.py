@@ -113,28 +113,30 @@ class Trials:
         deleted them.
         """
         async with self._manager.applying:
-            before = await in_thread(length_of, live := self._manager.machine)
+            len_before = await in_thread(length_of, live := self._manager.machine)
             await _start(machine)
             try:
-                after, new = [await in_thread(length_of, one) for one in (live, machine)]
+                len_after, new_len = [
+                    await in_thread(length_of, instance) for instance in (live, machine)
+                ]
             except asyncio.CancelledError:
                 await in_thread(machine.stop)
                 raise
 
-            if None in (before, after, new):
+            if None in (len_before, len_after, new_len):
                 return
 
-            if after != before:
+            if len_after != len_before:
                 self._manager.overwritten = live
                 self._on_damage(CorruptionError(OVERWRITTEN))
 
-            if after != before or self._source.empty_len not in (None, new):
+            if len_after != len_before or self._source.empty_len not in (None, new_len):
                 self._is_separate = False
                 # The new machine is not stopped, because its `stop` may delete the shared items
                 # too.
                 raise NotCheckedError(_ELSEWHERE)
 
-            if new != before:
+            if new_len != len_before:
                 self._is_separate = True
 
 
@@ -227,6 +229,7 @@ async def _install(
         raise SnapshotError(f"last_applied() is {applied} afterwards (SNAP-2)")
     if isinstance(machine, Adapter) and isinstance(writer, Adapter):
         await machine.runner.thread.run(partial(machine.runner.report_differences, writer.runner))
+
     # Only a state that is still empty proves a fault: `len()` may be an estimate, and equal states
     # may give different snapshots.
     if length not in (None, empty_len) and await in_thread(length_of, machine) == empty_len:
@@ -240,8 +243,10 @@ async def _install(
             )
     elif isinstance(machine, Adapter) and metadata.format == own:
         # The adapter sets `last_applied`, so that says nothing about the author's `load`.
-        loaded = await _checksum_of(machine, scratch / "again")
-        if loaded != metadata.checksum and loaded == await _when_empty(machine, scratch / "empty"):
+        loaded_checksum = await _checksum_of(machine, scratch / "again")
+        if loaded_checksum != metadata.checksum and loaded_checksum == await _when_empty(
+            machine, scratch / "empty"
+        ):
             raise SnapshotError(
                 "after load, save writes the empty state: load has no effect on it. Or the saved "
                 "state was empty too, but gave other bytes than a new one"
@@ -249,6 +254,7 @@ async def _install(
 
 
 async def _when_empty(machine: Adapter, directory: Path) -> bytes | None:
+    """Restart a machine, and return the checksum of its empty state; None if saving that fails."""
     await in_thread(machine.stop)
     await in_thread(machine.start)
     with suppress(SnapshotError):  # a node never saves the empty state
