@@ -307,7 +307,8 @@ class Life:
     async def _faulty_call(self, fault: str, point: int, call: Sequence[Any]) -> Attempt:
         """Have the victim make a call with a fault at `point`, and return how the call has ended.
 
-        If the fault "fail" leaves the call in doubt, the call is retried until it has an answer.
+        If the fault "fail" leaves the call in doubt, the call is retried, and must give an answer
+        within the time limit.
         """
         victim = await self.victim()
 

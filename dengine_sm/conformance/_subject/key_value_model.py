@@ -116,11 +116,7 @@ class KeyValueModel:
             keys = {
                 key: entry
                 for key, versions in sorted(self._past.items())
-                if (
-                    entry := [None, *(version for begun, version in versions if begun <= revision)][
-                        -1
-                    ]
-                )
+                if (entry := [None, *(row for begun, row in versions if begun <= revision)][-1])
             }
 
         matches = [

@@ -156,7 +156,7 @@ def observe(case: Case, reads: Reads | None = None) -> list[Observation]:
                 has_read.clear()
                 driver.apply(chunk)
 
-        # The kinds of machine that are skipped here are read by the library, which is atomic.
+        # For the kinds of machine that are skipped here, the library makes the reads atomically.
         if not (driver.has_four_methods or case.trial.is_only_an_engine or case.trial.logs_effects):
             case.history = []
             with ThreadPoolExecutor(1) as thread:

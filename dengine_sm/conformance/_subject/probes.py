@@ -7,10 +7,10 @@ A function loses its probes at the moment when other code asks for its `__code__
 hash or compile it, as cloudpickle and numba do. Such code thus gets what it would get on a node.
 Repeating a failed check without probes would not do, because a real race may not recur.
 
-A statement has *met* a fault, such as a kill, if it ran in a process that then suffered that fault.
-
 `sys.settrace` would not do. It slows the whole kit, each thread has only one trace function, which
 a debugger or coverage.py may own, and a `RecursionError` switches it off unnoticed.
+
+A statement has *met* a fault, such as a kill, if it ran in a process that then suffered that fault.
 """
 
 from __future__ import annotations
@@ -219,7 +219,7 @@ class Probes:
         return [*memoryview(data).cast("Q")]
 
     def _without(self, ran: set[int]) -> list[tuple[str, int, int, str]]:
-        """Return the statements on whose lines none of the probes `ran` is, as in `never_ran`."""
+        """List the statements as `never_ran` does, except on lines that have a probe in `ran`."""
         statements = [
             (probe, file, statement)
             for probe, (file, statement) in enumerate(self._places)

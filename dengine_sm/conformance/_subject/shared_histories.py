@@ -71,7 +71,7 @@ def item_reads(trial: Trial, items: int, step: int = 1) -> Reads:
 def changes(trial: Trial, rng: Random, items: int, count: int) -> list[bytes]:
     """Return the workload's commands, mixed with commands that repeat, change or delete items.
 
-    `items` is the number of items that `trial.growth` has added.
+    The items are those that `trial.growth` has added, and `items` is their number.
     """
     commands = rng.choices(trial.commands, k=count)
     fields = name_fields(trial)

@@ -22,9 +22,7 @@ def writing_statements(modules: Iterable[ast.Module]) -> set[ast.AST]:
     functions = [node for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
 
     # A function that no other function names may handle a command, by way of a table or `getattr`.
-    unnamed = {function.name for function in functions if function.name[:2] != "__"} - _names_in(
-        functions
-    )
+    unnamed = {node.name for node in functions if node.name[:2] != "__"} - _names_in(functions)
 
     names = _WRITING | unnamed
     reached = list[ast.AST]()
