@@ -1,4 +1,7 @@
-"""Finds a plugin by its entry point, and imports only the one that was named."""
+"""Finds a plugin by its entry point, and imports only the one that was named.
+
+A *plug* is an object that a plugin registers, such as a `Backend`, and its class is its *kind*.
+"""
 
 from __future__ import annotations
 
@@ -74,7 +77,7 @@ def find(kind: type[Plug], name: str) -> Plug:
         PluginError: no plugin has this name, two have it for this kind, or it does not load.
     """
     points = _points_named(kind, name)
-    _refuse_conflict(name, [distribution_of(one) for one in points])
+    _refuse_conflict(name, [distribution_of(point) for point in points])
 
     plugs = _load_named(points, kind, name) if points else _without_entry_point(kind, name)
     if not plugs:
@@ -85,12 +88,12 @@ def find(kind: type[Plug], name: str) -> Plug:
 def _points_named(kind: type[Plug], name: str) -> list[EntryPoint]:
     """Return the entry points that compete for a name; more than one is a conflict."""
     candidates = points_in_force(kind) if name == PEERS else installed_entry_points(GROUP)
-    points = [one for one in candidates if one.name == name]
+    points = [point for point in candidates if point.name == name]
     if len(points) <= 1:
         return points
 
     # Plugs of different kinds, such as a backend and a log, may have the same name.
-    return [one for one in points if not _has_only_other_kinds(one, kind)] or points[:1]
+    return [point for point in points if not _has_only_other_kinds(point, kind)] or points[:1]
 
 
 def _has_only_other_kinds(point: EntryPoint, kind: type[Plug]) -> bool:
@@ -113,7 +116,7 @@ def _without_entry_point(kind: type[Plug], name: str) -> list[Plug]:
     """Find a plug whose name is that of no entry point."""
     # A backend that was written for contract version 1 needs no entry point of its own.
     by_owner: dict[str, Plug] = {
-        one.distribution: one.plug for one in installed(kind) if one.name == name and one.plug
+        item.distribution: item.plug for item in installed(kind) if item.name == name and item.plug
     }
     _refuse_conflict(name, [*by_owner])
 
@@ -127,7 +130,7 @@ def installed_spelling(kind: type[Plug], name: str) -> str:
         return name
 
     # An entry point may be for another kind, and a backend for contract version 1 may have none.
-    similar = {one.name for one in installed(kind) if one.name.lower() == name.lower()}
+    similar = {item.name for item in installed(kind) if item.name.lower() == name.lower()}
     return similar.pop() if len(similar) == 1 else name
 
 
@@ -141,14 +144,14 @@ def find_by_scheme(kind: type[UrlPlug], scheme: str) -> UrlPlug:
         ConfigError: two plugins take the scheme.
         PluginError: no plugin takes the scheme, or the plugin of that name does not load.
     """
-    found = with_peers_scheme(kind, find) if scheme == PEERS else _with_scheme(kind, scheme)
-    if not found:
+    plugs = with_peers_scheme(kind, find) if scheme == PEERS else _with_scheme(kind, scheme)
+    if not plugs:
         raise _scheme_not_found(kind, scheme)
 
-    if len(found) > 1:
-        names = " and ".join(repr(one.name) for one in found)
+    if len(plugs) > 1:
+        names = " and ".join(repr(plug.name) for plug in plugs)
         raise ConfigError(f"the {_short_noun(kind)}s {names} both take {scheme}://; uninstall one")
-    return found[0]
+    return plugs[0]
 
 
 def _with_scheme(kind: type[UrlPlug], scheme: str) -> list[UrlPlug]:
@@ -177,7 +180,7 @@ def is_backup_url(scheme: str, url: str) -> bool:
 
 
 def _not_found(kind: type[Plug], name: str, points: Sequence[EntryPoint]) -> PluginError:
-    names = [one.name for one in installed(kind)]
+    names = [item.name for item in installed(kind)]
     text = f"no {HOOKS[kind].noun} named {name!r}; installed: {', '.join(names) or 'none'}"
 
     hint = _hint_for_installed(kind, name, points) if points else _hint_for_missing(name, names)
@@ -186,7 +189,7 @@ def _not_found(kind: type[Plug], name: str, points: Sequence[EntryPoint]) -> Plu
 
 def _hint_for_installed(kind: type[Plug], name: str, points: Sequence[EntryPoint]) -> str:
     """Explain why the entry points of a name give no plug of a kind."""
-    nouns = [hook.noun for other, hook in HOOKS.items() for one in points if _load(one, other)]
+    nouns = [hook.noun for other, hook in HOOKS.items() for point in points if _load(point, other)]
     if nouns:
         return f". {name!r} is a {' and a '.join(nouns)}"
 
@@ -214,8 +217,8 @@ def _hint_for_missing(name: str, installed_names: Sequence[str]) -> str:
 
 
 def _scheme_not_found(kind: type[UrlPlug], scheme: str) -> PluginError:
-    plugs: list[UrlPlug] = [one.plug for one in installed(kind) if one.plug]
-    known = ", ".join(f"{name}://" for one in plugs for name in one.schemes)
+    plugs: list[UrlPlug] = [item.plug for item in installed(kind) if item.plug]
+    known = ", ".join(f"{name}://" for plug in plugs for name in plug.schemes)
     text = f"no installed {_short_noun(kind)} takes {scheme}:// (installed: {known or 'none'})"
 
     if plugin := BUNDLED_SCHEMES[kind].get(scheme):
@@ -223,7 +226,9 @@ def _scheme_not_found(kind: type[UrlPlug], scheme: str) -> PluginError:
         text += f". Install dengine-sm-{plugin} with: {command}"
     else:
         text += _hint_on_metadata()
-    return BackendNotFoundError(text, name=plugin or scheme, installed=[one.name for one in plugs])
+    return BackendNotFoundError(
+        text, name=plugin or scheme, installed=[item.name for item in plugs]
+    )
 
 
 def _short_noun(kind: type[UrlPlug]) -> str:
@@ -235,7 +240,10 @@ def _hint_on_metadata(name: str | None = None) -> str:
 
     The hint is appended to the message for a plugin that was not found. It may be empty.
     """
-    by_path = {metadata_path(one): entry_points_of(one) for one in distributions()}
+    by_path = {
+        metadata_path(distribution): entry_points_of(distribution)
+        for distribution in distributions()
+    }
     readable = [point for points in by_path.values() for point in points or ()]
 
     for point in readable:

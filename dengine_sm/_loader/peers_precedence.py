@@ -38,16 +38,16 @@ _BUNDLED_PEERS = "dengine_sm_etcd.peers"
 
 def _namesakes(kind: type[Plug]) -> list[Installed]:
     """List the rivals that have the name `peers`, and import no other plugin."""
-    points = [one for one in _other_points() if one.name == PEERS] or implied_points(PEERS)
-    return [one for one in _listed(kind, points) if one.name == PEERS]
+    points = [rival for rival in _other_points() if rival.name == PEERS] or implied_points(PEERS)
+    return [rival for rival in _listed(kind, points) if rival.name == PEERS]
 
 
 def _rivals(kind: type[Plug]) -> list[Installed]:
     """List what the plugins of other projects register, and import none of this project's."""
-    own = {GROUP, *(f"{GROUP}_{name}" for name in bundled_plugins())}
-    points = [one for one in _other_points() if _package(one) not in own]
+    own_packages = {GROUP, *(f"{GROUP}_{name}" for name in bundled_plugins())}
+    points = [point for point in _other_points() if _package(point) not in own_packages]
 
-    return _namesakes(kind) + _listed(kind, [one for one in points if one.name != PEERS])
+    return _namesakes(kind) + _listed(kind, [point for point in points if point.name != PEERS])
 
 
 def _package(point: EntryPoint) -> str:
@@ -57,12 +57,12 @@ def _package(point: EntryPoint) -> str:
 
 def _other_points() -> list[EntryPoint]:
     """Return the installed entry points, except the bundled `peers`."""
-    return [one for one in installed_entry_points(GROUP) if one.value != _BUNDLED_PEERS]
+    return [point for point in installed_entry_points(GROUP) if point.value != _BUNDLED_PEERS]
 
 
 def reserved_names() -> set[str]:
     """Return the names that only their own entry points may register."""
-    return {one.name for one in _other_points()}
+    return {point.name for point in _other_points()}
 
 
 def points_in_force(kind: type[Plug]) -> list[EntryPoint]:
@@ -78,7 +78,7 @@ def with_peers_scheme(
 ) -> list[UrlPlug]:
     """Return the rivals that take `peers://`, or else the log that `find` gives for `peers`."""
     if rivals := taking_scheme(PEERS, _rivals(kind)):
-        return [one for one in rivals if one.name == PEERS] or rivals
+        return [rival for rival in rivals if rival.name == PEERS] or rivals
 
     if kind is LogBackend:
         with suppress(BackendNotFoundError):

@@ -1,4 +1,4 @@
-"""Applies the rule of an overload to calls that are independent of each other, such as queries."""
+"""Applies the overload rule of `rule.py` to calls that are independent, such as queries."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Ticket:
         self.limit_s = limit_s
         self.size = size
         self.measured = size - trivial
-        """How many of the calls tell the speed of the node; trivial ones only take room."""
+        """How many of the calls count for the node's speed; trivial calls only take up room."""
         self.began_s = self.sent_s = time.monotonic()
         self.answers = gate._answers
         """How many calls the gate had seen answered at `sent_s`."""
@@ -52,7 +52,7 @@ class Ticket:
 
 
 class Gate:
-    """Counts the calls that pass, and holds the surplus back in an overload; for any thread.
+    """Counts the calls under way, and makes the surplus wait in an overload. It is thread-safe.
 
     The newest waiting call passes first, because it has the most time left.
 
@@ -67,9 +67,15 @@ class Gate:
         self.overload: Overload | None = None
         self._lock = threading.RLock()  # a signal handler may make a call
         self._passed: set[object] = set()
-        """The requests under way that began without an overload. They take no lock."""
+        """The requests under way that began without waiting, as all do outside an overload.
+
+        They are added without the lock.
+        """
         self._riders = 0
-        """How many calls these carry besides their first. Only a server's one thread has any."""
+        """How many calls the requests in `_passed` carry besides their first.
+
+        Only a server has requests with several calls, and it counts them in a single thread.
+        """
         self._admitted: set[Ticket] = set()
         self.waiting: OrderedDict[Ticket, None] = OrderedDict()
         self._admitted_size = self._waiting_size = 0
@@ -102,7 +108,6 @@ class Gate:
             self._answers += 1
         else:
             self._leave_unticketed(limit_s, began_s, answers, judge, None)
-
         return result
 
     def _leave_unticketed(
@@ -190,7 +195,7 @@ class Gate:
             self._admit()
 
     def leave(self, ticket: Ticket, error: BaseException | None) -> None:
-        """Note that a request has ended, and let the rule decide about those that wait."""
+        """Note that a request has ended, and let the rule admit or shed the waiting requests."""
         if error is None and self.overload is None and ticket in self._passed:
             self._answers += ticket.measured
             self._passed.discard(ticket)
@@ -220,8 +225,8 @@ class Gate:
             self._admit()
 
         if shed:
-            self._on_shed(sum(one.size for one in shed))
-            tell((one.waiter, False) for one in shed)
+            self._on_shed(sum(request.size for request in shed))
+            tell((request.waiter, False) for request in shed)
 
     def _remove(self, ticket: Ticket) -> bool:
         """Forget a request; return False if the gate did not have it."""
@@ -236,13 +241,16 @@ class Gate:
             self._riders -= ticket.size - 1
         else:
             return False
-
         return True
 
     def _forget_lost(self, now_s: float) -> None:
         """Free the room of callers that never left, as after Ctrl-C or in a stopped event loop."""
-        self._admitted = {one for one in [*self._admitted] if now_s < one.began_s + 2 * one.limit_s}
-        self._admitted_size = sum(one.size for one in [*self._admitted])
+        self._admitted = {
+            request
+            for request in [*self._admitted]
+            if now_s < request.began_s + 2 * request.limit_s
+        }
+        self._admitted_size = sum(request.size for request in [*self._admitted])
 
     def _take_surplus(self) -> list[Ticket]:
         surplus: list[Ticket] = []
