@@ -1,4 +1,8 @@
-"""The few values that the arguments of one small world take; see `small_worlds.py`."""
+"""The few values that the arguments of one small world take; see `small_worlds.py`.
+
+`conformance/_commands/variations.py` has similar tables of awkward texts, dates and amounts for
+custom state machines. The tables differ, so consider both when you add a value.
+"""
 
 from __future__ import annotations
 
@@ -35,6 +39,21 @@ _EDGES_OF_THE_CALENDAR = [
 """Ends of months and years, a leap day, and a day in the first week of the next year."""
 _AMOUNTS = [Decimal(one) for one in ("0.01", "0.05", "1", "1.00", "9.99", "100")]
 """Amounts that are divided with a remainder, or that are equal but written differently."""
+
+_LEAST_ODDS = 0.005
+"""The weight that a source keeps even if all of its values were refused."""
+_ODDS_OF_CALLS = 0.3, 1, 3
+"""The possible weights of the source `call`; a world draws one for each name."""
+_ODDS_OF_NEW_IN_FULL_POOL = 0.15
+_CHANCE_OF_NEARBY_DAY = 0.4
+
+# `Pools._related` draws one number between 0 and 1, and compares it with these bounds in order.
+_USED_BELOW = 0.2
+_DRAWN_ABOVE = 0.8
+_RESEMBLING_TEXT_BELOW = 0.6
+_NEARBY_NUMBER_BELOW = 0.45
+_AWKWARD_DAY_BELOW = 0.65
+_AWKWARD_AMOUNT_BELOW = 0.5
 
 
 def resembling(text: str, other: str, kind: str, separator: str) -> list[str]:
@@ -82,7 +101,7 @@ class Yields:
 
     def odds(self, use: _Use) -> float:
         """Return a weight for a source, which is never zero."""
-        return 0.005 + ((1 + self._accepted[use]) / (2 + self._tried[use])) ** 2
+        return _LEAST_ODDS + ((1 + self._accepted[use]) / (2 + self._tried[use])) ** 2
 
 
 class Pools:
@@ -108,7 +127,7 @@ class Pools:
         self.chosen: Chosen = []
         """The names and values of the latest call."""
 
-        self._odds_of_calls: dict[str, float] = defaultdict(lambda: rng.choice((0.3, 1, 3)))
+        self._odds_of_calls: dict[str, float] = defaultdict(lambda: rng.choice(_ODDS_OF_CALLS))
         self._focus = rng.choice((1, 4, 12))
         """The extra odds of an earlier call for the first argument, which tends to name the row."""
         odds = _KINDS_OF_LIKENESS | {"joined": 8 if self._separators else 1}
@@ -139,7 +158,7 @@ class Pools:
             odds = {
                 "call": bool(of_call) * self._odds_of_calls[name],
                 "pool": bool(pool) * 1.0,
-                "new": 1 if len(pool) != pool.maxlen or is_stuck else 0.15,
+                "new": 1 if len(pool) != pool.maxlen or is_stuck else _ODDS_OF_NEW_IN_FULL_POOL,
             }
             odds["call"] *= 1 if self.chosen else self._focus
             weights = [odds[one] * self._yields.odds((command, name, one)) for one in odds]
@@ -166,19 +185,19 @@ class Pools:
         used = self._used[type(drawn)]
         choice = rng.random()
 
-        if choice < 0.2 and used:
+        if choice < _USED_BELOW and used:
             value = rng.choice(used[-rng.choice((2, 8)) :])
-        elif choice > 0.8:
+        elif choice > _DRAWN_ABOVE:
             return drawn
-        elif choice < 0.6 and type(drawn) is str:
+        elif choice < _RESEMBLING_TEXT_BELOW and type(drawn) is str:
             return self._resembling(rng.choice(used or [drawn]), drawn, is_stuck)
-        elif choice < 0.45 and type(drawn) is int:
+        elif choice < _NEARBY_NUMBER_BELOW and type(drawn) is int:
             in_state = [one.value for one in stored().latest if type(one.value) is int]
             numbers = rng.choice((in_state, in_state, self._numbers, used)) or [drawn]
             value = rng.choice(numbers) + rng.choice((-1, 0, 0, 1))
-        elif choice < 0.65 and type(drawn) in (date, datetime):
+        elif choice < _AWKWARD_DAY_BELOW and type(drawn) in (date, datetime):
             return self._awkward_day(rng.choice(used or [drawn]))
-        elif choice < 0.5 and type(drawn) is Decimal:
+        elif choice < _AWKWARD_AMOUNT_BELOW and type(drawn) is Decimal:
             return rng.choice(_AMOUNTS)
         else:
             return None
@@ -187,7 +206,7 @@ class Pools:
     def _awkward_day(self, used: date) -> date:
         """Return a day at an edge of the calendar, or next to one in use, at the same time."""
         rng = self._rng
-        if rng.random() < 0.4 and MINYEAR < used.year < MAXYEAR:
+        if rng.random() < _CHANCE_OF_NEARBY_DAY and MINYEAR < used.year < MAXYEAR:
             return used + timedelta(days=rng.choice((-1, 1, 1, 2, 7)))
 
         day = rng.choice(_EDGES_OF_THE_CALENDAR)

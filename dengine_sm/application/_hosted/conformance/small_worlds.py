@@ -44,6 +44,27 @@ _MOST_SERIES = 5
 _MOVES_IN_AN_ATTEMPT = 30
 """An attempt counts once more for this many moves before it, since a large state is slower."""
 _STATEMENTS_IN_AN_ATTEMPT = 300
+_COST_OF_A_REPEAT = 0.3
+"""The part of an attempt that a move counts for if it was already tried in that state."""
+_RARITY_EXPONENT = -0.5
+"""Rarity falls with the square root of how often two moves in a row have run the same lines."""
+
+_LEAST_WEIGHT = 0.02
+"""The weight that each command has in every world."""
+_WEIGHT_OF_WAITS = 0.4
+"""The factor by which a wait is less likely than a command."""
+_CHANCES_OF_A_RUN = 0, 0.4, 0.6
+"""The possible chances that a move repeats the previous command; a world draws one of them."""
+_CHANCE_OF_STEPPING_BACK = 0.7
+"""The chance that every fourth attempt in vain is followed by a return to the previous state."""
+_CHANCE_OF_JUMPING = 0.04
+"""The chance that an attempt in vain is followed by an early jump to any state of the world."""
+_CHANCE_OF_ALL_SAMPLES = 0.15
+"""The chance that a call's arguments come from all samples, and not only from the world's few."""
+_CHANCE_OF_ALL_SAMPLES_IF_STUCK = 0.5
+_CHANCE_OF_EARLIER_VALUES = 0.7
+_CHANCE_OF_CONSTANT_WAIT = 0.5
+"""The chance that a wait takes its length from a constant of the machine's code."""
 
 
 @attrs.frozen
@@ -143,8 +164,10 @@ class SmallWorld:
 
         # The weights are uneven, so that some worlds use only a few of the commands.
         power = rng.choice((0, 1, 3))
-        self._weights = {name: 0.02 + rng.random() ** power for name in ("", *rules.samples)}
-        self._odds_of_a_run = rng.choice((0, 0.4, 0.6))
+        self._weights = {
+            name: _LEAST_WEIGHT + rng.random() ** power for name in ("", *rules.samples)
+        }
+        self._odds_of_a_run = rng.choice(_CHANCES_OF_A_RUN)
         self._accepted = Counter[str]()
         self._refused = Counter[str]()
         self._refused_lately = Counter[str]()
@@ -206,9 +229,9 @@ class SmallWorld:
     def _after_refusal(self, state: State, in_vain: int) -> State:
         """Choose the state in which to go on, after `in_vain` attempts without a new state."""
         # The latest move may have ended the life of its row.
-        if in_vain % 4 == 3 and state.path[1:] and self._rng.random() < 0.7:
+        if in_vain % 4 == 3 and state.path[1:] and self._rng.random() < _CHANCE_OF_STEPPING_BACK:
             return state.path[-2]
-        if self._rng.random() > 0.04 and in_vain % 8:
+        if self._rng.random() > _CHANCE_OF_JUMPING and in_vain % 8:
             return state
 
         # Prefer a state with few attempts so far, and one that a rare move has led to.
@@ -228,7 +251,7 @@ class SmallWorld:
             for name, weight in self._weights.items()
         }
         has_time = self._rules.reads_time or self._due_in_ms(state) is not None
-        odds[""] = 0.4 * self._weights[""] * has_time
+        odds[""] = _WEIGHT_OF_WAITS * self._weights[""] * has_time
         return self._rng.choices([*odds], [*odds.values()])[0]
 
     def _call(self, name: str, state: State, is_stuck: bool) -> Move:
@@ -237,7 +260,7 @@ class SmallWorld:
         if name not in self._few:
             # The order depends only on the values, so different commands get the same ones.
             self._few[name] = [sorted(part, key=self._rank)[:_FEW_SAMPLES] for part in parts]
-        if rng.random() > (0.5 if is_stuck else 0.15):
+        if rng.random() > (_CHANCE_OF_ALL_SAMPLES_IF_STUCK if is_stuck else _CHANCE_OF_ALL_SAMPLES):
             parts = self._few[name]
 
         drawn = dict(item for part in parts for item in rng.choice(part).items())
@@ -253,7 +276,7 @@ class SmallWorld:
     def _values_in(self, state: State) -> Values:
         """Return the values in a state, or often in an earlier one, since reading them is slow."""
         known = [one.values for one in state.path[-4:] if one.values]
-        if known and self._rng.random() < 0.7:
+        if known and self._rng.random() < _CHANCE_OF_EARLIER_VALUES:
             return known[-1]
 
         if state.values is None:
@@ -289,7 +312,9 @@ class SmallWorld:
         numbers = [one for one in self._rules.constants if type(one) is int]
         wait_ms = rng.choice(numbers or [0]) * rng.choice(_UNITS_MS) // rng.choice((1, 1, 2))
         return (
-            wait_ms if 0 < wait_ms < WAITS_MS[-1] and rng.random() < 0.5 else rng.choice(WAITS_MS)
+            wait_ms
+            if 0 < wait_ms < WAITS_MS[-1] and rng.random() < _CHANCE_OF_CONSTANT_WAIT
+            else rng.choice(WAITS_MS)
         )
 
     def _wait(self, state: State) -> Move:
@@ -319,7 +344,7 @@ class SmallWorld:
     def _after(self, state: State, move: Move) -> State | None:
         """Return the state after a move; None if it changes nothing, or was tried there before."""
         if (text := str(move)) in state.tried:
-            self.cost += 0.3
+            self.cost += _COST_OF_A_REPEAT
             return None
         state.tried.add(text)
 
@@ -345,7 +370,7 @@ class SmallWorld:
     def _add(self, state: State, previous: State) -> None:
         rules = self._rules
         rules.pairs[previous.lines, state.lines] += 1
-        state.rarity = rules.pairs[previous.lines, state.lines] ** -0.5
+        state.rarity = rules.pairs[previous.lines, state.lines] ** _RARITY_EXPONENT
         self.states.append(state)
 
         if rules.is_sound and not rules.is_sound(self._scope(state).machine):
