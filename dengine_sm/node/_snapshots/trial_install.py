@@ -254,7 +254,7 @@ async def _install(
 
 
 async def _when_empty(machine: Adapter, directory: Path) -> bytes | None:
-    """Restart a machine, and return the checksum of its empty state; None if saving that fails."""
+    """Restart a machine, and return its empty state's checksum; None after a `SnapshotError`."""
     await in_thread(machine.stop)
     await in_thread(machine.start)
     with suppress(SnapshotError):  # a node never saves the empty state

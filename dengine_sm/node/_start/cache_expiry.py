@@ -45,16 +45,19 @@ def delete_unused(directory: DataDirectory) -> None:
     whenever a URL changes, as with a new password.
     """
     limit_s = time.time() - _UNUSED_DAYS * 86_400
-    for cache in directory.path.parent.iterdir():
+    for sibling in directory.path.parent.iterdir():
         with suppress(OSError, StorageError):  # in use, or another process is deleting it
-            if cache == directory.path or not CACHE_NAME.fullmatch(cache.name):
+            if sibling == directory.path or not CACHE_NAME.fullmatch(sibling.name):
                 continue
-            if (cache / DIVERGED).exists():  # a diverged state may be the only right copy
+            if (sibling / DIVERGED).exists():  # a diverged state may be the only right copy
                 continue
 
-            if max(path.stat().st_mtime for path in (cache, *cache.glob("log/PLACE"))) < limit_s:
-                (lock := DirectoryLock(cache)).acquire()
+            if (
+                max(path.stat().st_mtime for path in (sibling, *sibling.glob("log/PLACE")))
+                < limit_s
+            ):
+                (lock := DirectoryLock(sibling)).acquire()
                 try:
-                    remove_directory(cache)
+                    remove_directory(sibling)
                 finally:
                     lock.release()
