@@ -19,6 +19,7 @@ from namespaces import Network
 from resolver import Resolver
 
 from dengine_sm import ClientError
+from dengine_sm._base import lookups
 from dengine_sm.client import Client
 from dengine_sm.plugin_support import log_options
 from dengine_sm.plugins import LogBackend, find
@@ -73,9 +74,14 @@ async def give_up_on_all(resolver, directory):
         task.cancel()
         await asyncio.wait([task])
 
+        # The lookup tells its waiters in order, so the failure reaches this one last.
+        failure = asyncio.wrap_future(lookups._latest[name].answer)
         resolver.may_answer.set()
-        await asyncio.sleep(0.3)  # nothing shows when the failure has reached the event loop
-        del task
+        await asyncio.wait([failure])
+        assert isinstance(failure.exception(), OSError)
+
+        # The lookup would keep an earlier waiter alive, and only a collected one is reported.
+        del task, failure, lookups._latest[name]
         gc.collect()
     return reports
 

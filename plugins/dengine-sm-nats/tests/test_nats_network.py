@@ -17,6 +17,7 @@ from support.polling import until_async
 from support.several_addresses import SILENT, SOUND, dropping_packets, name_for, sockets_to
 from support.slow_lookups import SlowName
 
+from dengine_sm._base import lookups
 from dengine_sm.conformance._log_store.proxy import Direction, Proxy
 
 
@@ -54,6 +55,15 @@ async def test_attempts_share_a_slow_lookup_and_tls_checks_the_name(tmp_path, mo
     servers = Servers(tmp_path, 1)
     slow = SlowName(monkeypatch)
 
+    attempts = []
+    addresses_of = lookups.addresses_of
+
+    async def count_attempt(host):
+        attempts.append(host)
+        return await addresses_of(host)
+
+    monkeypatch.setattr(lookups, "addresses_of", count_attempt)
+
     authority = trustme.CA()
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")
     pem = tmp_path / "server.pem"
@@ -69,7 +79,7 @@ async def test_attempts_share_a_slow_lookup_and_tls_checks_the_name(tmp_path, mo
         opening = asyncio.create_task(connection.open())
         try:
             await until_async(lambda: isinstance(connection.client.last_error, TimeoutError))
-            await asyncio.sleep(0.2)  # the second attempt begins
+            await until_async(lambda: len(attempts) >= 2, "the second attempt")
             slow.may_answer.set()
             await opening
         finally:
