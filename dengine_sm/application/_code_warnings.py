@@ -352,6 +352,6 @@ def user_line() -> str:
 
 
 def first_line(function: Any) -> str:
-    """Return file and line of a function's definition."""
+    """Return the file and line of a function's definition, or "" if it has no Python code."""
     code = getattr(inspect.unwrap(function), "__code__", None)
     return f"{code.co_filename}:{code.co_firstlineno}" if code else ""

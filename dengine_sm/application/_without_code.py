@@ -1,4 +1,4 @@
-"""Stands in for a `Machine` class whose code is not at hand, on an operator's temporary node.
+"""A stand-in for a `Machine` class whose code is not available, on an operator's temporary node.
 
 Applying effects runs no user code, and neither do snapshots, a purge, or changes of tasks. The node
 must be a temporary node or run on a copy of the data, so that it deploys nothing. The stand-in
@@ -42,9 +42,11 @@ def stand_in(data_name: str) -> Any:
         return [Backend(data_name, create, on_engine=create)]
 
     settings = {"data_name": data_name, "key_retention": timedelta.max}
-    made: Any = new_class(data_name, (Machine,), settings, lambda body: body.update(__module__=""))
-    made.dengine_sm_backends = classmethod(backends)
-    return made
+    machine_class: Any = new_class(
+        data_name, (Machine,), settings, lambda body: body.update(__module__="")
+    )
+    machine_class.dengine_sm_backends = classmethod(backends)
+    return machine_class
 
 
 class _Application(Application):

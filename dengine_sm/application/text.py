@@ -29,7 +29,7 @@ __all__ = ["describe", "from_json", "json_of", "json_schema", "parse_arguments",
 
 
 def parse_arguments(call: Operation[Any, Any, Any], words: Sequence[str]) -> list[Any]:
-    """Return the arguments of a call: in order, or as `name=value`.
+    """Parse the arguments of a call from words, which give them in order or as `name=value`.
 
     A word is plain text if its parameter accepts that, and otherwise JSON. `null` is None for any
     optional parameter, and `"null"` in double quotes is the text. Likely mistakes are refused:
@@ -41,7 +41,7 @@ def parse_arguments(call: Operation[Any, Any, Any], words: Sequence[str]) -> lis
       overflows, or a `Decimal` that is not finite.
 
     Raises:
-        TypeError: one is missing, too many, misspelt, or of the wrong type.
+        TypeError: an argument is missing, surplus, misspelt, or of the wrong type.
     """
     positional = []
     named = {}
@@ -83,10 +83,10 @@ def read_arguments(
 
 def _refuse_unknown_name(word: str, parameter: Parameter, names: Sequence[str]) -> None:
     """Refuse `name=value` if the name resembles that of a parameter; other words are text."""
-    found = re.match(r"([^\W\d][\w-]*)=", word)
-    if found and get_close_matches(found[1].lower(), names, cutoff=0.66):
+    match = re.match(r"([^\W\d][\w-]*)=", word)
+    if match and get_close_matches(match[1].lower(), names, cutoff=0.66):
         raise TypeError(
-            f"unknown argument {found[1]!r:.80}: expected {', '.join(names)}; if this is "
+            f"unknown argument {match[1]!r:.80}: expected {', '.join(names)}; if this is "
             f"text, write {parameter.name}={word:.80}"
         )
 
@@ -106,8 +106,8 @@ def _readable(value: Any) -> Any:
         return json_of(value)
 
     if isinstance(value, dict):
-        found = {_key_text(_readable(key)): _readable(item) for key, item in value.items()}
-        return found if len(found) == len(value) else json_of(value)
+        readable = {_key_text(_readable(key)): _readable(item) for key, item in value.items()}
+        return readable if len(readable) == len(value) else json_of(value)
 
     if isinstance(value, list | tuple | set | frozenset):
         return [_readable(item) for item in value]
@@ -146,7 +146,9 @@ def message_of(error: Rejected) -> str:
 def shown_fields(error: Rejected) -> dict[str, Any]:
     """Return the fields of a rejection without their excluded parts, ready for `json_of`."""
     types = field_types(type(error))
-    return {name: without_excluded(types[name][1], one) for name, one in fields_of(error).items()}
+    return {
+        name: without_excluded(types[name][1], value) for name, value in fields_of(error).items()
+    }
 
 
 def shown_result(call: Operation[Any, Any, Any], result: Any) -> Any:

@@ -71,9 +71,9 @@ def backup(file: Path, machine: str | None, ask: Ask, as_json: bool) -> None:
     On a full etcd, this command fails, but `dengine-sm restore` from its URL still copies the
     state.
     """
-    with replacing(file) as aside:
-        fetch_backup(aside, machine, ask)
-        last = verify_backup(aside).last_included
+    with replacing(file) as temporary:
+        fetch_backup(temporary, machine, ask)
+        last = verify_backup(temporary).last_included
     text = f"{as_typed(file)}: has everything up to entry {last.index}"
     print_result(as_json, {"file": as_typed(file), "last_applied": last.index}, text)
 
@@ -231,17 +231,16 @@ def verify(
             findings = [Finding(path, None, str(exc))]
 
     problems = 0
-    for found in findings:
-        problems += found.problem is not None
-        name = as_typed(found.path)
-        problem = found.problem and as_typed(found.problem)
-        last = found.last and found.last.index
-        text = f"{name}: sound, ends with entry {last}" if found.last else problem or ""
+    for finding in findings:
+        problems += finding.problem is not None
+        name = as_typed(finding.path)
+        problem = finding.problem and as_typed(finding.problem)
+        last = finding.last and finding.last.index
+        text = f"{name}: sound, ends with entry {last}" if finding.last else problem or ""
         facts = {"path": name, "last_applied": last, "problem": problem}
         if not problem:
-            is_snapshot = found.path != path / "log"
+            is_snapshot = finding.path != path / "log"
             facts["installed"] = bool(is_snapshot and installer and last in installer.installed)
-
         print_result(as_json, facts, text)
 
     if problems:
@@ -293,24 +292,24 @@ def _verify_continuous(
     where: str | Path, branch: int | None, as_json: bool, installer: Installer | None
 ) -> None:
     with progress_bar("verifying") as advance:
-        found = verify_continuous(where, branch, advance, installer)
+        report = verify_continuous(where, branch, advance, installer)
 
-    for note in found.notes:
+    for note in report.notes:
         click.echo(f"note: {note}", err=True)
 
-    last = found.last
-    problem = "\n".join(found.problems)
+    last = report.last
+    problem = "\n".join(report.problems)
     facts = {
-        "path": found.name,
+        "path": report.name,
         "last_applied": last and last.index,
         "time": shown(last.time_ms) if last and last.time_ms else None,
-        "branch": found.branch,
+        "branch": report.branch,
         "problem": problem or None,
     }
-    if not problem and last and found.oldest:
-        reach = f"from {found.oldest.shown()} to {last.shown()}"
+    if not problem and last and report.oldest:
+        reach = f"from {report.oldest.shown()} to {last.shown()}"
         facts["installed"] = bool(installer and installer.installed)
-        print_result(as_json, facts, f"{found.name}: sound, can be restored {reach}")
+        print_result(as_json, facts, f"{report.name}: sound, can be restored {reach}")
         _print_extent(installer, as_json)
         return
 
@@ -412,7 +411,9 @@ def restore(
     if take_over and not (is_continuous or until):
         text = "found no continuous backup at the source; any other source needs --until"
         raise ConfigError(f"--take-over: {text}")
+
     data_dir = _destination(source, target, bump_revision)
+
     if source.kind is not Kind.ARCHIVE or until or timers:
         from dengine_sm.cli._point_in_time import rewind
 
@@ -427,6 +428,7 @@ def restore(
         facts = {"data_dir": str(data_dir), "last_applied": metadata.last_included.index}
         lines = []
         format = metadata.format
+
     if bump_revision is None:
         _warn_of_old_revisions(format, "restore into an empty directory")
     if source.kind is Kind.LOG:
@@ -447,8 +449,8 @@ def _destination(source: Target, target: Target, bump_revision: int | None) -> P
     if target.config_file is None:
         target = Target(target.location)  # ignore the settings in environment variables
 
-    new = "it makes a new directory: dengine-sm restore SOURCE --target DIRECTORY"
-    advice = dict.fromkeys(Kind, new)
+    new_directory_advice = "it makes a new directory: dengine-sm restore SOURCE --target DIRECTORY"
+    advice = dict.fromkeys(Kind, new_directory_advice)
     advice[Kind.LOG] = (
         "its servers hold the data, not a directory. Name a new log, seed it, and start the nodes "
         f"with empty data directories;\n{RETIRE_OLD_LOG}\n"

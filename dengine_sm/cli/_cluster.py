@@ -121,44 +121,48 @@ def up(
             f"--backend is given {len(backends)} times for {nodes} nodes; expected once for all, "
             "or once for each"
         )
+
     directory = directory.resolve()
-    local = LocalCluster(directory, port, log)
+    local_cluster = LocalCluster(directory, port, log)
     show = print_json if as_json else _print_event
     with storage_errors(directory, "create"):
         directory.parent.mkdir(parents=True, exist_ok=True)  # servers may run as another user
         make_directory(directory)
+
     # The lock keeps a second `up` from changing a running cluster's configuration. It is released
     # when the command ends.
     click.get_current_context().with_resource(DirectoryLock(directory).held())
-    for stop in _STOP_SIGNALS:
+
+    for stop_signal in _STOP_SIGNALS:
         # Leave a signal ignored if the parent ignores it, as `nohup` does.
-        if stop == signal.SIGTERM or signal.getsignal(stop) != signal.SIG_IGN:
-            signal.signal(stop, signal.default_int_handler)
+        if stop_signal == signal.SIGTERM or signal.getsignal(stop_signal) != signal.SIG_IGN:
+            signal.signal(stop_signal, signal.default_int_handler)
+
     try:
-        for event in local.start_servers():
+        for event in local_cluster.start_servers():
             show(event)
         for number in range(nodes):
             backend = backends[number % len(backends)] if backends else None
-            local.start_node(backend, machine, as_json=as_json)
+            local_cluster.start_node(backend, machine, as_json=as_json)
         if not as_json:
-            count = len(local.servers)
+            count = len(local_cluster.servers)
             click.echo(f"{count} servers, with logs in {directory}, and {nodes} nodes are starting")
             click.echo("Ctrl-C stops them")
-        for event in local.events():
+        for event in local_cluster.events():
             show(event)
     except KeyboardInterrupt:
         pass
     finally:
-        for stop in _STOP_SIGNALS:
-            signal.signal(stop, signal.SIG_IGN)
-        local.stop()
+        for stop_signal in _STOP_SIGNALS:
+            signal.signal(stop_signal, signal.SIG_IGN)
+        local_cluster.stop()
 
 
 def _print_event(event: dict[str, Any]) -> None:
     text = _TEXTS[event["event"]].format_map(event)
     if event["event"] == "server":
-        more = [key for key in event if key not in ("event", "name", "url")]
-        text += "".join(f", {key} {event[key]}" for key in more)
+        extra_keys = [key for key in event if key not in ("event", "name", "url")]
+        text += "".join(f", {key} {event[key]}" for key in extra_keys)
     click.echo(text, err=event["event"] == "ended")
 
 
@@ -214,15 +218,17 @@ def seed(
     from dengine_sm._admin.restore import seed_log, with_bumped_revision
     from dengine_sm._history.shared_log import unopened_log
 
-    if len(given := [one for one in spellings.values() if one is not None]) != 1:
+    if len(given := [spelling for spelling in spellings.values() if spelling is not None]) != 1:
         raise click.UsageError("expected one SOURCE: a backup or a data directory")
-    first = "back it up first: dengine-sm backup FILE --target {0}"
-    advice = {Kind.LOG: first, Kind.BACKUP: first}
+    back_up_advice = "back it up first: dengine-sm backup FILE --target {0}"
+    advice = {Kind.LOG: back_up_advice, Kind.BACKUP: back_up_advice}
     source = Target.of(given[0]).require(Kind.DIRECTORY, Kind.ARCHIVE, advice=advice).data()
     source.require_data()
-    single = "for a single node, run: dengine-sm restore BACKUP --target DIRECTORY"
-    config = target.require(Kind.LOG, advice=dict.fromkeys(Kind, single)).config()
+
+    restore_advice = "for a single node, run: dengine-sm restore BACKUP --target DIRECTORY"
+    config = target.require(Kind.LOG, advice=dict.fromkeys(Kind, restore_advice)).config()
     is_archive = source.kind is Kind.ARCHIVE
+
     with temporary_directory() as work:
         engine = config.log.engine
         log, options = unopened_log(config, work / "log")
@@ -236,13 +242,15 @@ def seed(
             snapshot = with_bumped_revision(snapshot, bump_revision, work / "bumped")
         pending, lines = _pending_in(snapshot)
         term = run_async(seed_log(log, snapshot))
+
     last = snapshot.metadata.last_included
     if is_archive and bump_revision is None:
         _warn_of_old_revisions(snapshot.metadata.format, "seed a new log")
+
     stream = getattr(options, "stream", None)  # scripts of earlier releases read it
     kind, name = ("stream", stream) if stream else ("log", engine)
-    shown = getattr(options, "name", None) or name  # a cluster of peers has several logs
-    text = f"the {kind} {shown!r} starts after {last}; start the nodes"
+    shown_name = getattr(options, "name", None) or name  # a cluster of peers has several logs
+    text = f"the {kind} {shown_name!r} starts after {last}; start the nodes"
     facts = {"event": "seeded", kind: name, "term": term, "index": last.index, **pending}
     print_result(as_json, facts, "\n".join([text, *lines, RETIRE_OLD_LOG]))
 
@@ -262,8 +270,10 @@ def _pending_in(snapshot: PublishedSnapshot) -> tuple[dict[str, Any], list[str]]
             _, pending = pending_after(log_range, (), work, advance)
     except DEngineError as exc:  # the seed itself only copies the files, so it can go on
         return {}, [f"its timers are not known: {exc}"]
-    how = "restore with --cancel-timer ID, and seed a new log from that directory with --machine"
-    return pending, pending_lines(pending, how)
+    cancel_advice = (
+        "restore with --cancel-timer ID, and seed a new log from that directory with --machine"
+    )
+    return pending, pending_lines(pending, cancel_advice)
 
 
 def unpack_backup(archive: Path, work: Path) -> PublishedSnapshot:
@@ -299,20 +309,18 @@ def _of_directory(
     first = newest.metadata.last_included.index + 1 if newest else 1
     last = reached_in(source).index
     advice = "to keep them, seed a new log with a backup"
-    is_single = segment_paths(source / "log") and not (source / "log/NODE").exists()
-    if is_single and not is_first_release(source):
+    is_single_node = segment_paths(source / "log") and not (source / "log/NODE").exists()
+    if is_single_node and not is_first_release(source):
         last = check_log(source / "log")[0][-1].last_id.index
         advice = "add --machine MODULE:CLASS"
         node = attrs.evolve(config.node, data_dir=source)
         stopped = attrs.evolve(config, node=node, log=LogSection())
-        stopped, ran = machine_of_stopped(stopped, machine)
-        if last >= first and (machine or _has_written(stopped, ran)):
-            run_async(_write_stopped(stopped, ran, work / "backup"))
+        stopped, state_machine = machine_of_stopped(stopped, machine)
+        if last >= first and (machine or _has_written(stopped, state_machine)):
+            run_async(_write_stopped(stopped, state_machine, work / "backup"))
             return unpack_backup(work / "backup", work)
-
         if newest is None and last:
             raise SnapshotError(f"{source}: has no snapshot; to replay its log, {advice}")
-
         advice = f"to keep them, seed a new log and {advice}"
 
     if newest is None:

@@ -127,8 +127,8 @@ def _without_secrets(document: dict[str, Any]) -> dict[str, Any]:
     log = shown["log"]
     machine = shown["state_machine"]
     for section, key in (("log", "url"), ("backup", "target")):
-        if shown_location(place := document[section][key]) == place == masked(place):
-            shown[section][key] = place
+        if shown_location(location := document[section][key]) == location == masked(location):
+            shown[section][key] = location
     log["options"] = _shown_options(log["options"], LogBackend, _engine_of(document["log"]))
     backend = machine["storage"] or machine["backend"]
     machine["options"] = _shown_options(machine["options"], Backend, backend)
@@ -140,8 +140,8 @@ def _engine_of(log: dict[str, Any]) -> str:
     from dengine_sm.plugins import LogBackend, find_by_scheme
 
     with suppress(ConfigError, PluginError):
-        if found := scheme(location_text.expanded(unquote(log["url"]))):
-            return find_by_scheme(LogBackend, found.partition("+")[0]).name
+        if url_scheme := scheme(location_text.expanded(unquote(log["url"]))):
+            return find_by_scheme(LogBackend, url_scheme.partition("+")[0]).name
     return str(log["engine"])
 
 
@@ -160,4 +160,6 @@ def _shown_options(options: dict[str, Any], kind: Any, name: str) -> dict[str, A
     if not attrs.has(cls):
         cls = NoOptions
     declared = {*attrs.fields_dict(cls), *getattr(cls, "_retired", ())}
-    return {key: one if key in declared else HIDDEN for key, one in masked(options, cls).items()}
+    return {
+        key: value if key in declared else HIDDEN for key, value in masked(options, cls).items()
+    }

@@ -1,4 +1,4 @@
-"""Prints the dump of an application, and fetches a dump from a running node."""
+"""Printing the dump of an application, and fetching a dump from a running node."""
 
 from __future__ import annotations
 
@@ -49,6 +49,7 @@ def lines_of_node(client: Client, prefix: str) -> Iterator[bytes]:
             "localhost" if _unix.path_in(target) else target, timeout=servers.timeout_s
         )
     )
+
     path = f"/machine/dump?prefix={quote(prefix, errors='replace')}"
     try:
         with closing(connection):
