@@ -29,7 +29,7 @@ logger = logging.getLogger("dengine_sm.application")
 
 
 class _SupportsRoom(Protocol):
-    """An `EvaluationContext` whose log may know its size limit."""
+    """An `EvaluationContext` whose log may know how many more bytes it can store."""
 
     log_room_bytes: Callable[[], Awaitable[float]]
 
@@ -42,15 +42,15 @@ class DeployCommit:
         self._targets = targets
         self._offer = offer
         self.migrating: CheckProgress | None = None
-        """The progress of the commit that is under way, if that runs migrations."""
+        """The progress of the commit that is under way; None unless that commit runs migrations."""
 
     async def run(self, target: Target) -> None:
         """Commit a deploy, after checking the rows that have changed since the last check."""
         changes = self._targets.outline(target).changes
-        shown = CheckProgress()
+        progress = CheckProgress()
 
         def report(field: str, checked: int, rows: int) -> None:
-            shown(field, checked, rows)
+            progress(field, checked, rows)
             self._node.state().watchdog.note_progress()
 
         def switch(evaluation: Evaluation) -> None:
@@ -64,7 +64,7 @@ class DeployCommit:
                 self._offer.adopt_schedules(evaluation)
 
         if self._targets.outline(target).migrations:
-            await self._commit_migrations(switch, shown)
+            await self._commit_migrations(switch, progress)
         else:
             await self._node.commit(switch)
 
@@ -88,6 +88,7 @@ class DeployCommit:
             self._node.state()._rehearsal().set_times(*times)
             switch(evaluation)
             self._node.state().rehearsal = None  # This frees memory; a retry cannot use it anyway.
+
             # Appending a part of the rows in vain would leave the log full for the old code too.
             rows = evaluation.rows.changes.items()
             size = sum(len(key) + len(row or b"") + _ROW_BYTES for key, row in rows)

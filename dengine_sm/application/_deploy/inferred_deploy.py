@@ -40,7 +40,7 @@ class InferredDeploy:
     """Decides when a process that has not called `serve()` deploys its code.
 
     Such a process may be a script that only reads, and should then not change the schema. The
-    election of the primary worker knows what the processes have done, and so is asked.
+    election of the primary worker knows what the processes have done, so this class asks it.
 
     Args:
         deploys_on: reports an event, and tells whether to deploy; None for a `Node`, which may
@@ -96,14 +96,15 @@ class InferredDeploy:
         is_pending = due is not None or stored != self._schedules
         self.look_s = time.monotonic() + LOOK_S if is_pending else math.inf
         is_new = not self._schedules.items() <= stored.items()
+
         if not (is_pending and (is_due or is_new) and self._deploys_on("timer_due")):
             return False
         if self._yields_to_peers():
             return False
 
         self.is_commanded |= (may_lose := self._deploys_on("loss_possible"))
-        if not may_lose and (new := self._schedules.keys() - stored.keys()):
-            warn_once(logger.name, _NEW_SCHEDULES, ", ".join(sorted(new)))
+        if not may_lose and (new_schedules := self._schedules.keys() - stored.keys()):
+            warn_once(logger.name, _NEW_SCHEDULES, ", ".join(sorted(new_schedules)))
         if due is None or may_lose or not due.ends_way_back:
             return True
 

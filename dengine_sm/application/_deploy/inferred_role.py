@@ -114,16 +114,18 @@ class Role:
         if self._processes is None and not (self._node or row):
             # A lone `Node` shares its directory with no other process.
             return Claim(ServiceRank.SERVICE, service, True, True)
-        own, local = self._local()
+
+        own, others = self._local()
         commanders = [
-            one
-            for one in (own, *local)
-            if one.has_commanded and not loaded_code.differences(own.code, one.code)
+            process
+            for process in (own, *others)
+            if process.has_commanded and not loaded_code.differences(own.code, process.code)
         ]
         has_commanded = self.claimed.has_commanded or bool(commanders)
         is_first_command = has_commanded and not self.claimed.has_commanded
-        is_alone = not any(one.runs_jobs for one in nodes.values()) and all(
-            service.rank_of(one) < ServiceRank.SERVICE for one in local
+
+        is_alone = not any(offer.runs_jobs for offer in nodes.values()) and all(
+            service.rank_of(process) < ServiceRank.SERVICE for process in others
         )
         rank = ServiceRank.SERVICE if has_commanded or is_new else service.rank_of(own)
         takes_over = rank is ServiceRank.SUCCESSOR and is_alone
@@ -133,10 +135,12 @@ class Role:
         is_superseded = not service.has_code_of(own) and service.node not in nodes
         if is_new or takes_over or is_first_command or is_superseded:
             service = service.run_by(own, self._node)
-        for one in commanders if is_first_command else ():
-            service = service.with_program_of(one)
-        has_known_peer = any(one.is_known for one in nodes.values()) or any(
-            one.has_commanded or (service.lists(one) and service.has_code_of(one)) for one in local
+        for commander in commanders if is_first_command else ():
+            service = service.with_program_of(commander)
+
+        has_known_peer = any(offer.is_known for offer in nodes.values()) or any(
+            process.has_commanded or (service.lists(process) and service.has_code_of(process))
+            for process in others
         )
         if is_new or (has_jobs and not (has_known_peer or own.is_declared)):
             service = service.with_program_of(own)
@@ -157,7 +161,7 @@ class Role:
     def is_changed_by(self, claim: Claim, row: bytes | None) -> bool:
         """Tell whether a new decision on this node's service rank has to be committed.
 
-        It has to if it differs from the last decision, or from the service's stored record `row`.
+        It does if it differs from the last decision, or from the service's stored record `row`.
         """
         return claim[:4] != self.claimed._replace(service=self.recorded(row))[:4]
 
@@ -176,7 +180,7 @@ class Role:
             warn_once("dengine_sm.application", _JOBS_WAIT, self._edits(self.claimed.service))
 
     def warn_if_replacing(self, row: bytes | None, claim: Claim) -> None:
-        """Warn if a process that has not declared itself the service replaces the code of one.
+        """Warn if a process that is not a declared service replaces a declared service's code.
 
         A process declares itself the service with `serve()` or `host=True`.
         """
@@ -197,5 +201,5 @@ class Role:
 
     def _edits(self, service: Service) -> str:
         names = sorted(loaded_code.differences(self.own().code, service.code))
-        modules = [one for one in names if one not in (loaded_code.CLASS, loaded_code.METHODS)]
+        modules = [name for name in names if name not in (loaded_code.CLASS, loaded_code.METHODS)]
         return f"it differs in {', '.join(modules[:3]) or 'the class'}"

@@ -1,4 +1,4 @@
-"""What the parts of a deploy use of their node."""
+"""The parts of a node that the code for deploys reads and changes."""
 
 from __future__ import annotations
 

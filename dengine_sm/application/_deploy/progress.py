@@ -48,7 +48,7 @@ def record(rows: Overlay, node: str, progress: dict[str, Any] | None, elapsed_ms
     The records of other nodes are removed once they are a minute old.
     """
     stored = layout.read(rows, CHECKS, {})
-    kept = {name: one for name, one in stored.items() if one[0] + ANNOUNCE_MS > elapsed_ms}
+    kept = {name: check for name, check in stored.items() if check[0] + ANNOUNCE_MS > elapsed_ms}
     kept.pop(node, None)
     if progress:
         kept[node] = [elapsed_ms, progress]
@@ -58,4 +58,4 @@ def record(rows: Overlay, node: str, progress: dict[str, Any] | None, elapsed_ms
 
 def recorded(rows: Rows) -> list[dict[str, Any]]:
     """Return the progress of each node's deploy check; a killed node may still be listed."""
-    return [{**one[1], "node": name} for name, one in layout.read(rows, CHECKS, {}).items()]
+    return [{**check[1], "node": name} for name, check in layout.read(rows, CHECKS, {}).items()]

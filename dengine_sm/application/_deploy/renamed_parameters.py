@@ -39,7 +39,7 @@ def warnings(machine: MachineClass, rows: Rows) -> list[str]:
             if identity in renamings:
                 counts[renamings[identity]] += count
 
-    return [one.warning(counts[one], failed[one]) for one in sorted(counts)]
+    return [renaming.warning(counts[renaming], failed[renaming]) for renaming in sorted(counts)]
 
 
 def _by_signature_id(machine: MachineClass, timers: Timers) -> dict[bytes, _Renaming]:
@@ -65,8 +65,8 @@ def _renaming_of(machine: MachineClass, signature: CommandSignature) -> _Renamin
         return None  # These timers do not run.
 
     # The timer's own version of the class orders the arguments, and the newest gets them in order.
-    own = machine.versions.get(signature.version, machine).operations[signature.name]
-    receivers = dict(zip(own.arguments, command.arguments, strict=False))
+    command_of_timer = machine.versions.get(signature.version, machine).operations[signature.name]
+    receivers = dict(zip(command_of_timer.arguments, command.arguments, strict=False))
     passed = [
         f"{stored!r} to {receivers[bound]!r}"
         for stored, bound in zip(signature.parameters, reader.codecs, strict=True)

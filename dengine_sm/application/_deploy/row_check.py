@@ -42,8 +42,8 @@ class RowCheck:
     async def run(self, target: Target) -> None:
         """Check the rows for a deploy, in a thread.
 
-        It repeats for the rows that have changed meanwhile, until the commit of the deploy has only
-        few rows left to check.
+        The check is repeated for the rows that have changed meanwhile, until the commit of the
+        deploy has only a few rows left to check.
         """
         if not self._targets.has_check(target):
             return
@@ -83,6 +83,7 @@ class RowCheck:
         self.show_s = time.monotonic() + SHOW_S if self._progress else math.inf
         if not (latest or self._is_shown):
             return
+
         self._is_shown = bool(latest)
         is_recorded = self._may_write()
         if self._node.notes is not None:

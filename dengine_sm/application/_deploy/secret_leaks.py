@@ -61,27 +61,27 @@ class SecretLeaks:
             for name, entry in schema["fields"].items()
         }
 
-        types = [one for field in cls.fields.values() for one in field.types]
-        types += [one for method in cls.__migration_methods__ for one in method.types]
-        parts = [part for one in types for part in one.reachable()]
+        types = [type_ for field in cls.fields.values() for type_ in field.types]
+        types += [type_ for method in cls.__migration_methods__ for type_ in method.types]
+        parts = [part for type_ in types for part in type_.reachable()]
         self._secret_kinds = {
-            one.kind for one in parts if not one.parts and any(map(is_secret, one.classes))
+            part.kind for part in parts if not part.parts and any(map(is_secret, part.classes))
         }
 
     def warnings(self, method: Migration, written: Collection[str]) -> list[str]:
-        """Return the warnings for a migration that reads secrets, and has written some fields."""
+        """Return the warnings for a migration that reads secrets and wrote the fields `written`."""
         secrets = {*self._secrets_read_by(method)}
-        if any(one.kind not in ("str", *self._secret_kinds) for one in secrets):
+        if any(secret.kind not in ("str", *self._secret_kinds) for secret in secrets):
             return [general_warning(method)]
 
-        texts = {str(one.data) for one in secrets} - {""}
-        if not texts:  # The data shows nothing, so only the declaration is left.
+        texts = {str(secret.data) for secret in secrets} - {""}
+        if not texts:  # There is no secret text to search for, so only the declaration can tell.
             names = {place.partition(".")[0] for place in method.fills or ()} & self._after.keys()
             return [] if any(map(self._has_mark, names)) else [general_warning(method)]
 
         names = {method.source, *written} & self._before.keys()
         old = {leaf for name in names for leaf in self._leaves(self._before[name])}
-        public = {one.data for one in old - secrets if not one.is_marked} - texts
+        public = {leaf.data for leaf in old - secrets if not leaf.is_marked} - texts
         lengths = {*map(len, texts)}
 
         has_marked = False
@@ -100,8 +100,10 @@ class SecretLeaks:
             return [f"{general_warning(method)}, such as {' and '.join(sorted(leaks))}"]
         if has_marked:
             return []
+
         is_moved = any(
-            one.is_in_key or f"{one.place}.".startswith(f"{method.removed}.") for one in secrets
+            secret.is_in_key or f"{secret.place}.".startswith(f"{method.removed}.")
+            for secret in secrets
         )
         return [general_warning(method) + ("" if is_moved else ", or leave it out of `old`")]
 
@@ -121,16 +123,18 @@ class SecretLeaks:
     def _has_mark(self, name: str) -> bool:
         field = self._after[name]
         shapes = [*field.shape.reachable(), *(field.key_shape or field.shape).reachable()]
-        return any(is_marked(one) or one.kind in self._secret_kinds for one in shapes)
+        return any(is_marked(shape) or shape.kind in self._secret_kinds for shape in shapes)
 
     def _secrets_read_by(self, method: Migration) -> Iterator[_Leaf]:
         @cache
         def is_secret_input(is_in_key: bool, path: tuple[str, ...], is_marked: bool) -> bool:
             parameter = 0 if is_in_key else -1
             type_ = method.types[parameter]
-            fields = [one for end in range(len(path)) for one in fields_at(type_, path[: end + 1])]
+            fields = [
+                field for end in range(len(path)) for field in fields_at(type_, path[: end + 1])
+            ]
             is_marked |= method.are_secret[parameter]
-            is_marked |= any(one.key in one.record.secrets for one in fields)
+            is_marked |= any(field.key in field.record.secrets for field in fields)
             return is_marked and bool(types_at(type_, path))
 
         for leaf in self._leaves(self._before[method.source]):
@@ -169,7 +173,7 @@ def general_warning(method: Migration) -> str:
 
 
 def _contains(data: object, texts: set[str], lengths: set[int]) -> bool:
-    """Tell whether a scalar contains one of some texts, whatever their number."""
+    """Tell whether a scalar contains any of `texts`, in a time independent of their number."""
     if type(data) is bytes:
         data = data.decode(errors="replace")
     elif type(data) is int and data >= _LONG_NUMBER:

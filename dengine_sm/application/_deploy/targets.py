@@ -44,12 +44,12 @@ class Targets:
 
     def _does(self, target: Target, kinds: Sequence[str]) -> bool:
         changes = self.outline(target).changes
-        return any(one.kind in kinds for one in changes) or self._has_unready()
+        return any(change.kind in kinds for change in changes) or self._has_unready()
 
     def drops(self) -> bool:
         """Tell whether this code removes a stored field."""
         state = self._node.state()
-        return any(one.kind == "drop" for one in state.bind(state.rows).changes)
+        return any(change.kind == "drop" for change in state.bind(state.rows).changes)
 
     def _has_unready(self) -> bool:
         """Tell whether the state has an index that release 0.2.0 has left partly built."""
@@ -68,6 +68,7 @@ class Targets:
             state.deploy_error = ""
             state.is_deployed = True
             return None
+
         target = self.for_version(schema_agreement.next_version(state.rows, state.offer))
         if (outline := self.outline(target)).is_empty and not self._has_unready():
             return None
