@@ -24,7 +24,7 @@ _HOLD_NO_STATE = Enum, MappingProxyType, ModuleType, logging.Logger, logging.Log
 
 def no_field(cls: type, name: str) -> str:
     """Return why a machine cannot keep an attribute, and what to write instead."""
-    owner = next((one for one in cls.__mro__ if name in (*_annotations(one), *vars(one))), cls)
+    owner = next((base for base in cls.__mro__ if name in (*_annotations(base), *vars(base))), cls)
     if "__body__" in vars(owner):
         advice = "annotate it in the class, with the type to store"
     else:
@@ -33,17 +33,18 @@ def no_field(cls: type, name: str) -> str:
 
 
 def check(cls: MachineClass, root: type) -> None:
-    """Warn of each mutable class attribute that is no field or `ClassVar`.
+    """Warn of each mutable class attribute that is neither a field nor a `ClassVar`.
 
     It also wraps the class's caches, so that they keep no value that depends on the state.
     """
-    bases = [one for one in reversed(cls.__mro__) if one not in root.__mro__]
+    bases = [base for base in reversed(cls.__mro__) if base not in root.__mro__]
     members = {name: member for base in bases for name, member in vars(base).items()}
     hints = [item for base in bases for item in _annotations(base).items()]
     declared = {*dir(root), *(name for name, hint in hints if "ClassVar" in str(hint))}
     # These bases gave their warnings when they were defined. A strict class checks them again,
     # because it has to refuse their attributes.
-    checked = [one for one in bases[:-1] if "__body__" in vars(one) and not cls.__is_strict__]
+    checked = [base for base in bases[:-1] if "__body__" in vars(base) and not cls.__is_strict__]
+
     for name, member in members.items():
         is_exempt = name in declared or name.startswith("__")
         if isinstance(member, cached_property) and not isinstance(member, ObservedProperty):
@@ -53,7 +54,7 @@ def check(cls: MachineClass, root: type) -> None:
         elif observing(member) is not member:
             setattr(cls, name, observing(member))
         elif not is_exempt and all(
-            inspect.getattr_static(one, name, None) is not member for one in checked
+            inspect.getattr_static(base, name, None) is not member for base in checked
         ):
             _warn_if_mutable(cls, name, member)
 

@@ -39,17 +39,17 @@ def _observed(compute: Callable[[], Any], arguments: Sequence[Any]) -> tuple[Any
     uses: list[str] = []
     hidden = []
     for machine in arguments:
-        if hasattr(type(machine), "__body__") and _SCOPE in (own := vars(machine)):
-            names = [_SCOPE, *(own.keys() & machine.fields.keys())]
-            hidden.append((own, held := {name: own.pop(name) for name in names}))
-            own[_SCOPE] = _Observer(held[_SCOPE], uses)
+        if hasattr(type(machine), "__body__") and _SCOPE in (attributes := vars(machine)):
+            names = [_SCOPE, *(attributes.keys() & machine.fields.keys())]
+            hidden.append((attributes, originals := {name: attributes.pop(name) for name in names}))
+            attributes[_SCOPE] = _Observer(originals[_SCOPE], uses)
 
     try:
         value = compute()
-        return value, bool(uses) or _reads_later(value, [own for own, _ in hidden])
+        return value, bool(uses) or _reads_later(value, [attributes for attributes, _ in hidden])
     finally:
-        for own, held in reversed(hidden):
-            own.update(held)
+        for attributes, originals in reversed(hidden):
+            attributes.update(originals)
 
 
 def _reads_later(value: Any, attributes: Sequence[dict[str, Any]]) -> bool:
@@ -58,13 +58,17 @@ def _reads_later(value: Any, attributes: Sequence[dict[str, Any]]) -> bool:
     It could if it holds a reference to a machine. `attributes` has the `__dict__` of each machine
     to look for.
     """
-    held: list[Any] = []
+    referents: list[Any] = []
     if inspect.isgenerator(value):
-        held += inspect.getgeneratorlocals(value).values()
+        referents += inspect.getgeneratorlocals(value).values()
     elif isinstance(value, _CACHED_FUNCTION | FunctionType):
         cells = getattr(inspect.unwrap(value), "__closure__", None) or ()
-        held += gc.get_referents(*cells)
-    return any(getattr(one, "__dict__", None) is own for one in held for own in attributes)
+        referents += gc.get_referents(*cells)
+    return any(
+        getattr(referent, "__dict__", None) is machine_dict
+        for referent in referents
+        for machine_dict in attributes
+    )
 
 
 class ObservedProperty(cached_property[Any]):
@@ -96,14 +100,13 @@ class _NotKeptError(Exception):
 
 
 def observing(member: Any) -> Any:
-    """Wrap a member with `functools.cache`, so that it caches no result that has read state.
+    """Wrap a member that has `functools.cache`, so that it caches no result that has read state.
 
     Any other member of a class is returned unchanged.
     """
     if type(member) in (staticmethod, classmethod):
         inner = observing(member.__func__)
         return member if inner is member.__func__ else type(member)(inner)
-
     if type(member) is property and isinstance(member.fget, _CACHED_FUNCTION):
         return member.getter(observing(member.fget))
     if not isinstance(member, _CACHED_FUNCTION):
@@ -128,5 +131,4 @@ def observing(member: Any) -> Any:
 
     for name in ("cache_info", "cache_clear", "cache_parameters"):
         setattr(call, name, getattr(cached, name))
-
     return call

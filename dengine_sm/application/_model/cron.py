@@ -32,7 +32,7 @@ def next_runs(expression: str, zone_name: str) -> str:
     runs_ms = [time.time_ns() // 10**6]
     for _ in range(3):
         runs_ms.append(next_run(expression, zone_name, runs_ms[-1]))
-    return ", ".join(shown(one, _zone(zone_name)) for one in runs_ms[1:])
+    return ", ".join(shown(run_ms, _zone(zone_name)) for run_ms in runs_ms[1:])
 
 
 def next_run(expression: str, zone_name: str, time_ms: int) -> int:
@@ -59,7 +59,7 @@ def latest_run(expression: str, zone_name: str, time_ms: int) -> datetime:
 
 
 def local_time(time_ms: int, zone_name: str) -> datetime:
-    """Return a time in a zone."""
+    """Return a Unix time in milliseconds as a `datetime` in the named zone."""
     seconds, rest_ms = divmod(time_ms, 1000)
     return datetime.fromtimestamp(seconds, _zone(zone_name)).replace(microsecond=1000 * rest_ms)
 

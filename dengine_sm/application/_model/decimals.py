@@ -1,6 +1,6 @@
 """Carries the caller's `decimal` context to the node, so a call computes as in a unit test.
 
-A context other than the default follows the call as a second CBOR item, which release 1602308
+A context other than the default follows the call as a second CBOR item, which release 0.2.0
 ignores: `[precision, rounding, least exponent, greatest exponent, capitals, clamp, [trap, ...]]`.
 """
 
@@ -15,7 +15,7 @@ from dengine_sm._base.codec import decode_any, encode
 
 T = TypeVar("T")
 
-_SIGNALS = {one.__name__: one for one in decimal.DefaultContext.traps}
+_SIGNALS = {signal.__name__: signal for signal in decimal.DefaultContext.traps}
 _TRAPS: Any = [decimal.InvalidOperation, decimal.DivisionByZero, decimal.Overflow]
 _DEFAULT = decimal.Context(28, decimal.ROUND_HALF_EVEN, -999_999, 999_999, 1, 0, [], _TRAPS)
 """Python's original default context, spelled out because a program may change
@@ -29,7 +29,7 @@ _settings = attrgetter("prec", "rounding", "Emin", "Emax", "capitals", "clamp", 
 
 
 def _described(context: decimal.Context) -> list[Any]:
-    traps = [name for name, one in _SIGNALS.items() if context.traps[one]]
+    traps = [name for name, signal in _SIGNALS.items() if context.traps[signal]]
     exponents = context.Emin, context.Emax
     return [context.prec, context.rounding, *exponents, context.capitals, context.clamp, traps]
 

@@ -97,6 +97,7 @@ def body_of(cls: type, reserved: frozenset[str], names: Mapping[str, Any]) -> Bo
     members = {**vars(cls)}
     taken = sorted({*annotations, *members} & reserved)
     problems = [f"{cls.__name__}: Machine uses the name {name!r} itself" for name in taken]
+
     fields = {}
     operations = {}
     migrations = {}
@@ -116,7 +117,6 @@ def body_of(cls: type, reserved: frozenset[str], names: Mapping[str, Any]) -> Bo
                 raise TypeError("expected a type, or ClassVar")
             if is_migration(member):
                 migrations[name] = Migration(name, member, names)
-
             if isinstance(member, Operation):
                 # The member is copied, because it may be another name for an inherited command or
                 # query.
@@ -155,7 +155,7 @@ def bodies_of(cls: type) -> list[Body]:
     for base in reversed(cls.__mro__):
         if "__body__" in vars(base):
             bodies.append(vars(base)["__body__"])
-        elif marked := [name for name, one in vars(base).items() if _is_marked(one)]:
+        elif marked := [name for name, member in vars(base).items() if _is_marked(member)]:
             raise TypeError(
                 f"{base.__name__}.{marked[0]}: expected a class that is a Machine or a part of "
                 f"one: write class {base.__name__}(Part)"
@@ -178,7 +178,7 @@ def _require_disjoint(cls: type, first: Body, second: Body, bodies: Sequence[Bod
     The name is allowed if it comes from a common base, or if the first part has it as abstract.
     """
     common = {*first.cls.__mro__} & {*second.cls.__mro__}
-    inherited = {name for one in bodies if one.cls in common for name in one.members}
+    inherited = {name for body in bodies if body.cls in common for name in body.members}
     for name in sorted({*first.members, *first.fields} & {*second.members, *second.fields}):
         is_field = name in first.fields or name in second.fields
         if is_field or not (
@@ -199,21 +199,26 @@ def _own_field(cls: type, name: str, annotation: Any, names: Mapping[str, Any]) 
     # of the bases.
     body = {"__annotations__": {name: annotation}, "__module__": cls.__module__}
     holder = type(cls.__name__, (), body)
-    hint, extra = (get_type_hints(holder, None, dict(names), one)[name] for one in (False, True))
+    hint, annotated = (
+        get_type_hints(holder, None, dict(names), with_extras)[name]
+        for with_extras in (False, True)
+    )
     if (get_origin(hint) or hint) is ClassVar:
         return None
     field = _field(unaliased(hint, names), vars(cls).get(name, _NO_DEFAULT), names)
-    return attrs.evolve(field, stored_as=stored_name(extra, ""), secrets=secret_parts(extra))
+    return attrs.evolve(
+        field, stored_as=stored_name(annotated, ""), secrets=secret_parts(annotated)
+    )
 
 
 def fields_of(cls: type, before: Mapping[str, Field], added: Sequence[Body]) -> dict[str, Field]:
-    """Return all fields of a class: `before`, from the machine it extends, and the added ones."""
+    """Return all fields of a class: the inherited ones in `before`, and those of `added`."""
     fields = {**before}
     for body in added:
         for name, field in body.fields.items():
             with named(f"{body.cls.__name__}.{name}"):
                 fields[name] = _after(fields.get(name), field, name)
-    require_distinct({name: one.stored_as for name, one in fields.items()}, cls.__name__)
+    require_distinct({name: field.stored_as for name, field in fields.items()}, cls.__name__)
     return fields
 
 
@@ -237,6 +242,7 @@ def _after(old: Field | None, field: Field, name: str) -> Field:
     field = attrs.evolve(field, stored_as=field.stored_as or (old.stored_as if old else name))
     if old and old.stored_as != field.stored_as:
         raise TypeError(f"expected the stored name of the earlier version, {old.stored_as!r}")
+
     orders = {**field.orders}
     for index, order in old.orders.items() if old and field.inherits_indexes else ():
         # The new values may lack the index's fields. A deploy then refuses to lose a unique index.
@@ -291,7 +297,6 @@ def converters_of(
                         "an earlier version declares it, too: expected a static method "
                         f"convert_{name} that takes an old value and returns a new one"
                     )
-
                 if name in converters:
                     raise TypeError("would be converted twice: expected a version for each step")
 
@@ -308,29 +313,29 @@ def converters_of(
 
 
 def _key_classes(field: Field) -> list[frozenset[type]]:
-    return [one.classes for one in field.types[:-1]]
+    return [type_.classes for type_ in field.types[:-1]]
 
 
 def migrations_of(cls: MachineClass, bodies: Sequence[Body]) -> tuple[Migration, ...]:
     """Return the migrations of a class, bases first; raise TypeError if one does not fit it."""
-    found = {name: one for body in bodies for name, one in body.migrations.items()}
-    fields = {one.stored_as: one for one in cls.fields.values()}
-    removed = cls.__dropped__.union(one.removed for one in found.values())
-    for name, one in found.items():
+    migrations = {name: method for body in bodies for name, method in body.migrations.items()}
+    fields = {field.stored_as: field for field in cls.fields.values()}
+    removed = cls.__dropped__.union(method.removed for method in migrations.values())
+    for name, method in migrations.items():
         with named(f"{cls.__name__}.{name}"):
             if not is_migration(getattr(cls, name)):
                 raise TypeError("expected @migration, as in its base")
-            if one.removed in cls.__dropped__:
-                raise TypeError(f"{one.removed} is migrated: remove it from dropped")
+            if method.removed in cls.__dropped__:
+                raise TypeError(f"{method.removed} is migrated: remove it from dropped")
 
-            if field := fields.get(one.source):
+            if field := fields.get(method.source):
                 container = field.container.__name__ if field.container else None
-                one.require_removed_from(container, field.types[-1])
-            elif cls.version and one.source not in removed:  # A part need not have the field.
+                method.require_removed_from(container, field.types[-1])
+            elif cls.version and method.source not in removed:  # A part need not have the field.
                 known = ", ".join(sorted(fields)) or "none"
-                raise TypeError(f"no field is stored as {one.source!r}; the class has {known}")
+                raise TypeError(f"no field is stored as {method.source!r}; the class has {known}")
 
-    return (*(found[name] for name in dict.fromkeys(_migration_names(cls))),)
+    return (*(migrations[name] for name in dict.fromkeys(_migration_names(cls))),)
 
 
 def _migration_names(cls: type) -> list[str]:

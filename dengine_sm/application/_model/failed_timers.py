@@ -5,7 +5,7 @@ record in the row `FAILED_TIMERS`: `{timer: [command, crashes, error, time in ms
 Release 0.4.0 deleted crashed one-off timers, and left one record in that row for all such timers of
 a command.
 
-An error lacks the text of the exception, since that may hold data that a purge has to erase.
+A stored error omits the exception's text, since that may hold data that a purge has to erase.
 """
 
 from __future__ import annotations
@@ -41,9 +41,15 @@ class Failure(NamedTuple):
 
 def failures_in(rows: Overlay) -> dict[int, Failure]:
     """Return the records of crashes by timer number, without those of removed schedules."""
-    found = {n: Failure(*one[:5]) for n, one in layout.read(rows, FAILED_TIMERS, {}).items()}
-    periodic = Timers(rows).periodic() if found else ()
-    return {n: one for n, one in found.items() if n in periodic or not one.is_periodic}
+    failures = {
+        number: Failure(*row[:5]) for number, row in layout.read(rows, FAILED_TIMERS, {}).items()
+    }
+    periodic = Timers(rows).periodic() if failures else ()
+    return {
+        number: failure
+        for number, failure in failures.items()
+        if number in periodic or not failure.is_periodic
+    }
 
 
 def record(rows: Overlay, number: int, call: bytes, error: CommandFailed, time_ms: int) -> None:
@@ -66,23 +72,28 @@ def dismiss(rows: Overlay, number: int) -> None:
 
 
 def _store(rows: Overlay, failures: dict[int, Failure]) -> None:
-    stored = {number: [*one] for number, one in failures.items()}
+    stored = {number: [*failure] for number, failure in failures.items()}
     rows.update({FAILED_TIMERS: encode(stored) if stored else None})
 
 
 def describe(rows: Overlay) -> dict[str, Any]:
     """Return counts by state and some failures, for the status; nothing if there is no timer."""
     timers = Timers(rows)
-    failed = {n: one for n, one in failures_in(rows).items() if n not in timers.parked}
+    failed = {
+        number: failure
+        for number, failure in failures_in(rows).items()
+        if number not in timers.parked
+    }
     pending = len(timers) - len(timers.parked) - sum(number in timers for number in failed)
     crashed = timers.crashed.by_number
     states = {"pending": pending, "failed": len(failed) + len(crashed)}
     states["parked"] = len(timers.parked)
-    some: Iterable[tuple[int, Failure | Crashed]] = chain(failed.items(), crashed.items())
+
+    all_failures: Iterable[tuple[int, Failure | Crashed]] = chain(failed.items(), crashed.items())
     # Every user may read the status, so it has only the class of the error.
     examples = [
-        {"id": str(number), "name": one.name, "state": "failed", "failures": one.failures}
-        | {"error": one.error.partition(":")[0]}
-        for number, one in islice(some, EXAMPLES)
+        {"id": str(number), "name": failure.name, "state": "failed", "failures": failure.failures}
+        | {"error": failure.error.partition(":")[0]}
+        for number, failure in islice(all_failures, EXAMPLES)
     ]
     return {"states": states, "examples": examples} if any(states.values()) else {}
