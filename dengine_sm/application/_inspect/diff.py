@@ -1,4 +1,4 @@
-"""Finds the items of the fields that an effect changes, by the stored schema alone."""
+"""Finds the items of the fields that an effect changes, using only the stored schema."""
 
 from __future__ import annotations
 
@@ -44,34 +44,43 @@ def prefix_of(field: StoredField | None) -> bytes:
 def differences(
     name: str, old: Side, new: Side, changes: Mapping[bytes, bytes | None]
 ) -> Iterator[Difference]:
-    """Yield the items of a field that some changed rows add, replace or delete."""
+    """Yield the items of a field that the rows in `changes` add, replace or delete."""
     field = new.field or old.field
     prefixes = (prefix_of(old.field), prefix_of(new.field))
     assert field is not None
     if field.kind is None:
         key = field_key(name)
-        found = iter([Difference(None, old.rows.get(key), new.rows.get(key), (key,))])
+        candidates = iter([Difference(None, old.rows.get(key), new.rows.get(key), (key,))])
     elif field.kind != "list":
-        found = _of_mapping(old, new, prefixes, changes)
+        candidates = _of_mapping(old, new, prefixes, changes)
     elif prefixes[0] == prefixes[1]:
         return _of_splices(old, new, prefixes[0], changes) if prefixes[0] else iter(())
     else:
-        found = _of_replaced_list(old, new, prefixes)
+        candidates = _of_replaced_list(old, new, prefixes)
 
-    return (one for one in found if one.before != one.after)
+    return (difference for difference in candidates if difference.before != difference.after)
 
 
 def _of_mapping(
     old: Side, new: Side, prefixes: tuple[bytes, bytes], changes: Mapping[bytes, bytes | None]
 ) -> Iterator[Difference]:
-    was, now = prefixes
-    names: Iterator[bytes] = (key[len(now) :] for key in changes if now and key.startswith(now))
-    if is_cleared := bool(was) and was != now:
-        earlier = (key[len(was) :] for key, _ in old.rows.scan(was, was[:-1] + b"l"))
-        names = chain((name for name in earlier if not now or now + name not in changes), names)
+    old_prefix, new_prefix = prefixes
+    names: Iterator[bytes] = (
+        key[len(new_prefix) :] for key in changes if new_prefix and key.startswith(new_prefix)
+    )
+    if is_cleared := bool(old_prefix) and old_prefix != new_prefix:
+        earlier = (
+            key[len(old_prefix) :] for key, _ in old.rows.scan(old_prefix, old_prefix[:-1] + b"l")
+        )
+        names = chain(
+            (name for name in earlier if not new_prefix or new_prefix + name not in changes), names
+        )
+
     for name in names:
-        (key, before), (new_key, after) = _item(old, was, name), _item(new, now, name)
-        yield Difference(new_key or key, before, after, (was + name, now + name), is_cleared)
+        (key, before), (new_key, after) = _item(old, old_prefix, name), _item(new, new_prefix, name)
+        yield Difference(
+            new_key or key, before, after, (old_prefix + name, new_prefix + name), is_cleared
+        )
 
 
 def _item(side: Side, prefix: bytes, name: bytes) -> tuple[bytes | None, bytes | None]:
@@ -90,14 +99,14 @@ def _index(at: int) -> bytes:
 
 
 def _of_replaced_list(old: Side, new: Side, prefixes: tuple[bytes, bytes]) -> Iterator[Difference]:
-    for at, places in enumerate(zip_longest(_span(old), _span(new))):
-        was, now = (
+    for index, places in enumerate(zip_longest(_span(old), _span(new))):
+        old_key, new_key = (
             b"" if place is None else prefix + _place(place)
             for prefix, place in zip(prefixes, places, strict=True)
         )
-        before = old.rows.get(was) if was else None
-        after = new.rows.get(now) if now else None
-        yield Difference(_index(at), before, after, (was, now), bool(prefixes[0]))
+        before = old.rows.get(old_key) if old_key else None
+        after = new.rows.get(new_key) if new_key else None
+        yield Difference(_index(index), before, after, (old_key, new_key), bool(prefixes[0]))
 
 
 def _of_splices(
@@ -110,28 +119,31 @@ def _of_splices(
         if key.startswith(prefix)
     )
     spans = _span(old), _span(new)
-    was, now = (
-        {at: side.rows.get(prefix + _place(at)) for at in places if at in span}
+    old_items, new_items = (
+        {place: side.rows.get(prefix + _place(place)) for place in places if place in span}
         for side, span in zip((old, new), spans, strict=True)
     )
-    for at in [at for at in was if was[at] == now.get(at)]:
-        del was[at], now[at]
+
+    for place in [place for place in old_items if old_items[place] == new_items.get(place)]:
+        del old_items[place], new_items[place]
 
     if (
         spans[0] != spans[1]
-        and (moves := _moves(was, now))
-        and len(moves) < max(len(was), len(now))
+        and (moves := _moves(old_items, new_items))
+        and len(moves) < max(len(old_items), len(new_items))
     ):
         for source, target in moves:
-            del was[source], now[target]
+            del old_items[source], new_items[target]
 
-    for at in sorted({*was, *now}):
-        index = _index(at - spans[at in now].start)
-        yield Difference(index, was.get(at), now.get(at), (prefix + _place(at),))
+    for place in sorted({*old_items, *new_items}):
+        index = _index(place - spans[place in new_items].start)
+        yield Difference(
+            index, old_items.get(place), new_items.get(place), (prefix + _place(place),)
+        )
 
 
 def _moves(was: dict[int, bytes | None], now: dict[int, bytes | None]) -> list[tuple[int, int]]:
     places = defaultdict[bytes | None, deque[int]](deque)
-    for at, row in was.items():
-        places[row].append(at)
-    return [(places[row].popleft(), at) for at, row in now.items() if places[row]]
+    for place, row in was.items():
+        places[row].append(place)
+    return [(places[row].popleft(), place) for place, row in now.items() if places[row]]

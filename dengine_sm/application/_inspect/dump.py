@@ -30,6 +30,7 @@ def dump(scope: Scope, prefix: str = "") -> Iterator[bytes]:
     # This class would leave out what newer code has stored, or what a migration has yet to move.
     if scope.binding.extended_places() or scope.binding.migrations:
         return without_code(scope.rows, cls.data_name, prefix)
+
     fields = {
         name: (len(_container(scope, name)) if field.container else 1, _items(scope, name))
         for name, field in cls.fields.items()
@@ -41,9 +42,11 @@ def dump(scope: Scope, prefix: str = "") -> Iterator[bytes]:
 def _items(scope: Scope, name: str) -> Iterator[Json]:
     field = scope.binding.cls.fields[name]
     show = partial(form_of, write=stored_json_of)
-    held: Any = _container(scope, name) if field.container else [scope.read(name)]
+    contents: Any = _container(scope, name) if field.container else [scope.read(name)]
     positions = count() if field.container is list else repeat(None)
-    for key, value in held.items() if field.has_keys else zip(positions, held, strict=False):
+    for key, value in (
+        contents.items() if field.has_keys else zip(positions, contents, strict=False)
+    ):
         yield item_of(field, key, value, show)
 
 

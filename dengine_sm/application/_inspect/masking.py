@@ -1,4 +1,4 @@
-"""Masks the secrets that names and URLs give away, in JSON data."""
+"""Masks the secrets in JSON data that can be recognised by their name, or as part of a URL."""
 
 from __future__ import annotations
 
@@ -26,5 +26,5 @@ def masked(value: Any) -> Any:
 
 
 def hidden(value: Any) -> Any:
-    """Return the mask, except for None and booleans, which are no secrets."""
+    """Return the mask in place of a value; None and booleans are not secrets, and are kept."""
     return value if value is None or type(value) is bool else MASK

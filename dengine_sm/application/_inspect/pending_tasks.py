@@ -14,7 +14,7 @@ def tasks(scope: Scope, after: str) -> Json:
     """Return the number of tasks and a page of them, the failing ones first.
 
     Raises:
-        Rejected: `after` is no cursor.
+        Rejected: `after` is not a cursor.
     """
     stored = Tasks(scope.rows)
     rows, cursor = stored.page(PAGE_ITEMS, after)
@@ -28,8 +28,11 @@ def _task(stored: StoredTask, signatures: list[TaskSignature]) -> Json:
     try:
         task, given = stored_call(stored, signatures)
         secrets = secret_parameters(task.function, task._names)
-        arguments = {k: _shown(task._types[k], one, k in secrets) for k, one in given.items()}
-    except Exception:  # the function has changed or is gone, which its error will say
+        arguments = {
+            name: _shown(task._types[name], value, name in secrets) for name, value in given.items()
+        }
+    except Exception:  # The function has changed or is gone, as the task's error will say.
         arguments = dict.fromkeys(stored.arguments, "(unknown type)")
+
     failed = {"failures": stored.failures, "error": _cut(stored.error)}
     return {"id": stored.id, "name": stored.name, "arguments": arguments, **failed}

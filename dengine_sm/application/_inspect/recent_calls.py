@@ -1,7 +1,7 @@
 """Keeps the last calls of an application for its status page.
 
-The status page lists rejected and repeated calls too, but no results, queries or timers. Its values
-look as in results, so a model's exclusions and serializers hold.
+The status page lists rejected and repeated calls too, but no results, queries or timers. It shows
+arguments in the same way as results, so a model's exclusions and serializers apply.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class RecentCalls:
 
     def add(self, effects: Sequence[tuple[int, bytes]]) -> None:
         """Remember the calls of some commits, given as pairs of log index and encoded metadata."""
-        purges = [one for one in effects[:-RECENT_CALLS] if calls.ERASE in one[1]]
+        purges = [effect for effect in effects[:-RECENT_CALLS] if calls.ERASE in effect[1]]
         for index, notes in (*purges, *effects[-RECENT_CALLS:]):
             self._kept[1].append((index, notes))
             self._unread_bytes += len(notes)
@@ -58,26 +58,29 @@ class RecentCalls:
 
     def _latest(self) -> list[_Recent]:
         """Return the calls since the last purge, the newest first."""
-        (earlier, unread), found = self._kept, list[_Recent]()
+        (earlier, unread), latest = self._kept, list[_Recent]()
         for index, notes in unread[::-1]:
             with suppress(ValueError, TypeError, LookupError):  # applying must not depend on notes
                 time_ms, _, commands = decode_any(notes)
-                if any(type(one) is bytes and one.startswith(calls.ERASE) for one in commands):
-                    return found[:RECENT_CALLS]
+                if any(
+                    type(command) is bytes and command.startswith(calls.ERASE)
+                    for command in commands
+                ):
+                    return latest[:RECENT_CALLS]
                 # Other commands, such as `SetUsers` and the reports of tasks, are bytes.
-                called = [one for one in commands if type(one) is list][-RECENT_CALLS:]
+                called = [command for command in commands if type(command) is list][-RECENT_CALLS:]
                 if len(notes) > 4 * _KEPT_BYTES:
-                    for one in called:
-                        one[2] = [*map(_kept, one[2])]
-                found += [(index, time_ms, one) for one in reversed(called)]
+                    for call in called:
+                        call[2] = [*map(_kept, call[2])]
+                latest += [(index, time_ms, call) for call in reversed(called)]
 
-            if len(found) >= RECENT_CALLS:
+            if len(latest) >= RECENT_CALLS:
                 break
 
-        return (found + earlier)[:RECENT_CALLS]
+        return (latest + earlier)[:RECENT_CALLS]
 
     def shown(self) -> list[Json]:
-        """Describe the calls, the newest first; in any thread."""
+        """Describe the calls, the newest first. Any thread may call this method."""
         return [
             {
                 "index": index,
