@@ -47,7 +47,7 @@ class CommandGroup(click.Group):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Record the URLs on the command line, so that errors can mask their passwords."""
         ctx.meta[_URLS] = [
-            url for one in args for url in re.findall(r"(?s)(?<![\w+.-])[\w+.-]+://.+", one)
+            url for arg in args for url in re.findall(r"(?s)(?<![\w+.-])[\w+.-]+://.+", arg)
         ]
         return super().parse_args(ctx, args)
 
@@ -99,30 +99,32 @@ class CommandGroup(click.Group):
         if module := _index.MODULES.get(cmd_name):
             # the import registers the module's commands
             importlib.import_module(f"dengine_sm.cli.{module}")
-        found = self.loaded.get(cmd_name)
+        cmd = self.loaded.get(cmd_name)
         # In earlier releases, a plugin provided the command `cluster`. If such a plugin is
         # installed, its command wins, because its log has no `local_servers` for the built-in
         # command.
-        if found is not None and cmd_name != "cluster":
-            return found
+        if cmd is not None and cmd_name != "cluster":
+            return cmd
         from dengine_sm._base.installation import installed_entry_points
 
         if cmd_name in installed_entry_points("dengine_sm").names:
             from dengine_sm.plugins import CliCommand, find
 
-            # The output of this plugin's own command is its business, also during its import.
-            ignored = [PluginError] if found else []
+            # When a plugin's own command runs, its output is not diverted, even during the import.
+            ignored = [PluginError] if cmd else []
             with contextlib.suppress(*ignored), diverting_import_output(is_on=False):
-                found = find(CliCommand, cmd_name).factory()
-        return found
+                cmd = find(CliCommand, cmd_name).factory()
+        return cmd
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[Any]:
         """Complete a command's name or an option in the shell, without importing the commands."""
         from click.shell_completion import CompletionItem
 
         rows = [row for rows in _sections(self).values() for row in rows]
-        found = [CompletionItem(one, help=text) for one, text in rows if one.startswith(incomplete)]
-        return found + click.Command.shell_complete(self, ctx, incomplete)
+        completions = [
+            CompletionItem(name, help=text) for name, text in rows if name.startswith(incomplete)
+        ]
+        return completions + click.Command.shell_complete(self, ctx, incomplete)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the built-in commands by task, then the plugins' commands or their errors."""
@@ -150,28 +152,39 @@ def _errors_of_the_host() -> Iterator[None]:
 
 
 def _sections(group: CommandGroup) -> dict[str, list[tuple[str, str]]]:
+    """Return the name and summary of each command, under the titles of the help's sections."""
     from dengine_sm._base.installation import bundled_plugins, installed_entry_points
 
     sections = {
         title: [(name, summary) for name, (_, summary) in commands.items()]
         for title, commands in _index.GROUPS.items()
     }
+
     added = [
-        (name, one.get_short_help_str())
-        for name, one in group.loaded.items()
-        if name not in _index.MODULES and not one.hidden
+        (name, cmd.get_short_help_str())
+        for name, cmd in group.loaded.items()
+        if name not in _index.MODULES and not cmd.hidden
     ]
+
     # The project's own plugins are not asked, because their libraries take long to import.
-    own = {"dengine_sm", *(f"dengine_sm_{name}" for name in bundled_plugins())}
-    points = installed_entry_points("dengine_sm")
-    if others := {one.name for one in points if one.module.partition(".")[0] not in own}:
+    own_packages = {"dengine_sm", *(f"dengine_sm_{name}" for name in bundled_plugins())}
+    entry_points = installed_entry_points("dengine_sm")
+    if third_party := {
+        point.name for point in entry_points if point.module.partition(".")[0] not in own_packages
+    }:
         from dengine_sm.plugins import CliCommand, installed
 
-        found = [one for one in installed(CliCommand) if one.plug or one.name in others]
-        added += [(one.name, str(one.error or one.plug.summary)) for one in found]
+        plugins = [
+            plugin for plugin in installed(CliCommand) if plugin.plug or plugin.name in third_party
+        ]
+        added += [(plugin.name, str(plugin.error or plugin.plug.summary)) for plugin in plugins]
     else:
         summaries = _index.OF_OWN_PLUGINS
-        added += [(one.name, summaries[one.module]) for one in points if one.module in summaries]
+        added += [
+            (point.name, summaries[point.module])
+            for point in entry_points
+            if point.module in summaries
+        ]
     return sections | ({"Commands of plugins": added} if added else {})
 
 

@@ -1,6 +1,6 @@
 """What `conformance` prints in place of pytest's progress, and its last line.
 
-Only the command registers this pytest plugin, so an author's own test run keeps pytest's look.
+Only the command registers this pytest plugin, so an author's own test run keeps pytest's output.
 """
 
 from __future__ import annotations
@@ -38,7 +38,9 @@ class Output:
         self._config = config = session.config
         plugins, option = config.pluginmanager, config.option
         self._terminal: Any = plugins.getplugin("terminalreporter")
-        self._reporter = next(one for one in plugins.get_plugins() if isinstance(one, Reporter))
+        self._reporter = next(
+            plugin for plugin in plugins.get_plugins() if isinstance(plugin, Reporter)
+        )
         self._verbosity: int = option.verbose
         self._terminal.write_line(self._reporter.pytest_report_header())
         if self._verbosity <= 0 and not option.collectonly:
@@ -71,15 +73,18 @@ class Output:
     def _title(self, nodeid: str, properties: list[tuple[str, object]]) -> tuple[str, str]:
         """Return the clause of a test, and a few words for what the test tries."""
         name = nodeid.rpartition("::")[2]
-        if found := re.fullmatch(r"test_clause\[(\w+)]", name):
-            clause = found[1].upper().replace("_", "-")
+        if match := re.fullmatch(r"test_clause\[(\w+)]", name):
+            clause = match[1].upper().replace("_", "-")
             return clause, re.split(r"[.;:]|, (?=[a-z])", self._reporter.promises[clause])[0]
         clause = str(dict(properties).get("clause", ""))
-        clause = next((one for one, text in MACHINE_PROMISES.items() if text == clause), clause)
+        clause = next((key for key, text in MACHINE_PROMISES.items() if text == clause), clause)
         return clause, re.sub(r"^test_([a-z]+_\d+_)?", "", name).replace("_", " ")
 
     def _begin(self, name: str, text: str, search_outcome: str = "done") -> None:
-        """Print a line unless it is open already; any other open line is that of a search."""
+        """Start a line of progress, unless that line is open already.
+
+        Any other open line is that of a search, and is ended with `search_outcome`.
+        """
         if (line := f"{name:<{_WIDTH}}  {text} ... ") != self._open:
             self._end(search_outcome)
             self._open = line
@@ -139,12 +144,12 @@ class Output:
     def _verdict(self) -> str:
         result = self._reporter.result()
         count = len(self._reporter.promises)
-        outcomes = {one["clause"]: one["outcome"] for one in result["clauses"]}
+        outcomes = {row["clause"]: row["outcome"] for row in result["clauses"]}
         if result["verdict"] == "passed":
             return "verdict: passed"
         if failed := [clause for clause in outcomes if outcomes[clause] == "failed"]:
             return f"verdict: failed ({', '.join(failed)})"
         if (result["exercised"] or {}).get("accepted") == 0:
             return "verdict: incomplete (no command was accepted)"
-        untested = count - sum(one != "skipped" for one in outcomes.values())
+        untested = count - sum(outcome != "skipped" for outcome in outcomes.values())
         return f"verdict: incomplete ({untested} of {count} clauses not tested)"

@@ -212,9 +212,9 @@ async def _serve(
     work = asyncio.create_task(
         pages.follow(log, machine, announce) if log else asyncio.Event().wait()
     )
-    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        if signal.getsignal(number) != signal.SIG_IGN:  # `nohup` has set it to be ignored
-            asyncio.get_running_loop().add_signal_handler(number, work.cancel)
+    for stop_signal in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        if signal.getsignal(stop_signal) != signal.SIG_IGN:  # `nohup` has set it to be ignored
+            asyncio.get_running_loop().add_signal_handler(stop_signal, work.cancel)
 
     if log is None:
         announce()

@@ -55,9 +55,10 @@ def export(file: Path, at: Moment | None, reveal_secrets: bool, ask: Ask, as_jso
 
     _remove_side_files(file)
     _check_replaceable(file)
-    with replacing(file) as aside, read_range(ask, None, at) as (log_range, scratch):
-        written = write_database(log_range, scratch, aside, file, reveals=reveal_secrets)
+    with replacing(file) as temporary, read_range(ask, None, at) as (log_range, scratch):
+        written = write_database(log_range, scratch, temporary, file, reveals=reveal_secrets)
         _check_replaceable(file)
+
     for note in written.notes:
         click.echo(f"note: {inputs.printable(note)}", err=True)
     name = as_typed(file)
@@ -71,10 +72,9 @@ def export(file: Path, at: Moment | None, reveal_secrets: bool, ask: Ask, as_jso
 
 
 def _remove_side_files(file: Path) -> None:
-    """Remove the empty `-wal` and the `-shm` that a stopped mirror has left, if it was deleted."""
+    """Remove the empty `-wal` and the `-shm` that a stopped mirror has left, if `file` is gone."""
     file = file.resolve()
     wal = Path(f"{file}-wal")
-
     with suppress(OSError):  # `_check_replaceable` reports a `-wal` that stays
         if not file.exists() and wal.stat().st_size == 0:
             wal.unlink()

@@ -18,7 +18,7 @@ from dengine_sm.config import ServerSection
 
 
 def answering_health_checks(server: ServerSection) -> AbstractContextManager[None]:
-    """Answer during the block, if `status` without `--target` asks the port of this server."""
+    """Answer health checks in the block, if `status` without `--target` uses the server's port."""
     target = os.environ.get("DENGINE_SM_TARGET") or DEFAULT_TARGET
     if not server.enabled or _port_of(target) != _port_of(server.listen):
         return nullcontext()
@@ -32,7 +32,11 @@ def _port_of(address: str) -> str:
 
 
 def _status() -> tuple[str, int]:
-    """Ask through the port as the command does, with its variables for the token and for TLS."""
+    """Return the output and the exit code of `status --json`.
+
+    The request goes through the port as the command's does, with the same environment variables for
+    the token and for TLS.
+    """
     lines = []
 
     @click.command()

@@ -124,13 +124,15 @@ def history(
         _explain(log_range, since, until)
         with progress_display() as progress:
             task = progress.add_task("reading", total=None)
-            found = _commits(log_range, scratch, filters, lambda size: progress.advance(task, size))
+            commits = _commits(
+                log_range, scratch, filters, lambda size: progress.advance(task, size)
+            )
             if not limit:
                 if terminal_of(sys.stdout):
                     progress.live.stop()  # the printed commits show the progress instead
-                _print(found, zone, as_json)
+                _print(commits, zone, as_json)
                 return
-            newest = [*deque(found, limit + 1)]
+            newest = [*deque(commits, limit + 1)]
 
         if len(newest) > limit:
             _note(f"these are the newest {limit} commits that match; --limit 0 lists all")
@@ -152,6 +154,7 @@ def _before(since: Moment | None) -> Moment:
 
 
 def _explain(log_range: LogRange, since: Moment | None, until: Moment | None) -> None:
+    """Print notes about the range that will be listed, and refuse a `since` after `until`."""
     if since and until and any(map(_is_after, attrs.astuple(since)[:2], attrs.astuple(until)[:2])):
         raise click.UsageError(f"--since {since} is after --until {until}")
     if since and since.time_ms is not None:
@@ -180,13 +183,15 @@ def _commits(
             raise click.UsageError("--key: expected --field as well")
         yield from described_commits(log_range, scratch, report, attrs.asdict(filters))
         return
+
     is_kv = log_range.is_key_value
     if filters.field is not None or (not is_kv and (filters.commands or filters.key is not None)):
-        flags = "--field needs a Machine" if is_kv else "only --since and --until can filter it"
-        raise ConfigError(f"the data has the format {log_range.format!r}: {flags}")
+        problem = "--field needs a Machine" if is_kv else "only --since and --until can filter it"
+        raise ConfigError(f"the data has the format {log_range.format!r}: {problem}")
     if not is_kv:
         yield from _of_custom_machine(log_range, filters, report)
         return
+
     for entry in chain.from_iterable(log_range.blocks()):
         report(len(entry.data))
         if entry.index > log_range.first.index and (entry.data or filters.has_upkeep):
@@ -201,13 +206,17 @@ def _of_custom_machine(
     table = SessionTable(sessions_in(log_range.snapshot.directory) if log_range.snapshot else b"")
     for block in log_range.blocks():
         report(sum(map(len, block.payloads)))
-        kinds = {at: kind for at, _, _, kind in table.admit(block)[1]}
-        for at, entry in enumerate(block):
+        kinds = {offset: kind for offset, _, _, kind in table.admit(block)[1]}
+        for offset, entry in enumerate(block):
             data = entry.data
             facts = Json()
             if type(data) is Envelope:
                 session_id, sequence, data = data.unwrap()
-                facts["session"] = {"id": str(session_id), "sequence": sequence, "entry": kinds[at]}
+                facts["session"] = {
+                    "id": str(session_id),
+                    "sequence": sequence,
+                    "entry": kinds[offset],
+                }
             else:
                 if change := change_in(data):
                     facts["version"] = {"old": change.old, "new": change.new}
@@ -247,20 +256,20 @@ def _kv_calls(data: bytes, filters: _Filters) -> list[Json] | None:
         return None
 
     parts = [command, *_writes_in(command)]
-    if filters.commands and not any(_kv_name(one) in filters.commands for one in parts):
+    if filters.commands and not any(_kv_name(part) in filters.commands for part in parts):
         return None
 
     if filters.key is not None:
         key = filters.key.encode(errors="surrogateescape")
-        if not any(_covers(one, key) for one in parts):
+        if not any(_covers(part, key) for part in parts):
             return None
 
     return [_kv_call(command)]
 
 
 def _writes_in(command: Any) -> Iterator[Any]:
-    for one in (*command.success, *command.failure) if type(command) is kv.Transaction else ():
-        yield from [one] if type(one) in (kv.Put, kv.Delete) else _writes_in(one)
+    for step in (*command.success, *command.failure) if type(command) is kv.Transaction else ():
+        yield from [step] if type(step) in (kv.Put, kv.Delete) else _writes_in(step)
 
 
 def _covers(command: Any, key: bytes) -> bool:
@@ -284,7 +293,7 @@ def _kv_call(command: Any) -> Json:
     if type(command) is kv.Transaction:
         for name, branch in ("then", command.success), ("else", command.failure):
             if writes := [*_writes_in(kv.Transaction(success=branch))]:
-                arguments[name] = [_call(_kv_call(one)).replace('"', "'") for one in writes]
+                arguments[name] = [_call(_kv_call(write)).replace('"', "'") for write in writes]
 
     return {"kind": "call", "name": _kv_name(command), "arguments": arguments}
 
@@ -298,8 +307,8 @@ def _print(found: Iterable[Found], zone: tzinfo | None, as_json: bool) -> None:
     for index, time_ms, facts in found:
         time = shown(time_ms, zone)
         if as_json:
-            place = {"position": index, "position_before": index - 1, "time": time}
-            print_json(place | facts)
+            when = {"position": index, "position_before": index - 1, "time": time}
+            print_json(when | facts)
             continue
 
         unit = "rows" if "rows" in facts else "bytes"
@@ -327,8 +336,8 @@ def _lines(facts: Json) -> Iterator[str]:
 
     others = facts.get("other_calls", 0)
     for call in facts["calls"]:
-        is_shared = (others or len(facts["calls"]) > 1) and call.get("outcome") == "succeeded"
-        yield _call(call) + (f"  [{_count(call['rows'], 'row')}]" if is_shared else "")
+        shows_rows = (others or len(facts["calls"]) > 1) and call.get("outcome") == "succeeded"
+        yield _call(call) + (f"  [{_count(call['rows'], 'row')}]" if shows_rows else "")
 
     if others:
         yield f"({_count(others, 'other call')} in this commit)"
@@ -347,7 +356,10 @@ def _count(number: int, noun: str) -> str:
 def _call(call: Json) -> str:
     text = call["name"] + (f": {call['detail']}" if "detail" in call else "")
     if "arguments" in call:
-        named = (f"{k}=" * (not k.isdecimal()) + _value(v) for k, v in call["arguments"].items())
+        named = (
+            f"{name}=" * (not name.isdecimal()) + _value(value)
+            for name, value in call["arguments"].items()
+        )
         text += f"({', '.join(named)})"
     ends = {
         "failed": f"  FAILED: {call.get('error') or 'refused'}",
@@ -368,7 +380,9 @@ def _change(change: Json) -> Iterator[str]:
     elif type(before) is dict and type(after) is dict and before != after:
         for name in before | after:
             if before.get(name, ...) != after.get(name, ...):
-                sides = (_value(one[name]) if name in one else "absent" for one in (before, after))
+                sides = (
+                    _value(side[name]) if name in side else "absent" for side in (before, after)
+                )
                 yield f"{place}.{name}: {' -> '.join(sides)}"
     else:
         yield f"{place}: {_value(before)} -> {_value(after)}"

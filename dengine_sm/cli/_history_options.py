@@ -67,12 +67,14 @@ def read_range(
                 log_range = wire.range_in(file, scratch)
         else:
             data = target.data()
-            place = target.config() if data.kind is Kind.LOG else data
+            location = target.config() if data.kind is Kind.LOG else data
 
             def read() -> LogRange:
                 files = Path(mkdtemp(dir=scratch))
-                found = stack.enter_context(open_source(place, files, branch, is_copied=is_copied))
-                return _range_in(found, since, until)
+                opened = stack.enter_context(
+                    open_source(location, files, branch, is_copied=is_copied)
+                )
+                return _range_in(opened, since, until)
 
             log_range = despite_expiry(read)
 
@@ -108,7 +110,9 @@ async def _receive(
     from dengine_sm.api.node_pb2 import ReadHistoryRequest
     from dengine_sm.client._client import stream_pieces
 
-    first, last = (one and {"index": one.index, "time_ms": one.time_ms} for one in (since, until))
+    first, last = (
+        bound and {"index": bound.index, "time_ms": bound.time_ms} for bound in (since, until)
+    )
     with progress_bar("receiving") as advance:
         async for piece in stream_pieces(client, ReadHistoryRequest(since=first, until=last)):  # type: ignore[arg-type]  # takes dicts
             advance(write(piece))

@@ -38,18 +38,19 @@ def import_machine(place: str) -> Any:
     if inputs.scheme(place):
         raise ConfigError("--machine: expected MODULE:CLASS, observed a URL")
     try:
-        found = inputs.import_object(place)
+        imported = inputs.import_object(place)
     except ValueError as exc:
         raise ConfigError(f"--machine {place}: {exc}; expected MODULE:CLASS") from exc
-    if not callable(found) and ":" not in place:
+    if not callable(imported) and ":" not in place:
         raise ConfigError(f"--machine {place}: names no class; expected MODULE:CLASS")
-    return found
+    return imported
 
 
 def with_noted_backend(config: NodeConfig) -> NodeConfig:
-    """Name the directory's backend, if the configuration has its options but names no backend.
+    """Return the configuration with the backend that its data directory has recorded, if needed.
 
-    That is so if variables set the options, and the node had its backend from `--backend`.
+    It is needed if the configuration has options of that backend, but names no backend. That
+    happens if environment variables set the options, and the node had its backend from `--backend`.
     """
     section = config.state_machine
     if is_given(section.backend) or section.storage:

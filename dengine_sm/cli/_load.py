@@ -153,7 +153,7 @@ def _bookmark_of(file: LoadFile) -> bytes:
 
 
 async def _max_request_bytes(client: Client) -> float:
-    """Return the node's limit, or infinity if it does not tell, as up to release 0.10.0."""
+    """Return the node's limit, or infinity if it reports none, as nodes up to release 0.10.0 do."""
     from dengine_sm.api.node_pb2 import StatusRequest, StatusResponse
     from dengine_sm.client._client import call_service
 
@@ -200,7 +200,8 @@ class _Load:
         max_request_bytes = 0.0
 
         for number, text in self.file.read(self.lines, until_line):
-            if not (isinstance(text, bytes) or max_request_bytes):  # Only a long line needs it.
+            # Only a long line, which comes in pieces, needs the node's limit.
+            if not (isinstance(text, bytes) or max_request_bytes):
                 max_request_bytes = await _max_request_bytes(client)
             try:
                 command = command_of(text, max_request_bytes)
@@ -217,9 +218,11 @@ class _Load:
 
     async def _send(self, client: Client, lines: int, *, is_end: bool = False) -> None:
         bookmark = json.dumps([lines, self.refused]).encode()
-        last = Delete(self.key) if is_end or self.record else Put(self.key, bookmark)
+        bookmark_command = Delete(self.key) if is_end or self.record else Put(self.key, bookmark)
         try:
-            results = await client.apply_typed([*self._batch.values(), encode_command(last)])
+            results = await client.apply_typed(
+                [*self._batch.values(), encode_command(bookmark_command)]
+            )
         except ClientError as exc:
             # A full disk and a busy node have the same code, and must end the load.
             if (
@@ -319,8 +322,12 @@ def dump(prefix: bytes, at: Moment | None, machine: str | None, ask: Ask) -> Non
 
 def _looks_like_location(text: str) -> bool:
     with suppress(ConfigError):
-        found = parse(text)
-        return is_of_a_node(found.path) if found.kind is Kind.DIRECTORY else found.kind in _PLACES
+        location = parse(text)
+        return (
+            is_of_a_node(location.path)
+            if location.kind is Kind.DIRECTORY
+            else location.kind in _PLACES
+        )
     return False
 
 
@@ -336,6 +343,7 @@ def _print_state(ask: Ask, at: Moment | None, cls: Any, prefix: bytes) -> bool:
             file = stack.enter_context(temporary_directory()) / "backup.tar"
             ask(lambda client: write_backup(client.backup(), file))
             source = Target(parse(file))
+
         log_range, scratch = stack.enter_context(read_range(source, None, at))
         if cls is not None or not _dump.is_key_value(log_range):
             from dengine_sm.application._hosted.admin.past_rows import dump_lines
@@ -343,6 +351,7 @@ def _print_state(ask: Ask, at: Moment | None, cls: Any, prefix: bytes) -> bool:
             reading = progress_bar("reading")
             lines = dump_lines(log_range, scratch, reading, cls, os.fsdecode(prefix))
             return _dump.print_lines(stack.enter_context(closing(lines)))
+
         has_match = False
         for key, value, ttl_ms in keys_of(log_range, scratch):
             if key.startswith(prefix):

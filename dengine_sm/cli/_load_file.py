@@ -27,7 +27,7 @@ LineText = bytes | Iterator[bytes]
 _MAX_ARRAY_BYTES = 64 << 20
 """The size limit of a JSON array, whose text is kept in memory."""
 _HEAD_LINES = 20
-"""How many lines that are not blank are read to tell the format."""
+"""How many non-blank lines are read to detect the format."""
 _PIECE_SIZE = 1 << 20
 """How much of a line is read at once, since one line may be a whole export."""
 _GZIP = b"\x1f\x8b"
@@ -35,7 +35,10 @@ _OF_APPLICATION = re.compile(rb'\s*{\s*"(machine|field)"\s*:')
 _OP = re.compile(rb'"op"\s*:')
 _OBJECT = re.compile(r"""{\s*(["']|$)""")
 _INNER_ARRAY = re.compile(r'\A(.*[^}\n]\n)*.*\[\n(?=.*"op"){.*},\n')
-"""An array with an operation on each line, before any line of JSON; only the last would load."""
+"""Matches an array with an operation on each line, if no line of JSON comes before it.
+
+If such a file were read as lines, only the array's last item would load.
+"""
 _IS_OF_APPLICATION = (
     "the file is the dump of an application, and load takes only keys and values. "
     "To copy an application, use backup and restore"

@@ -1,7 +1,7 @@
 """Reads JSON of any length in bounded memory, for `load`.
 
-`json.loads` needs the whole text, and its result can be 40 times as large. So it only gets values
-that fit into a window here, and larger ones are read part by part.
+`json.loads` needs the whole text, and its result can be 40 times as large. So only values of up to
+`WINDOW` characters are parsed at once, and larger ones are read part by part.
 """
 
 from __future__ import annotations
@@ -58,8 +58,8 @@ class JsonReader:
         """Skip white space, and return the next character, which is empty at the end."""
         while True:
             char = self._text[self._index : self._index + 1]
-            if char.isspace() and (found := space.match(self._text, self._index)):
-                self._index = found.end()
+            if char.isspace() and (match := space.match(self._text, self._index)):
+                self._index = match.end()
                 char = self._text[self._index : self._index + 1]
             if char:
                 return char
@@ -74,7 +74,7 @@ class JsonReader:
             raise MalformedError("Extra data", self.offset)
 
     def small_value(self) -> object:
-        """Parse the next value, or stay before it and return `UNREAD`."""
+        """Parse the next value. If it is malformed or too long, leave it and return `UNREAD`."""
         self.peek()
         self._fill()
         try:
@@ -127,7 +127,7 @@ class JsonReader:
         return -float(number) if is_negative else float(number)
 
     def items(self, brackets: str = "[]") -> Iterator[None]:
-        """Stop before each item of an array, which the caller has to read or skip."""
+        """Yield before each item of an array; the caller then has to read or skip that item."""
         self._expect(brackets[0], f"Expecting {brackets[0]!r}")
         if self.peek() != brackets[1]:
             yield
@@ -156,8 +156,8 @@ class JsonReader:
                 pass
         elif first == "[":
             for _item in self.items():
-                if found := _SIMPLE_ITEMS.match(self._text, self._index):
-                    self._index = found.end()
+                if match := _SIMPLE_ITEMS.match(self._text, self._index):
+                    self._index = match.end()
                 self.skip_value()
         elif first == "{":
             for _name in self.names():
@@ -170,9 +170,9 @@ class JsonReader:
         start = self.offset
         self._fill()
 
-        while found := _DIGITS.match(self._text, self._index):
-            number = _ROUNDING.add(_ROUNDING.scaleb(number, len(found[0])), Decimal(found[0]))
-            self._index = found.end()
+        while match := _DIGITS.match(self._text, self._index):
+            number = _ROUNDING.add(_ROUNDING.scaleb(number, len(match[0])), Decimal(match[0]))
+            self._index = match.end()
             self._fill()
 
         if self.offset == start:
@@ -196,8 +196,8 @@ class JsonReader:
         if len(text) == size and text[0] != '"' and "\\" not in text[-6:]:
             return text  # the usual case needs no pattern, which is several times slower
 
-        found = _STRING_PART.match(self._text, self._index)
-        return found[0] if found else ""
+        match = _STRING_PART.match(self._text, self._index)
+        return match[0] if match else ""
 
     def _expect(self, char: str, problem: str) -> None:
         if self.peek() != char:

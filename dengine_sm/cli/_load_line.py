@@ -1,7 +1,8 @@
 """Converts a line of `load` to its command.
 
 A long line is read field by field, and refused at the first name that no put or delete can have.
-Its length alone says nothing, because white space and escapes do not reach the request.
+Its length alone is no reason to refuse it, because white space and escapes do not reach the
+request.
 """
 
 from __future__ import annotations
@@ -158,7 +159,9 @@ def _read_fields(reader: JsonReader, strings: dict[str, _String]) -> _Line:
 
         if name in strings and reader.peek() == '"':
             strings[name].read(reader)
-            fields[name] = ""  # An error message of `structure` would copy a long string often.
+            # `structure` gets a placeholder, because its error messages would copy a long string
+            # many times.
+            fields[name] = ""
         else:
             fields[name] = _read_shortened(reader)
 

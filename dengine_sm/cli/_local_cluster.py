@@ -39,10 +39,11 @@ Event = dict[str, Any]
 
 
 def _made_with(directory: Path) -> str | None:
+    """Return the name of the log of the cluster in a directory, or None if it has no cluster."""
     if (directory / "LOG").exists():
         return read_file(directory / "LOG").decode()
     return (
-        _FIRST_LOG if any((directory / one).exists() for one in ("servers", "server-0")) else None
+        _FIRST_LOG if any((directory / name).exists() for name in ("servers", "server-0")) else None
     )
 
 
@@ -59,14 +60,14 @@ def _choose_log(directory: Path, wanted: str | None) -> str:
         return name
 
     logs = installed(LogBackend)
-    if _FIRST_LOG in [one.name for one in logs]:
+    if _FIRST_LOG in [plugin.name for plugin in logs]:
         return _FIRST_LOG
 
-    match [one.name for one in logs if one.plug and one.plug.local_servers]:
+    match [plugin.name for plugin in logs if plugin.plug and plugin.plug.local_servers]:
         case [only]:
             return only
         case []:
-            broken = "".join(f"{one.error}\n" for one in logs if one.error)
+            broken = "".join(f"{plugin.error}\n" for plugin in logs if plugin.error)
             raise ConfigError(
                 f"{broken}no shared log is installed; install one with:\n"
                 f"  {install_command(plugin='etcd')}\n"
@@ -136,8 +137,8 @@ class LocalCluster:
             run += ["--machine", machine]
 
         # These variables would lead the node to the log of another cluster.
-        fixed = ["engine", *(f"options__{option}" for option in self._local.options())]
-        ignored = {f"{ENV_PREFIX}log__{one}".upper() for one in fixed}
+        settings = ["engine", *(f"options__{option}" for option in self._local.options())]
+        ignored = {f"{ENV_PREFIX}log__{setting}".upper() for setting in settings}
         self._nodes[name] = node = subprocess.Popen(  # noqa: S603 - our own command
             [*run, "--json"] if as_json else run,
             stdout=subprocess.PIPE if as_json else None,
@@ -191,7 +192,7 @@ class LocalCluster:
                 starting -= 1
                 yield event
             for group in (self.servers, self._nodes):
-                for name in [name for name, one in group.items() if one.poll() is not None]:
+                for name in [name for name, process in group.items() if process.poll() is not None]:
                     yield {"event": "ended", "name": name, "code": group.pop(name).returncode}
 
         raise DEngineError(f"all {what} have ended")
@@ -202,9 +203,9 @@ class LocalCluster:
         except queue.Empty:
             return None
         with suppress(ValueError):
-            match told := json.loads(line):
+            match event := json.loads(line):
                 case {"event": "ready", "node": name}:
-                    return dict(told, event="node", name=name)
+                    return dict(event, event="node", name=name)
         sys.stderr.write(line.decode(errors="replace"))  # printed by the application
         return None
 

@@ -95,7 +95,10 @@ def _opener(destination: str, schema: str | None) -> Callable[[], Database]:
 
 
 def _paced(reports: Iterator[Report], limit_s: float) -> Iterator[Report]:
-    """Pause after each report; while writes fail, for up to 16 times as long as an attempt."""
+    """Yield the reports, and pause after each.
+
+    While writes keep failing, the pause grows to at most 16 times the duration of an attempt.
+    """
     failures = 0
     began_s = time.monotonic()
     for report in reports:
@@ -132,7 +135,10 @@ def _logged(reports: Iterator[Report], limit_s: float) -> Iterator[Report]:
 
 @contextmanager
 def _until_stopped(*, is_failure: bool) -> Iterator[list[int]]:
-    """End the block at SIGTERM or Ctrl-C, which rolls a transaction back; yield the signals."""
+    """End the block at SIGTERM or Ctrl-C, which rolls a transaction back.
+
+    Yield a list that collects the numbers of the signals that have arrived.
+    """
     signals: list[int] = []
 
     def interrupt(number: int, frame: object) -> None:
@@ -141,7 +147,10 @@ def _until_stopped(*, is_failure: bool) -> Iterator[list[int]]:
         logging.getLogger("asyncio").disabled = True
         raise KeyboardInterrupt
 
-    earlier = {one: signal.signal(one, interrupt) for one in (signal.SIGTERM, signal.SIGINT)}
+    old_handlers = {
+        stop_signal: signal.signal(stop_signal, interrupt)
+        for stop_signal in (signal.SIGTERM, signal.SIGINT)
+    }
     try:
         yield signals
     except BaseException:
@@ -149,5 +158,5 @@ def _until_stopped(*, is_failure: bool) -> Iterator[list[int]]:
             raise
         logger.info("stopped")
     finally:
-        for number, handler in earlier.items():
+        for number, handler in old_handlers.items():
             signal.signal(number, handler)

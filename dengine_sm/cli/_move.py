@@ -57,11 +57,13 @@ def move(text: str, target: Target, machine: str | None, as_json: bool) -> None:
     """
     source = Target.of(text).require(Kind.DIRECTORY, Kind.LOG)
     (old := source.data()).require_data()
+
     copy = "to copy a directory, use: dengine-sm restore SOURCE --target DIRECTORY"
     between_logs = "move the data to a directory first: dengine-sm move URL --target DIRECTORY"
     advice = dict.fromkeys(Kind, "use: dengine-sm move DIRECTORY --target URL, or the reverse")
     advice |= {Kind.DIRECTORY: copy, Kind.LOG: between_logs}
     target.require(Kind.LOG if old.kind is Kind.DIRECTORY else Kind.DIRECTORY, advice=advice)
+
     with temporary_directory() as scratch:
         if old.kind is Kind.DIRECTORY:
             facts, lines = _to_log(old.path, target.config(), machine, scratch)

@@ -1,4 +1,4 @@
-"""`new`: writes the project of a state machine or a plugin that works."""
+"""`new`: writes a working project for a state machine or a plugin."""
 
 from __future__ import annotations
 
@@ -78,7 +78,6 @@ def new(
         raise click.UsageError(
             f"name {name!r}: expected small letters and digits, a letter first, as in my-shop"
         )
-
     if name in installed_entry_points("dengine_sm").names:
         raise click.UsageError(f"name {name!r}: an installed plugin has it")
     if is_engine and kind == "custom":
@@ -91,7 +90,7 @@ def new(
         )
 
     flags = {"engine": is_engine, "custom": custom, "log": log, "backup": backup}
-    plugin = next((one for one in flags if flags[one]), "")
+    plugin = next((flag for flag in flags if flags[flag]), "")
     distribution = f"dengine-sm-{name}" if plugin or kind else name
     may_exist = directory is not None and not any(directory.glob("*"))
     directory = directory or Path(distribution)
@@ -128,13 +127,13 @@ def new(
         print_json({**names, "directory": str(directory), "files": sorted(sources)})
         return
 
-    place = shlex.quote(str(directory) if directory.is_absolute() else f"./{directory}")
+    quoted_path = shlex.quote(str(directory) if directory.is_absolute() else f"./{directory}")
     target = {
         "log": f"--log {name} --option 'path={{scratch}}.db'",
         "backup": f"--backup '{name}://{{scratch}}.db'",
     }.get(plugin, name)
     click.echo(
-        f"{install_command(extra='conformance')} -e {place}\ndengine-sm conformance {target}"
+        f"{install_command(extra='conformance')} -e {quoted_path}\ndengine-sm conformance {target}"
     )
     if not (is_engine or log or backup):
         click.echo(f"dengine-sm run --backend {name}")
