@@ -23,25 +23,26 @@ _ATTRIBUTES = {pydantic_support.EXTRA: "__pydantic_extra__"}
 
 def check(held: Iterable[tuple[tuple[bytes, Any], Any]]) -> None:
     """Warn if one mutable object occurs twice in the values that a command has read or stored."""
-    found: list[Any] = []
+    mutables: list[Any] = []
     for _, tracked in held:
         if tracked.contents is not None:  # the value has no mutable parts
-            found.append(tracked.value)
+            mutables.append(tracked.value)
         else:
-            _collector(tracked.column.type)(tracked.value, found)
+            _collector(tracked.column.type)(tracked.value, mutables)
 
-    if len({*map(id, found)}) == len(found):
+    if len({*map(id, mutables)}) == len(mutables):
         return
 
+    # Some object occurs twice. Collect the objects again, to name the fields that hold it.
     fields: dict[int, str] = {}
     for (key, _), tracked in held:
-        _collector(tracked.column.type)(tracked.value, found := [])
-        for one in found:
-            if id(one) in fields:
-                places = " and ".join(dict.fromkeys([fields[id(one)], field_name(key)]))
-                warn(WarningKind.TWO_PLACES, type(one).__name__, f"in {places}")
+        _collector(tracked.column.type)(tracked.value, mutables := [])
+        for mutable in mutables:
+            if id(mutable) in fields:
+                places = " and ".join(dict.fromkeys([fields[id(mutable)], field_name(key)]))
+                warn(WarningKind.TWO_PLACES, type(mutable).__name__, f"in {places}")
                 break  # the object's parts would only repeat the warning
-            fields[id(one)] = field_name(key)
+            fields[id(mutable)] = field_name(key)
 
 
 @lru_cache(4096)
@@ -58,7 +59,7 @@ def _collector(type_: Type) -> Collect:
 
 
 def _of_structure(type_: Structure) -> Collect:
-    parts = [(name, one) for name, one in type_.attributes.items() if one.is_mutable]
+    parts = [(name, part) for name, part in type_.attributes.items() if part.is_mutable]
     is_mutable = type_._is_mutable
 
     def collect(value: Any, found: list[Any]) -> None:
@@ -98,7 +99,7 @@ def _of_collection(type_: Collection) -> Collect:
 
 def _of_union(type_: OneOf) -> Collect:
     def collect(value: Any, found: list[Any]) -> None:
-        members = [one for one in type_.parts if type(value) in one.classes]
+        members = [member for member in type_.parts if type(value) in member.classes]
         if len(members) == 1:
             _collector(members[0])(value, found)
         else:  # such as `list[int] | list[str]`, where only encoding would tell the member

@@ -1,8 +1,8 @@
 """Assigns a whole value to a field that is a container.
 
-In Python, the old container lives on for whoever holds it. So the field gets a new container
-object, and the old one is detached: it goes on reading its rows, which are collected only after
-the command, and keeps its changes to itself.
+In Python, the old container lives on for any code that holds it. So the field gets a new container
+object, and the old container is *detached*: it goes on reading its rows, which are collected only
+after the command, and its changes do not reach the state.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _ACCEPTED: dict[type, tuple[type, ...]] = {
 class Assignment:
     """One assignment to a field that is a container, such as `self.items = {"a": 1}`.
 
-    Constructing it fills a new container and puts that into the field, atomically. As in Python,
+    The constructor fills a new container and puts it into the field, atomically. As in Python,
     code that still holds the old container keeps seeing the old items.
 
     Args:
@@ -74,19 +74,20 @@ class Assignment:
             _note_replaced(inner, contents)
 
         with atomically(rows, identity_map):
-            own = {one: rows.get(one) for one in (key, layout.last_key_row(key))}
+            old_rows = {row_key: rows.get(row_key) for row_key in (key, layout.last_key_row(key))}
             tracked = identity_map.take_all(key) if identity_map else {}
             # This write makes the assignment count as a change, even if both containers are empty.
-            rows.update({key: own[key]})
+            rows.update({key: old_rows[key]})
             new.clear()
             if isinstance(new, StateList):
                 new[:] = contents
             else:
                 new.update(contents)
 
-        detached = Detached(rows, own | {layout.GENERATION: _OWN_GENERATION})
+        detached = Detached(rows, old_rows | {layout.GENERATION: _OWN_GENERATION})
         inner._move(detached, identity_map and identity_map.detached(key, tracked))
         attributes[name] = new
+
         self._attributes = attributes
         self._name = name
         self._state = (rows, identity_map)
@@ -113,8 +114,11 @@ def require_unchanged(assignments: Iterable[Assignment]) -> None:
 
     In Python, the field would show that change, but here it has a copy.
     """
-    for name, one in {one._name: one for one in assignments}.items():
-        (count, before), (count_now, now) = one._fingerprint, _fingerprint(one._source)
+    for name, assignment in {assignment._name: assignment for assignment in assignments}.items():
+        (count, before), (count_now, now) = (
+            assignment._fingerprint,
+            _fingerprint(assignment._source),
+        )
         if count != count_now or not all(map(is_, now, before)):
             raise TypeError(
                 f"{name}: an object was changed after it was assigned to this field, which has a "
@@ -134,8 +138,8 @@ def _note_replaced(old: Any, contents: Any) -> None:
         pairs = [*zip(contents, old._all_rows(), strict=True)] if len(contents) == len(old) else []
     else:
         find = old._item if isinstance(old, StateDict) else old._find
-        pairs = [(one, old._item_in(row)[1]) for key, one in contents if (row := find(key)[1])]
-    new = [column.codec.encode(one) for one, _ in pairs]
+        pairs = [(value, old._item_in(row)[1]) for key, value in contents if (row := find(key)[1])]
+    new = [column.codec.encode(value) for value, _ in pairs]
     note_replaced(column.marked, new, [column.data_in(row) for _, row in pairs])
 
 

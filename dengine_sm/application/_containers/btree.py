@@ -4,7 +4,8 @@
     prefix "o" 0        the root; absent while the set is empty
     prefix "o" number   [entries, []] in a leaf, else [bounds, numbers of the children]
 
-A page is split when it grows, and deleted when it is empty; pages are never merged.
+A page is split when it grows, and deleted when it is empty; pages are never merged. The *bounds* of
+an inner page are its separator keys.
 """
 
 from __future__ import annotations
@@ -119,9 +120,9 @@ class Tree:
         number = _ROOT
         row, (entries, children) = self._page(number)
         while children:
-            at = bisect_right(entries, entry)
-            path.append((number, entries, children, at))
-            row, (entries, children) = self._page(number := children[at])
+            child_index = bisect_right(entries, entry)
+            path.append((number, entries, children, child_index))
+            row, (entries, children) = self._page(number := children[child_index])
         return path, number, row, entries
 
     def add(self, *entries: bytes) -> None:
@@ -150,12 +151,12 @@ class Tree:
         # Go from right to left, so that a split does not shift the children that are still to be
         # visited.
         while stop:
-            at = bisect_right(entries, new[stop - 1])
-            start = bisect_left(new, entries[at - 1], 0, stop) if at else 0
-            more_bounds, parts = self._merge(children[at], new[start:stop])
+            child_index = bisect_right(entries, new[stop - 1])
+            start = bisect_left(new, entries[child_index - 1], 0, stop) if child_index else 0
+            more_bounds, parts = self._merge(children[child_index], new[start:stop])
             if parts:
-                bounds = bounds[:at] + more_bounds + bounds[at:]
-                numbers = numbers[:at] + parts + numbers[at + 1 :]
+                bounds = bounds[:child_index] + more_bounds + bounds[child_index:]
+                numbers = numbers[:child_index] + parts + numbers[child_index + 1 :]
             stop = start
 
         if numbers is children:
@@ -182,10 +183,11 @@ class Tree:
         kept = [] if number == _ROOT else [number]
         numbers = [*kept, *range(first, first + len(cuts) + 1 - len(kept))]
         self._set(_COUNT, encode(numbers[-1] + 1))
+
         bounds = []
-        for one, (start, stop) in zip(numbers, pairwise([0, *cuts, None]), strict=True):
+        for page_number, (start, stop) in zip(numbers, pairwise([0, *cuts, None]), strict=True):
             part = children[start:stop]
-            self._store(one, (entries[start:stop][: len(part) - 1 if part else None], part))
+            self._store(page_number, (entries[start:stop][: len(part) - 1 if part else None], part))
             if start:
                 bounds.append(
                     entries[start - 1] if part else _bound(*entries[start - 1 : start + 1])
@@ -211,13 +213,13 @@ class Tree:
 
     def remove(self, *entries: bytes) -> None:
         """Remove the entries that are there; each leaf is written at most once."""
-        left = {*entries}
+        pending = {*entries}
         for entry in entries:
-            if entry in left:
+            if entry in pending:
                 path, number, _, stored = self._descend(entry)
                 if entry in stored:
-                    self._shrink(path, number, [*filterfalse(left.__contains__, stored)])
-                    left.difference_update(stored)
+                    self._shrink(path, number, [*filterfalse(pending.__contains__, stored)])
+                    pending.difference_update(stored)
 
     def _shrink(self, path: list[_Step], number: int, entries: list[bytes]) -> None:
         """Store what is left of the leaf at the end of a path, and delete the empty pages."""
@@ -226,9 +228,9 @@ class Tree:
             self._set(number, None)
             if not path:
                 return
-            number, entries, children, at = path.pop()
+            number, entries, children, child_index = path.pop()
             entries, children = [*entries], [*children]
-            del children[at], entries[max(at - 1, 0) : max(at, 1)]
+            del children[child_index], entries[max(child_index - 1, 0) : max(child_index, 1)]
         self._store(number, (entries, children))
 
     def erase(self, entry: bytes) -> None:
@@ -237,8 +239,8 @@ class Tree:
         A separator key in an inner page is a prefix of some entry, and `remove` may leave it there.
         """
         self.remove(entry)
-        for number, bounds, _, at in self._descend(entry)[0]:
-            if at and entry.startswith(bound := bounds[at - 1]):
+        for number, bounds, _, child_index in self._descend(entry)[0]:
+            if child_index and entry.startswith(bound := bounds[child_index - 1]):
                 least = next(chain.from_iterable(self._leaves(number, bound, END, 1)), b"")
                 if not least.startswith(bound):
                     self.renew_bounds(number)
@@ -253,10 +255,11 @@ class Tree:
         _, (entries, children) = self._page(number)
         if not children:
             return entries[0] if entries else b""
+
         least, *others = map(self.renew_bounds, children)
         bounds = [
-            bound if one.startswith(bound) else _bound(bound, one)
-            for bound, one in zip(entries, others, strict=True)
+            bound if child_least.startswith(bound) else _bound(bound, child_least)
+            for bound, child_least in zip(entries, others, strict=True)
         ]
         if bounds != entries:
             self._store(number, (bounds, children))
@@ -286,19 +289,19 @@ class Tree:
 
         Only the leaves at the ends of the skipped part are decoded.
         """
-        passed = 0
+        skipped = 0
         step = -1 if reverse else 1
         height = len(self._descend(start)[0])
         for number, is_inside in self._numbers(_ROOT, height, start, stop, step):
-            if is_inside and (row := self._row(number)) and passed + (size := _size(row)) <= most:
-                passed += size
+            if is_inside and (row := self._row(number)) and skipped + (size := _size(row)) <= most:
+                skipped += size
                 continue
             entries = next(self._leaves(number, start, stop, step))
-            if passed + len(entries) > most:
-                return most, entries[most - passed]
-            passed += len(entries)
+            if skipped + len(entries) > most:
+                return most, entries[most - skipped]
+            skipped += len(entries)
 
-        return passed, None
+        return skipped, None
 
     def _numbers(
         self, number: int, height: int, start: bytes, stop: bytes, step: int
@@ -312,14 +315,17 @@ class Tree:
         if not height:
             yield number, False
             return
+
         _, (bounds, children) = self._page(number)
         first = bisect_right(bounds, start)
         last = bisect_left(bounds, stop)
-        for at in range(first, last + 1)[::step]:
-            if first < at < last:
-                yield from zip(self._all_numbers(children[at], height - 1, step), repeat(True))
+        for child_index in range(first, last + 1)[::step]:
+            if first < child_index < last:
+                yield from zip(
+                    self._all_numbers(children[child_index], height - 1, step), repeat(True)
+                )
             else:
-                yield from self._numbers(children[at], height - 1, start, stop, step)
+                yield from self._numbers(children[child_index], height - 1, start, stop, step)
 
     def _all_numbers(self, number: int, height: int, step: int) -> Iterable[int]:
         if not height:
@@ -327,7 +333,7 @@ class Tree:
         children = self._page(number)[1][1][::step]
         if height == 1:
             return children
-        return chain.from_iterable(self._all_numbers(one, height - 1, step) for one in children)
+        return chain.from_iterable(self._all_numbers(child, height - 1, step) for child in children)
 
 
 class Additions(list[bytes]):
@@ -368,11 +374,11 @@ def _size(leaf: bytes) -> int:
 def _runs(entries: Sequence[bytes]) -> Iterator[slice]:
     """Split sorted entries into slices that each fill about three quarters of a new page."""
     start = size = 0
-    for at, entry in enumerate(entries):
+    for index, entry in enumerate(entries):
         size += len(entry) + 4
-        if size > _LOADED_BYTES and at - start >= _LEAST_ENTRIES // 2:
-            yield slice(start, at)
-            start = at
+        if size > _LOADED_BYTES and index - start >= _LEAST_ENTRIES // 2:
+            yield slice(start, index)
+            start = index
             size = len(entry) + 4
     yield slice(start, len(entries))
 
@@ -393,14 +399,14 @@ def _cuts(entries: list[bytes], children: list[int], is_appended: bool) -> list[
 
     count = len(children or entries)
     least = _LEAST_ENTRIES // 2
-    each = max(count * limit // size, least)
+    per_page = max(count * limit // size, least)
     if is_appended:
-        # Ascending entries leave full leaves behind. The last leaf gets at least two, or else
-        # entries that descend towards a full leaf would each get a leaf of their own.
-        each = min(each, count - least)
-        return [*range(each, count - least + 1, each)]
+        # Ascending entries leave full leaves behind. The last leaf gets at least two entries, or
+        # else entries that descend towards a full leaf would each get a leaf of their own.
+        per_page = min(per_page, count - least)
+        return [*range(per_page, count - least + 1, per_page)]
 
-    parts = max(min(-(-count // each), count // least), 2)
+    parts = max(min(-(-count // per_page), count // least), 2)
     return [count * part // parts for part in range(1, parts)]
 
 

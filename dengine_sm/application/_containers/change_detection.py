@@ -53,13 +53,13 @@ class Watch:
         This is found out from reference counts, less this watch's own references. `fewest` is the
         reference count of an object that only its owner refers to.
         """
-        owners = [step[1] for step in self._steps] + [one[0] for one in self._parts.values()]
-        owners += [vars(one) for one in owners if hasattr(one, "__dict__")]
-        recorded = (chain([one], contents) for one, contents in self._parts.values())
-        ours = [*map(id, chain(owners, *self._steps, *recorded))]
+        owners = [step[1] for step in self._steps] + [record[0] for record in self._parts.values()]
+        owners += [vars(owner) for owner in owners if hasattr(owner, "__dict__")]
+        recorded = (chain([part], contents) for part, contents in self._parts.values())
+        own_references = [*map(id, chain(owners, *self._steps, *recorded))]
         return any(
-            getrefcount(owners[at]) > fewest + ours.count(id(owners[at]))
-            or getweakrefcount(owners[at])
-            for at in range(len(owners))
-            if owners[at] is not None
+            getrefcount(owners[index]) > fewest + own_references.count(id(owners[index]))
+            or getweakrefcount(owners[index])
+            for index in range(len(owners))
+            if owners[index] is not None
         )

@@ -212,11 +212,11 @@ class IdentityMap:
         The command may still use the old container, but those changes must not reach the state.
         `held` has the container's tracked values, as `take_all` has returned them.
         """
-        own = IdentityMap()
-        own._held, own.orders = held, self.orders
+        separate = IdentityMap()
+        separate._held, separate.orders = held, self.orders
         if field in self._indexed:
-            own._indexed[field] = dict.fromkeys(self._indexed[field])
-        return own
+            separate._indexed[field] = dict.fromkeys(self._indexed[field])
+        return separate
 
     def note_indexed(self, field: bytes, place: Any) -> None:
         """Note that a command has got a row of an indexed table, and so may change that row.
@@ -239,8 +239,8 @@ class IdentityMap:
         now = self._lookups = self._lookups + 1
         due = [
             place
-            for place, one in places.items()
-            if one is None or (now - one[1]).bit_count() == 1 or one[0].has_changed()
+            for place, watched in places.items()
+            if watched is None or (now - watched[1]).bit_count() == 1 or watched[0].has_changed()
         ]
         has_saved = False
         for place in due:
@@ -254,10 +254,10 @@ class IdentityMap:
         return has_saved
 
     def has_unsaved(self, field: bytes) -> bool:
-        """Tell whether a table's values may have changes in place that its indexes lack."""
+        """Tell whether a table's values may have in-place changes that its indexes lack."""
         if self.queries or not (places := self._indexed.get(field)):
             return False
-        return any(one is None or one[0].has_changed() for one in places.values())
+        return any(watched is None or watched[0].has_changed() for watched in places.values())
 
     def _save_and_watch(self, field: bytes, place: Any) -> bool:
         """Store a table's value if it was changed in place, and return whether it was.
@@ -286,7 +286,7 @@ class IdentityMap:
         # An index inherited from an earlier version has no types, and its paths have only stored
         # names, so the whole value is watched.
         orders = self.orders[field].values()
-        paths = {path if one.types else () for one in orders for path in one.paths}
+        paths = {path if order.types else () for order in orders for path in order.paths}
         if (watch := Watch(tracked.value, paths)).is_held(_FEWEST_REFERENCES):
             places[place] = watch, since
         else:
@@ -339,15 +339,17 @@ class IdentityMap:
         """Tell whether the innermost nested call has changed a part of the state in place."""
         call = self._calls[-1]
         loaded = [self._held.get(slot) for slot, before in call.reached.items() if before is None]
-        if call.objects.changed_beyond_caches() or any(one and one.has_changed() for one in loaded):
+        if call.objects.changed_beyond_caches() or any(
+            tracked and tracked.has_changed() for tracked in loaded
+        ):
             return True
         changed = call.arguments.changed_beyond_caches()
         return bool(changed and changed & self._objects())
 
     def _objects(self) -> KeysView[int]:
-        found = UndoLog()
-        found.record(tracked.value for tracked in self._held.values())
-        return found.keys()
+        undo_log = UndoLog()
+        undo_log.record(tracked.value for tracked in self._held.values())
+        return undo_log.keys()
 
     def release(self) -> None:
         """End a nested call that has succeeded, and pass its undo records to the call around it."""
@@ -360,7 +362,7 @@ class IdentityMap:
                 outer.objects.setdefault(key, call.arguments.get(key, snapshot))
 
     def rollback(self, *, is_outermost: bool) -> None:
-        """End a call that has failed, and undo its changes in place."""
+        """End a call that has failed, and undo its in-place changes."""
         if is_outermost:
             self._held, self._calls, self._indexed, self.checks = {}, [], {}, []
             self.recent = None
@@ -463,43 +465,49 @@ class TrackingList(_Tracking, StateList[V]):
     def _save(self, position: int, value: V) -> None:
         header = self._header()
         column = self._values
-        at = position - header[1]
-        super()._splice(at, at + 1, [column.replacing(column.pack(value), self._row(header, at))])
+        index = position - header[1]
+        super()._splice(
+            index, index + 1, [column.replacing(column.pack(value), self._row(header, index))]
+        )
 
     def _name_place(self, error: Exception, position: int) -> None:
         self._label.add_row(error, position - self._header()[1])
 
     def __getitem__(self, place: Any) -> Any:
         if isinstance(place, slice):
-            return [self[at] for at in range(len(self))[place]]
+            return [self[index] for index in range(len(self))[place]]
         header = self._header()
-        at = self._index(place)
-        slot = self._key, header[1] + at
-        return self.identity_map.load(slot, self._row(header, at), self._values, self._save)
+        index = self._index(place)
+        slot = self._key, header[1] + index
+        return self.identity_map.load(slot, self._row(header, index), self._values, self._save)
 
     def __iter__(self) -> Iterator[V]:
-        at = 0
-        while at < len(self):
-            yield self[at]
-            at += 1
+        index = 0
+        while index < len(self):
+            yield self[index]
+            index += 1
 
     def _splice(self, start: int, stop: int, new: list[bytes], also: Changes | None = None) -> None:
         """Replace a range of items, and move the tracked values of the items that shift."""
         length, first, *_ = self._header()
         super()._splice(start, stop, new, also)
+
         shift = self._header()[1] - first
         growth = len(new) - (stop - start)
-        for at in range(start, stop):
-            self.identity_map.take((self._key, first + at))
+        for index in range(start, stop):
+            self.identity_map.take((self._key, first + index))
+
         moved = range(start) if shift else range(stop, length if growth else stop)
-        for at, tracked in [(at, self.identity_map.take((self._key, first + at))) for at in moved]:
+        for index, tracked in [
+            (index, self.identity_map.take((self._key, first + index))) for index in moved
+        ]:
             if tracked is not None:
-                self.identity_map.put((self._key, first + at + (shift or growth)), tracked)
+                self.identity_map.put((self._key, first + index + (shift or growth)), tracked)
 
     def __setitem__(self, place: Any, value: Any) -> None:
         if not isinstance(place, slice):
-            at = self._index(place, "list assignment")
-            place = slice(at, at + 1)
+            position = self._index(place, "list assignment")
+            place = slice(position, position + 1)
             value = [value]
 
         values = [*value]
@@ -510,8 +518,12 @@ class TrackingList(_Tracking, StateList[V]):
 
         rows = self._packed(values, range(start, stop))
         self._splice(start, max(start, stop), rows)
-        for at, (one, row) in enumerate(zip(values, rows, strict=True), self._header()[1] + start):
-            self.identity_map.put((self._key, at), Tracked(one, row, self._values, self._save))
+        for position, (item, row) in enumerate(
+            zip(values, rows, strict=True), self._header()[1] + start
+        ):
+            self.identity_map.put(
+                (self._key, position), Tracked(item, row, self._values, self._save)
+            )
 
     def __delitem__(self, place: Any) -> None:
         if isinstance(place, slice) and place.step not in (None, 1):

@@ -117,8 +117,8 @@ _BYTES, _ARRAY = _Heads(2), _Heads(4)
 def encode_strings(strings: Sequence[bytes]) -> bytes:
     """Encode an array of byte strings to the same CBOR as `encode`, in half the time."""
     row = [_ARRAY[len(strings)]]
-    for one in strings:
-        row += _BYTES[len(one)], one
+    for string in strings:
+        row += _BYTES[len(string)], string
     return b"".join(row)
 
 
@@ -163,9 +163,9 @@ class Cache:
 
         Caching and evicting a value costs as much as decoding it, so only repeated rows are cached.
         """
-        if (mark := hash(row)) in self._seen:
+        if (row_hash := hash(row)) in self._seen:
             return True
-        self._seen.add(mark)
+        self._seen.add(row_hash)
         self._seen_bytes += len(row) + _OBJECT_BYTES
         if self._seen_bytes > _CACHE_BYTES // 2:
             self._seen = set()
@@ -220,6 +220,7 @@ class Column:
         value to the present type. The key is the row's first byte, its stamp, which identifies the
         type.
         """
+
         self.stored: Shape = ScalarShape("", "")
         """The shape that the stored schema has for the values."""
         self.marked: Shape | None = None
@@ -231,6 +232,7 @@ class Column:
         """Whether this code, or the caller of the command, is older than the stored types. If it is
         False, a stored field that this code lacks is one that its deploy will drop.
         """
+
         self.contents: Contents | None = None
         """The functions that detect whether a value was mutated, without the cost of encoding it
         again; see `Type.contents`.
@@ -240,6 +242,7 @@ class Column:
         its own copy of such a value, and building it from cached parts is faster than decoding the
         row. It is None if the values cannot be built in this way.
         """
+
         self.type: Type | None = None
         """The type of the values; None for the node's own containers."""
         self.unpack = cache.cached(self._unpack) if cache else self._unpack

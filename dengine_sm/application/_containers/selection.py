@@ -63,7 +63,7 @@ class Slice(SelectedPairs):
     """A list of keys and values, in which `in` also finds a key, as it does in the selection."""
 
     def __contains__(self, key: object) -> bool:
-        return super().__contains__(key) or any(key == one for one, _ in self)
+        return super().__contains__(key) or any(key == row_key for row_key, _ in self)
 
 
 class Selection(Rows, Generic[K, V]):
@@ -137,10 +137,10 @@ class Selection(Rows, Generic[K, V]):
         undecided = self._undecided
         last = END if reverse else max(undecided)
         for entry in entries:
-            if is_met := entry.startswith(undecided):
+            if has_none := entry.startswith(undecided):
                 self._warn_of_none()
             yield entry
-            if is_met or entry > last:
+            if has_none or entry > last:
                 return
 
     def _warn_of_none(self) -> None:
@@ -148,13 +148,14 @@ class Selection(Rows, Generic[K, V]):
         warn(WarningKind.NONE_IN_RANGE, f"the index {order.label!r}" if order.name else "keys")
 
     def _skip(self, reader: Reader, spans: Spans, most: int, reverse: bool) -> tuple[int, Spans]:
-        """Skip up to `most` rows; return how many were skipped, and the spans of the others."""
+        """Skip up to `most` rows; return how many were skipped, and the spans of the rest."""
         count, entry = reader.skip(spans, most, reverse)
         rest: Spans = ()
         if entry is not None:
             cut = entry + b"\0" * reverse
             sides = clipped(spans, b"", cut), clipped(spans, cut, END)
             spans, rest = sides[::-1] if reverse else sides
+
         for prefix in self._undecided:
             if any(reader.entries(clipped(spans, *span_of(prefix)), False)):
                 self._warn_of_none()
@@ -163,10 +164,14 @@ class Selection(Rows, Generic[K, V]):
     def _lookup(self, reader: Reader, key: object) -> list[bytes]:
         """Return those index entries of the row with this key that are within the selection."""
         spans = self._spans
-        found = [one for one in reader.entries_of(key) if any(a <= one < b for a, b in spans)]
-        if found and all(one.startswith(self._undecided) for one in found):
+        entries = [
+            entry
+            for entry in reader.entries_of(key)
+            if any(start <= entry < stop for start, stop in spans)
+        ]
+        if entries and all(entry.startswith(self._undecided) for entry in entries):
             self._warn_of_none()
-        return found
+        return entries
 
     def __iter__(self) -> Iterator[tuple[K, V]]:
         reader = self._open(True)
@@ -208,7 +213,8 @@ class Selection(Rows, Generic[K, V]):
     @overload
     def __getitem__(self, key: K) -> V: ...
     def __getitem__(self, key: Any) -> Any:
-        # An int is no position, because `dict` and `update` subscript whatever has `keys`.
+        # An int is a key and not a position, because `dict` and `update` subscript any object that
+        # has `keys`.
         if isinstance(key, slice):
             return Slice(self._slice(key))
         if (value := self.get(key, self)) is not self:

@@ -58,7 +58,7 @@ class Rows:
 
     def _slice(self, part: slice) -> list[Any]:
         counts_back = any(
-            operator.index(one or 0) < 0 for one in (part.start, part.stop, part.step)
+            operator.index(number or 0) < 0 for number in (part.start, part.stop, part.step)
         )
         places = range(self._count() if counts_back else MOST_ROWS)[part]
         if not places:
@@ -114,7 +114,7 @@ _NOT_YET, _LOOP, _COLLECTION, _ITERATOR = _Use
 
 
 class _View(Rows, Generic[T]):
-    """The rows that were selected when the view was made, without those deleted since.
+    """A view of the rows that were selected when it was made, without those deleted since.
 
     By default, a second loop over a view continues where the first one stopped. Programs for
     earlier releases rely on that: they call `islice(view, 100)` until it yields nothing. Each loop
@@ -179,8 +179,8 @@ class _View(Rows, Generic[T]):
     def __getitem__(self, place: Any) -> Any:
         if isinstance(place, slice):
             return self._slice(place)
-        at = operator.index(place)
-        for row in self._from(max(at, ~at), is_backwards=at < 0):
+        index = operator.index(place)
+        for row in self._from(max(index, ~index), is_backwards=index < 0):
             return row
         raise IndexError("selection index out of range")
 
@@ -262,7 +262,7 @@ class _SetLike(_View[T]):
 
     def isdisjoint(self, other: Iterable[Any]) -> bool:
         """Tell whether the view has no item in common with another collection."""
-        return not any(one in self for one in other)
+        return not any(item in self for item in other)
 
     def __eq__(self, other: object) -> bool:
         if isinstance(other, Set | _SetLike):

@@ -44,7 +44,7 @@ def undecided_in(low: bytes, high: bytes, is_compound: bool) -> tuple[bytes, ...
     if low[:1] != TUPLE and high[:1] != TUPLE:
         return (_NONE,) if not low and high != END else ()
     below, above = _undecided(low, high, is_compound, with_own=False)
-    return tuple(one for one in below + above if clipped([span_of(one)], low, high))
+    return tuple(prefix for prefix in below + above if clipped([span_of(prefix)], low, high))
 
 
 def spans_of(low: bytes, high: bytes, is_compound: bool, include_none: bool) -> Spans:
@@ -55,6 +55,7 @@ def spans_of(low: bytes, high: bytes, is_compound: bool, include_none: bool) -> 
     below, above = _undecided(low, high, is_compound, with_own=not include_none)
     if not (below or above):  # a range without bounds is about the first field
         below = above = (TUPLE * is_compound + _NONE,)
+
     cuts = {b"", END, low, high}.union(*map(span_of, below + above))
     spans: list[tuple[bytes, bytes]] = []
     for start, stop in pairwise(sorted(cuts)):
@@ -68,7 +69,7 @@ def spans_of(low: bytes, high: bytes, is_compound: bool, include_none: bool) -> 
 def _undecided(
     low: bytes, high: bytes, is_compound: bool, *, with_own: bool
 ) -> tuple[tuple[bytes, ...], ...]:
-    """Return two groups of prefixes: of the index entries whose None meets `low`, and `high`.
+    """Return the prefixes of the entries whose None is compared with `low`, and those for `high`.
 
     For the bound `(7, 20)`, such entries begin with `(None,` or with `(7, None`. SQL could not
     decide whether they are in the range.
@@ -79,18 +80,20 @@ def _undecided(
         is_compound: whether every entry is a tuple.
         with_own: whether to include the positions at which the bound itself is None.
     """
-    parts = [[*_parts(parse(one)[0], 0)] if one not in (b"", END) else [] for one in (low, high)]
+    parts = [
+        [*_parts(parse(bound)[0], 0)] if bound not in (b"", END) else [] for bound in (low, high)
+    ]
     ends = [end for _, end in parts[0] + parts[1] if end]
     # Leading parts that both bounds share select by equality, as `find` does.
     shared = [end for end in ends if end < max(ends) and low[:end] == high[:end]]
     first = max(shared, default=int(is_compound))
     return tuple(
         tuple(
-            bound[:at] + _NONE
-            for at, end in own
-            if at >= first and (with_own or bound[at:end] != _NONE)
+            bound[:start] + _NONE
+            for start, end in offsets
+            if start >= first and (with_own or bound[start:end] != _NONE)
         )
-        for bound, own in zip((low, high), parts, strict=True)
+        for bound, offsets in zip((low, high), parts, strict=True)
     )
 
 

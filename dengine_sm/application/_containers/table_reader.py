@@ -27,7 +27,7 @@ the value still encoded.
 
 
 class Reader:
-    """The rows that a table had when the reader was made, without those that were deleted since.
+    """Reads the rows that a table had when the reader was made, except those deleted since.
 
     Args:
         table: the table to read. A row that has changed since shows its new value.
@@ -79,7 +79,9 @@ class Reader:
         if len(spans) == 1:
             start, stop = spans[0]
             return tree.walk(start, stop, reverse=reverse)
-        return chain(*(tree.walk(*one, reverse=reverse) for one in spans[:: -1 if reverse else 1]))
+        return chain(
+            *(tree.walk(*span, reverse=reverse) for span in spans[:: -1 if reverse else 1])
+        )
 
     def skip(self, spans: Spans, most: int, reverse: bool) -> tuple[int, bytes | None]:
         """Skip up to `most` rows; return how many were skipped, and the entry of the next one."""
@@ -90,14 +92,14 @@ class Reader:
             rows = self.read([self.entries(spans, reverse)], PACKED)
             return sum(1 for _ in islice(rows, most)), next(rows, [None])[0]
 
-        passed = 0
+        skipped = 0
         for start, stop in spans[::-1] if reverse else spans:
-            count, entry = tree.skip(start, stop, most - passed, reverse)
-            passed += count
+            count, entry = tree.skip(start, stop, most - skipped, reverse)
+            skipped += count
             if entry is not None:
-                return passed, entry
+                return skipped, entry
 
-        return passed, None
+        return skipped, None
 
     def read(self, waiting: list[Any], form: Form) -> Iterator[Any]:
         """Yield the row of each index entry in `waiting[0]`; `form` selects its key, value or more.
@@ -107,6 +109,7 @@ class Reader:
         """
         entries: Iterable[bytes] = waiting[0]
         waiting.clear()
+
         table = self._table
         name = self._name
         items = self._items
@@ -116,6 +119,7 @@ class Reader:
         prefix = items + b"k"
         key_in = table._keys.unpack
         value_in = table._value
+
         # This loop runs for every row, so it has `sort_key_in` and `item_key` written out.
         for entry in entries:
             sort = entry[-2 - (entry[-2] << 8 | entry[-1]) : -2] if name else entry
@@ -151,8 +155,8 @@ class Reader:
         if not name:
             return [sort]
 
-        found = table._index_keys(decode_prefix(row)[1], [name])[name]
-        return [index_entry(fields, sort) for fields in found]
+        sort_keys = table._index_keys(decode_prefix(row)[1], [name])[name]
+        return [index_entry(fields, sort) for fields in sort_keys]
 
 
 def item_key(prefix: bytes, sort: bytes) -> bytes:

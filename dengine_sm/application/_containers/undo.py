@@ -1,6 +1,7 @@
 """An undo log of the contents of mutable objects, so that a rollback can restore them in place.
 
-Every name for an object then sees the rollback: an argument, another field, a part of a value.
+The rollback then shows through every reference to an object: an argument, another field, or a part
+of a value.
 """
 
 from __future__ import annotations
@@ -30,16 +31,16 @@ class UndoLog(dict[int, tuple[Any, tuple[Any, ...]]]):
             value = waiting.pop()
             if id(value) not in self and (contents := _contents(value)) is not None:
                 self[id(value)] = value, contents
-                waiting += [one for one in contents if type(one) not in _ATOMS]
+                waiting += [part for part in contents if type(part) not in _ATOMS]
 
     def changed(self) -> UndoLog:
         """Return the present contents of the objects that have changed."""
-        found = UndoLog()
+        changed = UndoLog()
         for key, (value, before) in self.items():
             now = _contents(value) or ()
             if len(now) != len(before) or not all(map(is_, now, before)):
-                found[key] = value, now
-        return found
+                changed[key] = value, now
+        return changed
 
     def changed_beyond_caches(self) -> set[int]:
         """Return the ids of the changed objects, except records that only gained an attribute.
@@ -79,9 +80,9 @@ class UndoLog(dict[int, tuple[Any, tuple[Any, ...]]]):
                 pairs = zip(contents[:half], contents[half:], strict=False)
                 value.update(pairs if isinstance(value, dict) else contents)
             else:
-                for name, one in zip(_slots(type(value)) or (), contents, strict=True):  # type: ignore[arg-type]  # classes are hashable
-                    if one is not _UNSET:
-                        object.__setattr__(value, name, one)
+                for name, part in zip(_slots(type(value)) or (), contents, strict=True):  # type: ignore[arg-type]  # classes are hashable
+                    if part is not _UNSET:
+                        object.__setattr__(value, name, part)
                     else:
                         with suppress(AttributeError):
                             object.__delattr__(value, name)
@@ -111,5 +112,5 @@ def _slots(cls: type) -> tuple[str, ...] | None:
     if not (records.has_fields(cls) or pydantic_support.is_model(cls)):
         return None
     members = chain.from_iterable(vars(base).items() for base in cls.__mro__)
-    names = [name for name, one in members if isinstance(one, MemberDescriptorType)]
+    names = [name for name, member in members if isinstance(member, MemberDescriptorType)]
     return (*dict.fromkeys(names), *(["__dict__"] if cls.__dictoffset__ else []))
