@@ -58,9 +58,7 @@ class Excerpt:
         """Whether `LeftOutError` was raised; application code may have caught it."""
         self._rows = OwnRows()
         self.held = self._rows.get
-        """A function that returns a row by its key; for an omitted row it returns None and does not
-        raise.
-        """
+        """Returns a row by its key. Unlike `get`, it returns None for an omitted row."""
         self._prefixes: dict[bytes, Iterable[bytes]] = {}
         self._all_prefixes: tuple[bytes, ...] = ()
         self._sizes: dict[bytes, int] = {}
@@ -77,8 +75,8 @@ class Excerpt:
     @property
     def size_bytes(self) -> int:
         """An estimate of the memory that all written rows would take, with the omitted ones."""
-        held = estimated_bytes([*self._rows.values()])
-        return held + self._one_in * sum(self._sizes.values())
+        held_bytes = estimated_bytes([*self._rows.values()])
+        return held_bytes + self._one_in * sum(self._sizes.values())
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a row, or None."""
@@ -104,7 +102,7 @@ class Excerpt:
 
     def _covers_range(self, start: bytes, stop: bytes) -> bool:
         return stop <= DATA or any(
-            start.startswith(one) and stop.startswith(one) for one in self._all_prefixes
+            start.startswith(prefix) and stop.startswith(prefix) for prefix in self._all_prefixes
         )
 
     def write(self, changes: Mapping[bytes, bytes | None]) -> None:
@@ -115,7 +113,9 @@ class Excerpt:
             if key in changes:
                 self._rows.write({key: changes[key]})
                 self._prefixes[key] = _prefixes_in(Overlay(self._rows), key)
-                self._all_prefixes = tuple(p for some in self._prefixes.values() for p in some)
+                self._all_prefixes = tuple(
+                    prefix for prefixes in self._prefixes.values() for prefix in prefixes
+                )
 
         covered, kept = (b"\0", _FIELDS, *self._all_prefixes), {}
         for key, row in changes.items():

@@ -39,16 +39,19 @@ class Inspection:
 
     def jobs(self, kind: str) -> list[dict[str, Any]]:
         """Return all tasks or timers."""
-        # Elapsed time goes on only while a node runs.
-        elapsed_ms = max([0, *(one.elapsed_ms for one in (self._log.nodes() if self._log else ()))])
+        # Elapsed time advances only while a node runs.
+        elapsed_ms = max(
+            [0, *(node.elapsed_ms for node in (self._log.nodes() if self._log else ()))]
+        )
         PRESENT.set((time.time_ns() // 10**6, elapsed_ms))
-        found: list[Any] = []
+
+        jobs: list[Any] = []
         cursor: str | None = ""
         with self._application.state.reading() as scope:
             while cursor is not None:
                 items, cursor = admin.page(scope, kind, cursor)
-                found += json.loads(json.dumps(items))
-        return found
+                jobs += json.loads(json.dumps(items))
+        return jobs
 
     def status(self) -> dict[str, Any]:
         """Return the status in the form of `Client.status`.
@@ -63,7 +66,7 @@ class Inspection:
 
         machine = json.loads(json.dumps(self._application.describe_machine()))
         members = self._log.nodes() if self._log and "deploy_progress" in machine else ()
-        machine = with_live_checks(machine, {one.name for one in members})
+        machine = with_live_checks(machine, {member.name for member in members})
         if (log := self._log) is None:
             return position | {"entries": entries, "machine": machine}
 
@@ -140,8 +143,7 @@ def answer(
             application.stop()
 
     if log is None or not log.is_sealed:
-        # After an error a node is asked instead, because scripts rely on the errors that a node
-        # gives.
+        # After an error, a node is asked instead, because scripts rely on a node's errors.
         with suppress(SchemaError, StorageError):
             return unless_left_out(excerpt, ask)
 

@@ -53,8 +53,8 @@ class PastRows:
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a row."""
-        found = self._database.execute("SELECT value FROM rows WHERE key = ?", [key]).fetchone()
-        return None if found is None else bytes(found[0])
+        row = self._database.execute("SELECT value FROM rows WHERE key = ?", [key]).fetchone()
+        return None if row is None else bytes(row[0])
 
     def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         """Yield the rows of a range."""
@@ -62,10 +62,13 @@ class PastRows:
         return self._database.execute(query, [start, stop or b"\xff"])
 
     def write(self, changes: Mapping[bytes, bytes | None]) -> None:
-        """Set rows, or delete those with None."""
+        """Write the changed rows; a value of None deletes its row."""
         run = self._database.executemany
         run("DELETE FROM rows WHERE key = ?", ([k] for k, row in changes.items() if row is None))
-        run("REPLACE INTO rows VALUES (?, ?)", (r for r in changes.items() if r[1] is not None))
+        run(
+            "REPLACE INTO rows VALUES (?, ?)",
+            (pair for pair in changes.items() if pair[1] is not None),
+        )
 
     async def apply_snapshot_from_file(self, metadata: SnapshotMetadata, path: Path) -> None:
         """Copy the rows of a snapshot."""
@@ -104,8 +107,8 @@ def empty_rows(scratch: Path, report: Report) -> Iterator[PastRows]:
         with closing(sqlite3.connect(scratch / "rows")) as database:
             yield PastRows(database, report)
     except sqlite3.Error as exc:
-        text = f"{scratch}: cannot keep a copy of the rows: {exc}"
-        raise StorageError(text, path=scratch) from exc
+        message = f"{scratch}: cannot keep a copy of the rows: {exc}"
+        raise StorageError(message, path=scratch) from exc
 
 
 @contextmanager
@@ -175,6 +178,7 @@ def described_commits(
         for entry, effect in chain.from_iterable(map(rows.commits, log_range.blocks())):
             if entry.index > log_range.first.index and (facts := reader.describe(effect)):
                 yield entry.index, entry.time_ms, facts
+
         rows.require_complete()
         reader.check_field()
 
@@ -189,10 +193,12 @@ def pending_after(
     with empty_rows(scratch, report) as rows:
         replay(rows, log_range.snapshot, log_range.blocks())
         rows.require_complete()
+
         try:
             added = [admin.cancelling(rows, timers)] if timers else []
         except ValueError as exc:
             raise ConfigError(f"--cancel-timer: {exc}") from None
+
         replay(rows, None, added)
         longer = attrs.evolve(log_range, blocks=lambda: chain(log_range.blocks(), added))
         return longer, admin.pending_in(rows)

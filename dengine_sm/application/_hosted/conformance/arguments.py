@@ -116,7 +116,7 @@ def parts_of(
 
 
 def unchanged(_name: str, _classes: Collection[Any], value: Any) -> Any:
-    """Choose the present value; see `Choose`."""
+    """Return `value` as it is. This is the `Choose` function that replaces nothing."""
     return value
 
 
@@ -142,7 +142,10 @@ class Replacer:
     def replaced(
         self, values: Arguments, choose: Choose, hints: Any = None, resize: _Resize = _same_items
     ) -> Arguments:
-        """Return the method's arguments, or fields with these `hints`, as `choose` changes them."""
+        """Return a copy of `values` in which `choose` has replaced values, also nested ones.
+
+        `values` holds the method's arguments or, if `hints` is given, fields with those types.
+        """
         hints = hints or self._hints
         return {
             name: self._value(name, choose, hints.get(name), values[name], resize)
@@ -151,24 +154,26 @@ class Replacer:
 
     def has_items(self, arguments: Arguments) -> bool:
         """Tell whether the arguments have a container that `lengthened` may add to."""
-        found: list[object] = []
+        collected: list[object] = []
 
         def collect(items: list[Any], _vary: object) -> list[Any]:
-            found.extend(items)
+            collected.extend(items)
             return items
 
         self.replaced(arguments, unchanged, resize=collect)
-        return bool(found)
+        return bool(collected)
 
     def with_one_item(self, samples: Iterable[Arguments]) -> list[Arguments]:
         """Return the samples that have items, with only the first item of each container."""
         filled = filter(self.has_items, samples)
-        return [self.replaced(one, unchanged, resize=lambda items, _: items[:1]) for one in filled]
+        return [
+            self.replaced(sample, unchanged, resize=lambda items, _: items[:1]) for sample in filled
+        ]
 
     def lengthened(
         self, arguments: Arguments, choose: Choose, rng: Random, *, may_repeat: bool
     ) -> Arguments:
-        """Give most containers in the arguments a copy of an item, as `choose` changes it."""
+        """Add an item to most containers in the arguments: an existing item, varied by `choose`."""
 
         def lengthen(items: list[Any], vary: Callable[[Choose, Any], Any]) -> list[Any]:
             if 0 < len(items) < _MOST_ITEMS and rng.random() < 0.8:
@@ -186,16 +191,17 @@ class Replacer:
             members = [*_classes_in(hint, self._names)]
             self._read[id(hint)] = members, [*filter(None, map(self._composite, members))]
         members, composites = self._read[id(hint)]
-        if hint is None or any(one in members for one in self._given):
+
+        if hint is None or any(given_type in members for given_type in self._given):
             return value
         # A stored record may have fields that the strategy for their type would not draw.
-        is_free = not composites or all(isinstance(one, str) for one in self._given)
+        is_free = not composites or all(isinstance(key, str) for key in self._given)
         if is_free and (chosen := choose(name, members, value)) is not value:
             return chosen
 
         cls = type(value)
         vary = functools.partial(self._value, name.removesuffix("s"))
-        part = functools.partial(vary, choose, resize=resize)
+        replace_part = functools.partial(vary, choose, resize=resize)
         match [parts for origin, parts in composites if origin is cls]:
             case [Structure() as type_]:
                 old = value if cls is dict else fields_of(value)
@@ -205,17 +211,22 @@ class Replacer:
                     if new != old and repr(type_.construct(old)) == repr(value):
                         return type_.construct(new)
             case [(keys, items)] if cls is dict:
-                pairs = [(part(keys, key), part(items, one)) for key, one in value.items()]
-                return dict(resize(pairs, lambda how, one: (vary(how, keys, one[0]), one[1])))
+                pairs = [
+                    (replace_part(keys, key), replace_part(items, item))
+                    for key, item in value.items()
+                ]
+                return dict(
+                    resize(pairs, lambda chooser, pair: (vary(chooser, keys, pair[0]), pair[1]))
+                )
             case [hints] if cls is tuple and ... not in hints:
-                return tuple(map(part, hints, value))
+                return tuple(map(replace_part, hints, value))
             case [(items, *_)] if cls in (list, tuple, set, frozenset):
-                kept = [part(items, one) for one in in_order(value)]
-                return cls(resize(kept, lambda how, one: vary(how, items, one)))
+                kept = [replace_part(items, item) for item in in_order(value)]
+                return cls(resize(kept, lambda chooser, item: vary(chooser, items, item)))
         return value
 
     def _composite(self, hint: Any) -> tuple[Any, Any] | None:
-        """Return the class of a record with its type, or of a container with its items' hints."""
+        """Return a record's class and type, or a container's class and item hints; else None."""
         if not isinstance(cls := get_origin(hint) or hint, type) or cls is UnionType:
             return None
         if structure_for(cls):
@@ -328,7 +339,9 @@ class _Maker:
         items = [self.of(part, level, model) for part in parts if part is not ...]
         if origin is tuple and ... not in parts:
             return st.tuples(*items)
-        if any(one.is_empty for one in items):  # a recursive type has reached `_MOST_LEVELS`
+        if any(
+            strategy.is_empty for strategy in items
+        ):  # a recursive type has reached `_MOST_LEVELS`
             return st.builds(origin)
         if origin is dict:
             return st.dictionaries(*items, max_size=3)
@@ -410,6 +423,7 @@ def _within_limits(
 
 
 def _made(make: Callable[[Any], Any], parts: Any) -> Any:
+    """Return `make(parts)`, or make Hypothesis discard the example if the class refuses it."""
     try:
         return make(parts)
     except (TypeError, ValueError):  # the class's validators refuse the drawn value

@@ -66,19 +66,24 @@ def record(machine: type[Machine], data_dir: Path, file: Path) -> Recorded:
     first_index = start[1] + 1 if start else 1
     log = [entry for block in blocks for entry in block if entry.index >= first_index]
     first_rows = _rows_at(machine, start)
-    old = [] if first_rows else [*takewhile(_is_before_switch, log)]
+    old_entries = [] if first_rows else [*takewhile(_is_before_switch, log)]
     batches = _record_effects(machine, first_rows, log)
+
     try:
-        replayed = _record_calls(machine, start, old)
+        replayed = _record_calls(machine, start, old_entries)
     except DEngineError:
         if not batches:
             raise
         # The class has changed since those calls were logged, so only the effects are recorded.
-        replayed, log = _record_calls(machine, None, []), log[len(old) :]
+        replayed, log = _record_calls(machine, None, []), log[len(old_entries) :]
+
     with storage_errors(file, "write the history"):
         file.write_bytes(encode([*replayed, first_rows, batches]))
+
     steps = [step for batch in batches for step in batch[-1]]
-    unchecked = [calls.call_in(calls.decoded(one)) for _, one, _, words in steps if words is None]
+    unchecked = [
+        calls.call_in(calls.decoded(command)) for _, command, _, words in steps if words is None
+    ]
     return Recorded(len(log), Counter(call.name for call in unchecked if call))
 
 
@@ -89,14 +94,23 @@ def changes(machine: type[Machine], file: Path) -> Iterator[Change]:
     state is compared too, and a difference in it is yielded with None as its entry.
     """
     start, rows, checksums, *of_effects = decode_any(file.read_bytes())
-    blocks = [EntryBlock(at, term, [*map(tuple, times)], data) for at, term, times, data, _ in rows]
-    results, found = _replay(machine, start, blocks)
-    for block, row, observed in zip(blocks, rows, results, strict=True):
-        for entry, one, other in zip(block, row[-1], observed, strict=True):
-            if one not in (None, other):
-                yield entry, one, other
-    if wrong := [name for name in found if checksums.get(name) not in (None, found[name])]:
+    blocks = [
+        EntryBlock(index, term, [*map(tuple, times)], data) for index, term, times, data, _ in rows
+    ]
+
+    results, observed_checksums = _replay(machine, start, blocks)
+    for block, row, block_results in zip(blocks, rows, results, strict=True):
+        for entry, expected, observed in zip(block, row[-1], block_results, strict=True):
+            if expected not in (None, observed):
+                yield entry, expected, observed
+
+    if wrong := [
+        name
+        for name in observed_checksums
+        if checksums.get(name) not in (None, observed_checksums[name])
+    ]:
         yield None, "as recorded", f"another {', '.join(wrong)}"
+
     if of_effects:
         yield from Rerun(machine).changes(*of_effects)
 
@@ -107,8 +121,8 @@ def changes(machine: type[Machine], file: Path) -> Iterator[Change]:
 def _rows_at(machine: type[Machine], start: Any) -> Changes:
     """Return the rows from which a recorded history starts: those of the snapshot `start`.
 
-    The result is empty without a snapshot, or if it is from when the log still held calls instead
-    of changed rows (effects). The log's first effect then contains all rows.
+    The result is empty if there is no snapshot, or if the snapshot is from when the log still held
+    calls instead of changed rows (effects). The log's first effect then contains all rows.
     """
     application = Application(machine, Path())
     if start and not application.reads(start[3]):
@@ -160,13 +174,20 @@ def _record_calls(machine: type[Machine], start: Any, log: Sequence[Entry]) -> l
     """
     if not any(entry.data for entry in log):
         return [None, [], {}]
+
     blocks = [EntryBlock.of([*part]) for _, part in groupby(log, lambda entry: entry.term)]
-    (results, checksums), (again, other) = (_replay(machine, start, blocks) for _ in range(2))
+    (results, checksums), (second_results, second_checksums) = (
+        _replay(machine, start, blocks) for _ in range(2)
+    )
+
     rows = []
-    for block, first, second in zip(blocks, results, again, strict=True):
-        words = [one if one == two else None for one, two in zip(first, second, strict=True)]
+    for block, first, second in zip(blocks, results, second_results, strict=True):
+        words = [
+            result if result == repeated else None
+            for result, repeated in zip(first, second, strict=True)
+        ]
         rows.append([block.first_index, block.last_id.term, block.times, block.payloads, words])
-    return [start, rows, dict(sorted(checksums.items() & other.items()))]
+    return [start, rows, dict(sorted(checksums.items() & second_checksums.items()))]
 
 
 def _replay(
@@ -213,7 +234,11 @@ def _begun(machine: type[Machine], start: Any) -> Driver:
 
 def _checksums(machine: type[Machine], driver: Driver) -> dict[str, bytes]:
     contents = {name: driver.machine.get(name.encode()) for name in machine.fields}
-    return {name: hashlib.sha256(one).digest() for name, one in contents.items() if one is not None}
+    return {
+        name: hashlib.sha256(content).digest()
+        for name, content in contents.items()
+        if content is not None
+    }
 
 
 def _words(result: ApplyResult) -> str:

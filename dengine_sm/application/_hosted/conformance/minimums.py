@@ -24,9 +24,10 @@ _UNITS_S = 0.001, 1, 60, 3600, 86_400
 
 
 def raised(arguments: Arguments, replacer: Replacer, constants: Constants) -> Iterator[Arguments]:
-    """Yield the arguments with one value at a constant or just above it, the smallest first.
+    """Yield variants of `arguments` in which one value is at a constant or just above it.
 
-    A value that one of the user's strategies has drawn stays as it is.
+    The smallest constants come first. A value that one of the user's strategies has drawn stays as
+    it is.
     """
     present: list[Any] = []
 
@@ -35,18 +36,17 @@ def raised(arguments: Arguments, replacer: Replacer, constants: Constants) -> It
         return value
 
     replacer.replaced(arguments, collect)
-
     for number in _numbers_in(constants):
         for place, value in enumerate(present):
-            for other in _values_at(number, value):
-                yield _with_value(arguments, replacer, place, other)
+            for replacement in _values_at(number, value):
+                yield _with_value(arguments, replacer, place, replacement)
 
 
 def _numbers_in(constants: Constants) -> list[Decimal]:
     """Return the positive constants and their successors, also from texts as in `Decimal("5")`."""
     numbers: set[Decimal] = set()
     for constant in constants:
-        with suppress(ArithmeticError):  # most texts are no numbers
+        with suppress(ArithmeticError):  # most texts are not numbers
             number = Decimal(str(constant))
             if 0 < number <= _LARGEST_NUMBER:
                 numbers.update((number, number + 1))

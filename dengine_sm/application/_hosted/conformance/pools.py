@@ -28,17 +28,17 @@ _Use = tuple[str, str, str]
 
 _SCALARS = str, bytes, int, float, Decimal, UUID, date, datetime, timedelta
 _SIZES = 2, 3, 3, 4, 6
-"""The sizes of a pool. With a small one, many commands meet on one row."""
+"""The possible sizes of a pool. A small pool makes many commands act on the same row."""
 _KINDS_OF_LIKENESS = {"part": 6, "case": 5, "joined": 5, "space": 2, "digits": 1, "symbol": 1}
 """The odds of each way in which two texts resemble each other; see `resembling`."""
 _LONGEST_TEXT = 24
 _EDGES_OF_THE_CALENDAR = [
-    date.fromisoformat(one)
-    for one in ("2023-11-30", "2023-12-31", "2024-01-01", "2024-01-31", "2024-02-29", "2024-12-30")
+    date.fromisoformat(text)
+    for text in ("2023-11-30", "2023-12-31", "2024-01-01", "2024-01-31", "2024-02-29", "2024-12-30")
 ]
 """Ends of months and years, a leap day, and a day in the first week of the next year."""
-_AMOUNTS = [Decimal(one) for one in ("0.01", "0.05", "1", "1.00", "9.99", "100")]
-"""Amounts that are divided with a remainder, or that are equal but written differently."""
+_AMOUNTS = [Decimal(text) for text in ("0.01", "0.05", "1", "1.00", "9.99", "100")]
+"""Amounts that leave a remainder when divided, or that are equal but written differently."""
 
 _LEAST_ODDS = 0.005
 """The weight that a source keeps even if all of its values were refused."""
@@ -66,7 +66,9 @@ def resembling(text: str, other: str, kind: str, separator: str) -> list[str]:
         "joined": [joined, joined, text + separator + other, text + separator, separator + text],
         "space": [f"{text} ", f" {text}"],
         "digits": ["1", "01", "2", "10", f"{text}1", f"{text}10"],
-        "symbol": [text + one for one in ("*", "%", ".", "\u00df", "ss", "\u00e9", "e\u0301")],
+        "symbol": [
+            text + suffix for suffix in ("*", "%", ".", "\u00df", "ss", "\u00e9", "e\u0301")
+        ],
     }[kind]
 
 
@@ -80,7 +82,7 @@ def _suits(name: str, value: Any, is_stuck: bool) -> bool:
 
 
 def _values_for(name: str, cls: type, call: Chosen, is_stuck: bool) -> list[Any]:
-    """Return the values of a call that have this name, or else those that may stand for it."""
+    """Return a call's values of class `cls` that are named `name`, or else those that suit it."""
     alike = [(other, value) for other, value in call if type(value) is cls]
     same = [value for other, value in alike if other == name]
     return same or [value for _, value in alike if _suits(name, value, is_stuck)]
@@ -116,7 +118,7 @@ class Pools:
     def __init__(self, rng: Random, constants: Constants, yields: Yields) -> None:
         self._rng = rng
         self._yields = yields
-        self._numbers = [one for one in constants if type(one) is int]
+        self._numbers = [constant for constant in constants if type(constant) is int]
         self._separators = separators_in(constants)
         self._pools: dict[tuple[str, type], deque[Any]] = defaultdict(
             lambda: deque(maxlen=rng.choice(_SIZES))
@@ -161,7 +163,10 @@ class Pools:
                 "new": 1 if len(pool) != pool.maxlen or is_stuck else _ODDS_OF_NEW_IN_FULL_POOL,
             }
             odds["call"] *= 1 if self.chosen else self._focus
-            weights = [odds[one] * self._yields.odds((command, name, one)) for one in odds]
+            weights = [
+                odds[candidate] * self._yields.odds((command, name, candidate))
+                for candidate in odds
+            ]
             (source,) = rng.choices([*odds], weights)
 
             if source != "new":
@@ -192,7 +197,7 @@ class Pools:
         elif choice < _RESEMBLING_TEXT_BELOW and type(drawn) is str:
             return self._resembling(rng.choice(used or [drawn]), drawn, is_stuck)
         elif choice < _NEARBY_NUMBER_BELOW and type(drawn) is int:
-            in_state = [one.value for one in stored().latest if type(one.value) is int]
+            in_state = [known.value for known in stored().latest if type(known.value) is int]
             numbers = rng.choice((in_state, in_state, self._numbers, used)) or [drawn]
             value = rng.choice(numbers) + rng.choice((-1, 0, 0, 1))
         elif choice < _AWKWARD_DAY_BELOW and type(drawn) in (date, datetime):
@@ -204,7 +209,7 @@ class Pools:
         return value if _suits(name, value, is_stuck) else None
 
     def _awkward_day(self, used: date) -> date:
-        """Return a day at an edge of the calendar, or next to one in use, at the same time."""
+        """Return `used` moved to an edge of the calendar or to a nearby day, at the same time."""
         rng = self._rng
         if rng.random() < _CHANCE_OF_NEARBY_DAY and MINYEAR < used.year < MAXYEAR:
             return used + timedelta(days=rng.choice((-1, 1, 1, 2, 7)))
@@ -220,8 +225,8 @@ class Pools:
             return None
 
         separator = rng.choice(self._separators or ["/"])
-        found = rng.choice(resembling(text or "a", other or "b", rng.choice(kinds), separator))
-        return found if len(found) <= _LONGEST_TEXT else None
+        lookalike = rng.choice(resembling(text or "a", other or "b", rng.choice(kinds), separator))
+        return lookalike if len(lookalike) <= _LONGEST_TEXT else None
 
     def keep(self, result: Any, *, replaces: bool) -> None:
         """Add the values of an accepted call to their pools; with `replaces`, also to full ones."""
@@ -237,7 +242,8 @@ class Pools:
     def series(self) -> Callable[[int, Any], Choose]:
         """Return a function that varies a call for its next repetition, given a count and a result.
 
-        Each name either keeps its value, counts up, or names the item of the call before.
+        Each argument or field either keeps its value, counts up, or links to the previous call: it
+        takes that call's result, or one of its values that count up.
         """
         roles: dict[str, str] = defaultdict(lambda: self._rng.choice(("same", "counts", "links")))
 
@@ -250,7 +256,11 @@ class Pools:
                     return value
 
                 if roles[name] == "links":
-                    alike = (one for one in (result, *counted) if type(one) is type(value))
+                    alike = (
+                        candidate
+                        for candidate in (result, *counted)
+                        if type(candidate) is type(value)
+                    )
                     linked = next(alike, value)
                     value = linked if _suits(name, linked, False) else value
                 elif roles[name] == "counts" and isinstance(value, str):

@@ -61,9 +61,9 @@ class Values:
         self._by_step: list[list[Known]] = []
 
     def copy(self) -> Values:
-        """Return the same values, to which other steps can be added."""
+        """Return a copy, to which further steps can be added without changing these values."""
         other = Values()
-        vars(other).update((name, copy.copy(one)) for name, one in vars(self).items())
+        vars(other).update((name, copy.copy(attribute)) for name, attribute in vars(self).items())
         return other
 
     def add(self, number: int, machine: Any, result: Any) -> None:
@@ -71,18 +71,19 @@ class Values:
         rows, before = [*_rows_in(machine)], self.state
         self.state = (*map(_text, rows),)
         changed = [row for row, text in zip(rows, self.state, strict=True) if text not in before]
-        found = [one for row in (*changed, ("_id", result)) for one in _values_in(*row)]
+        new_values = [known for row in (*changed, ("_id", result)) for known in _values_in(*row)]
         self.has_changed = self.state != before
-        self.latest = found
-        counts = Counter[tuple[str, type]]()
-        for one in found:
-            if one[:2] not in self._texts:
-                self._texts.add(one[:2])
-                counts[kind := (one.name, type(one.value))] += 1
-                self._by_origin[number, *kind, counts[kind]] = one
+        self.latest = new_values
 
-        if found and (changed or counts):
-            self._by_step.append(found)
+        counts = Counter[tuple[str, type]]()
+        for known in new_values:
+            if known[:2] not in self._texts:
+                self._texts.add(known[:2])
+                counts[kind := (known.name, type(known.value))] += 1
+                self._by_origin[number, *kind, counts[kind]] = known
+
+        if new_values and (changed or counts):
+            self._by_step.append(new_values)
 
     def chooser(self, rng: Random, is_refused: bool) -> Choose:
         """Return a function that replaces some drawn values of one call by related known values.
@@ -98,12 +99,15 @@ class Values:
             pools = [recent] * (rng.random() < 0.7) + [[*self._by_origin.values()]]
             for pool in pools if rng.random() < share else ():
                 if places := [
-                    at
-                    for at, one in enumerate(pool)
-                    if type(one.value) in classes and suits(name, one, is_refused)
+                    place
+                    for place, known in enumerate(pool)
+                    if type(known.value) in classes and suits(name, known, is_refused)
                 ]:
                     # The parts of a tuple key follow each other, also as arguments.
-                    odds = [_affinity(name, pool[at].name) + 8 * (at == following) for at in places]
+                    odds = [
+                        _affinity(name, pool[place].name) + 8 * (place == following)
+                        for place in places
+                    ]
                     following = rng.choices(places, odds)[0] + 1
                     return pool[following - 1].value
 
@@ -117,26 +121,34 @@ class Values:
 
         def choose(name: str, _: object, value: Any) -> Any:
             text = _text(value)
-            alike = [one for one in row if type(one.value) is type(value)]
+            alike = [known for known in row if type(known.value) is type(value)]
             others = [
-                one for one in alike if (one.name, text) in self._texts and suits(name, one, True)
+                known
+                for known in alike
+                if (known.name, text) in self._texts and suits(name, known, True)
             ]
             if not others:
                 return value
 
-            return rng.choices(others, [_affinity(name, one.name) ** 2 for one in others])[0].value
+            return rng.choices(others, [_affinity(name, known.name) ** 2 for known in others])[
+                0
+            ].value
 
         return choose
 
     def counterpart(self, earlier: Values, name: str, _: object, value: Any) -> Any:
-        """Return the value that stands in this run for an argument of an earlier run.
+        """Return this run's counterpart of `value`, an argument in the run that `earlier` is from.
 
         A random id differs in each run, and a row's number or a total changes during shrinking.
         """
         text = _text(value)
         known = earlier._by_origin
-        if origins := [at for at in known if known[at].text == text and at in self._by_origin]:
-            origin = max(origins, key=lambda at: _affinity(name, known[at].name))
+        if origins := [
+            candidate
+            for candidate in known
+            if known[candidate].text == text and candidate in self._by_origin
+        ]:
+            origin = max(origins, key=lambda candidate: _affinity(name, known[candidate].name))
             if known[origin][:2] not in self._texts:
                 return self._by_origin[origin].value
         return value
@@ -145,12 +157,14 @@ class Values:
 def suits(name: str, known: Known, is_refused: bool) -> bool:
     """Tell whether a known value is harmless as the argument or field `name`.
 
-    A sum that is fed back grows without limit, until it loses digits, overflows, or stalls a loop
-    that it counts. So only a command that refuses other values gets fractions and dates, and
-    large integers only as an amount of money or as a key, such as `order` from `orders`.
+    A sum that is fed back as an argument grows without limit, until it loses digits, overflows, or
+    stalls a loop that counts up to it. So fractions and dates go only to a command that has refused
+    other values (`is_refused`). A large integer always suits `id` and `*_id`. For such a command it
+    also suits an amount of money or a key, such as `order` from `orders`.
     """
     if type(known.value) is not int or abs(known.value) <= _LARGEST_COUNT:
         return type(known.value) not in _MEASURES or (is_refused and not _END.search(known.text))
+
     noun = _canonical(name).rpartition("_")[2]
     field = _words(known.name)
     is_money = noun == "amount" and "id" not in field and abs(known.value) < 10**8
@@ -183,7 +197,7 @@ def _text(value: Any) -> str:
 def _rows_in(machine: Any) -> Iterator[tuple[str, Any]]:
     for name, field in machine.fields.items():
         held = getattr(machine, name)
-        rows = ({key: one} for key, one in held.items()) if field.has_keys else held
+        rows = ({key: item} for key, item in held.items()) if field.has_keys else held
         for row in [held] if field.container is None else itertools.islice(rows, _MOST_ITEMS):
             yield name, row
 
@@ -195,9 +209,10 @@ def _values_in(name: str, value: Any) -> Iterator[Known]:
     is_whole = cls in (*_IDS, *_MEASURES, bool) or isinstance(value, Enum) or is_record(cls)
     if is_whole and 0 < len(text := _text(value)) <= _MOST_CHARS:
         yield Known(name, text, value)
+
     if cls is dict:
-        parts = [one for key in value for one in ((f"{name}_id", key), (name, value[key]))]
+        parts = [pair for key in value for pair in ((f"{name}_id", key), (name, value[key]))]
     elif cls in (list, tuple, set, frozenset):
-        parts = [(name, one) for one in in_order(value)]
+        parts = [(name, item) for item in in_order(value)]
     for part in parts[: 2 * _MOST_ITEMS]:
         yield from _values_in(*part)

@@ -4,6 +4,9 @@ A random sequence spreads its calls over many rows, but many mistakes need five 
 row, or two names that resemble each other. In a *small world*, each argument has only a few values,
 and no call is made twice in the same state. The states are overlays, so the search can go back to
 any of them. A world only names suspicious steps; a real sequence then has to show the failure.
+
+A *move* is a call or a wait. An *attempt* tries one move, and is the unit of a search's cost. A
+*series* repeats one call many times, with varied arguments.
 """
 
 from __future__ import annotations
@@ -42,10 +45,10 @@ _LONGEST_SERIES = 130
 _MOST_SERIES = 5
 """A series tries this many ways to vary its call."""
 _MOVES_IN_AN_ATTEMPT = 30
-"""An attempt counts once more for this many moves before it, since a large state is slower."""
+"""An attempt costs one more for every so many moves before it, since a large state is slower."""
 _STATEMENTS_IN_AN_ATTEMPT = 300
 _COST_OF_A_REPEAT = 0.3
-"""The part of an attempt that a move counts for if it was already tried in that state."""
+"""The cost, in attempts, of a move that was already tried in the same state."""
 _RARITY_EXPONENT = -0.5
 """Rarity falls with the square root of how often two moves in a row have run the same lines."""
 
@@ -97,14 +100,14 @@ class State:
     lines: Hashable = None
     """The command and the statements that `move` has run."""
     rarity: float = 1
-    """Is the larger, the fewer moves have run these lines after the lines of the previous move."""
+    """How seldom a move has run these lines after the previous move's lines; larger is rarer."""
     tried: set[str] = attrs.Factory(set)
     values: Values | None = None
 
     @property
     def calls(self) -> int:
         """The number of calls that have led to this state."""
-        return sum(bool(one.move.name) for one in self.path)
+        return sum(bool(state.move.name) for state in self.path)
 
 
 @attrs.frozen
@@ -182,15 +185,15 @@ class SmallWorld:
         try:
             self._explore(attempts)
         except _SuspicionError as exc:
-            found: State = exc.args[0]
-            return found
+            state: State = exc.args[0]
+            return state
         return None
 
     def values_along(self, state: State, numbers: Sequence[int]) -> Values:
         """Return the values of a real sequence whose steps with `numbers` lead to `state`."""
         values = self._values.copy()
-        for number, one in zip(numbers, state.path[:-1], strict=False):
-            values.add(number, self._scope(one).machine, one.result)
+        for number, earlier in zip(numbers, state.path[:-1], strict=False):
+            values.add(number, self._scope(earlier).machine, earlier.result)
         return values
 
     def _explore(self, attempts: float) -> None:
@@ -212,7 +215,7 @@ class SmallWorld:
                 attempts = max(attempts, self.cost + len(state.path))
 
     def _attempt(self, state: State) -> State | None:
-        """Make a random move; return the state after it, or None if it is in vain."""
+        """Make a random move; return the state after it, or None if the move was in vain."""
         name = self._next_name(state)
         is_stuck = self._refused_lately[name] > 1
         move = self._call(name, state, is_stuck) if name else self._wait(state)
@@ -227,7 +230,7 @@ class SmallWorld:
         return after
 
     def _after_refusal(self, state: State, in_vain: int) -> State:
-        """Choose the state in which to go on, after `in_vain` attempts without a new state."""
+        """Choose the state from which to continue, after `in_vain` attempts without a new state."""
         # The latest move may have ended the life of its row.
         if in_vain % 4 == 3 and state.path[1:] and self._rng.random() < _CHANCE_OF_STEPPING_BACK:
             return state.path[-2]
@@ -235,8 +238,8 @@ class SmallWorld:
             return state
 
         # Prefer a state with few attempts so far, and one that a rare move has led to.
-        some = self._rng.choices(self.states, k=3)
-        return max(some, key=lambda one: one.rarity / (1 + len(one.tried)))
+        candidates = self._rng.choices(self.states, k=3)
+        return max(candidates, key=lambda candidate: candidate.rarity / (1 + len(candidate.tried)))
 
     def _next_name(self, state: State) -> str:
         """Choose a command, or the empty name for a wait."""
@@ -264,7 +267,9 @@ class SmallWorld:
             parts = self._few[name]
 
         drawn = dict(item for part in parts for item in rng.choice(part).items())
-        calls = [one.chosen for one in state.path[-rng.choice((1, 3, 6, 12)) :] if one.chosen]
+        calls = [
+            earlier.chosen for earlier in state.path[-rng.choice((1, 3, 6, 12)) :] if earlier.chosen
+        ]
         stored = partial(self._values_in, state)
         choose = self._pools.chooser(name, rng.choice(calls or [[]]), stored, is_stuck=is_stuck)
         return Move(name, self._rules.replacers[name].replaced(drawn, choose))
@@ -275,7 +280,7 @@ class SmallWorld:
 
     def _values_in(self, state: State) -> Values:
         """Return the values in a state, or often in an earlier one, since reading them is slow."""
-        known = [one.values for one in state.path[-4:] if one.values]
+        known = [earlier.values for earlier in state.path[-4:] if earlier.values]
         if known and self._rng.random() < _CHANCE_OF_EARLIER_VALUES:
             return known[-1]
 
@@ -287,14 +292,16 @@ class SmallWorld:
 
     def _repeated(self, state: State) -> State:
         """Repeat the latest call until it is refused, or more often than a constant of the code."""
-        limits = (one for one in self._rules.constants if type(one) is int)
-        length = self._rng.choice([11, *(one for one in limits if 3 <= one <= _LONGEST_SERIES)])
+        limits = (constant for constant in self._rules.constants if type(constant) is int)
+        length = self._rng.choice(
+            [11, *(limit for limit in limits if 3 <= limit <= _LONGEST_SERIES)]
+        )
         chooser = self._pools.series()
         name = state.move.name
         refusals = 0
 
         for count in range(1, length + _MOST_SERIES):
-            self._pools.chosen = [one for one in state.chosen if one[0]]
+            self._pools.chosen = [pair for pair in state.chosen if pair[0]]
             choose = chooser(count, state.result)
             arguments = self._rules.replacers[name].replaced(state.move.arguments, choose)
             if after := self._after(state, Move(name, arguments)):
@@ -309,7 +316,7 @@ class SmallWorld:
     def _new_wait_ms(self) -> int:
         """Return a usual wait, or a constant of the code in some unit of time."""
         rng = self._rng
-        numbers = [one for one in self._rules.constants if type(one) is int]
+        numbers = [constant for constant in self._rules.constants if type(constant) is int]
         wait_ms = rng.choice(numbers or [0]) * rng.choice(_UNITS_MS) // rng.choice((1, 1, 2))
         return (
             wait_ms
@@ -330,7 +337,7 @@ class SmallWorld:
         return None if due_ms is None else due_ms - elapsed_ms
 
     def _times_after(self, waited_ms: int) -> Iterator[int]:
-        return (one + waited_ms for one in self._times)
+        return (start_ms + waited_ms for start_ms in self._times)
 
     def _rows(self, state: State) -> Patched:
         return Patched(self._stored.rows, state.changes)
@@ -350,7 +357,7 @@ class SmallWorld:
 
         after = State(move=move, text=text, waited_ms=state.waited_ms + move.wait_ms)
         after.path = (*state.path, after)
-        self._history[self._opening_lines :] = [one.text for one in after.path]
+        self._history[self._opening_lines :] = [earlier.text for earlier in after.path]
         self._rules.probes.take()
         changes = self._changes_of(state, after)
 
