@@ -1,7 +1,7 @@
 """Compares a custom machine's answers with the checksums that hosts have appended to the log.
 
 Each entry has a checksum of its answer, which is 4 bytes in little-endian order. The checksum of
-several entries is the CRC-32 of these. Both are part of the log's format, `answers/1`:
+several entries is the CRC-32 of their checksums. Both are part of the log's format, `answers/1`:
 
     a rejection                   1; its reason may well vary
     an answer without a value     2
@@ -55,11 +55,11 @@ def checksums_of(results: Iterable[ApplyResult]) -> list[int]:
     """Return the checksum of each result."""
     return [
         REJECTED
-        if one.outcome is not _APPLIED
+        if result.outcome is not _APPLIED
         else NO_VALUE
-        if one.value is None
-        else crc32(one.value)
-        for one in results
+        if result.value is None
+        else crc32(result.value)
+        for result in results
     ]
 
 
@@ -97,11 +97,11 @@ class AnswerComparison:
             self._first = first
 
         if not self._has_values:
-            checksums = [one if one == REJECTED else NO_VALUE for one in checksums]
+            checksums = [checksum if checksum == REJECTED else NO_VALUE for checksum in checksums]
 
         if not all(commands):
             pairs = zip(commands, checksums, strict=True)
-            checksums = [one if command else NO_COMMAND for command, one in pairs]
+            checksums = [checksum if command else NO_COMMAND for command, checksum in pairs]
 
         self._words += struct.pack(f"<{len(checksums)}I", *checksums)
         self.last = first + len(checksums) - 1
@@ -162,7 +162,7 @@ class AnswerComparison:
                 snapshot there can compare the next range.
         """
         ranges = []
-        for last in sorted({self.last, *(one for one in cuts if one < self.last)}):
+        for last in sorted({self.last, *(cut for cut in cuts if cut < self.last)}):
             if (first := self.next_command(after)) <= last:
                 checksum = crc32(self._slice(first, last))
                 ranges.append(Told(first, last, checksum, self._has_values, node))

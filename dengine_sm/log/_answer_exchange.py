@@ -1,8 +1,9 @@
 """Lets the hosts of a custom machine compare their answers through the shared log.
 
 Once a second, a host appends a checksum of its new answers, unless another host has appended an
-equal one. Every other host, and every later replay, compares. A difference is only an alarm: it
-stops nothing, because a machine may answer with the clock and still have a sound state.
+equal checksum. Every other host, and every later replay, compares it with its own answers. A
+difference is only an alarm: it stops nothing, because a machine may put the current time into its
+answers and still have a sound state.
 """
 
 from __future__ import annotations
@@ -93,14 +94,23 @@ class AnswerExchange:
             self._comparison.hear(told)
 
     def _note(self, told: Told, is_equal: bool) -> None:
+        """Act on the result of a comparison: skip answers that agree, and log the first difference.
+
+        This node need not append a checksum that another host has already appended.
+        """
         assert self._comparison is not None
         if is_equal and told.first <= self._first_untold(self._comparison):
             self._told_to = max(self._told_to, told.last)
         if is_equal or self.difference:
             return
-        own = readable(self._client.metadata.node)
-        other = readable(told.node)
-        hosts = f"two runs of the host {own}" if own == other else f"the hosts {own} and {other}"
+
+        own_name = readable(self._client.metadata.node)
+        other_name = readable(told.node)
+        hosts = (
+            f"two runs of the host {own_name}"
+            if own_name == other_name
+            else f"the hosts {own_name} and {other_name}"
+        )
         self.difference = f"{hosts} have answered a command at {told.place} differently"
         self._membership.show_difference(self.difference)
         logger.error(_ALARM, self.difference)
@@ -140,6 +150,7 @@ class AnswerExchange:
             self._in_touch_s = time.monotonic()
 
     def _untold(self) -> list[Told]:
+        """Return the checksums of this node's answers that it still has to append to the log."""
         if (comparison := self._comparison) is None:
             return []
         self._told_to = self._first_untold(comparison) - 1
@@ -176,8 +187,10 @@ class AnswerExchange:
         while decoder.answered_to < index:
             # The members are read before the log. A host appends its checksums before it leaves, so
             # the read below finds those of every host that is no member any more.
-            others = {one.name for one in await client.members()} - {client.metadata.node}
-            if any(one.position.index >= index for one in await client.manifest.published()):
+            others = {member.name for member in await client.members()} - {client.metadata.node}
+            if any(
+                snapshot.position.index >= index for snapshot in await client.manifest.published()
+            ):
                 return True
 
             tail = await client.tail(Place(decoder.position.sequence))
@@ -187,9 +200,9 @@ class AnswerExchange:
 
             seen |= others
             serving = {
-                one for one, duty in decoder.duties.items() if duty.activity != Activity.STOPS
+                node for node, duty in decoder.duties.items() if duty.activity != Activity.STOPS
             }
-            if all(decoder.raised_at.get(one) == index for one in others | (seen & serving)):
+            if all(decoder.raised_at.get(node) == index for node in others | (seen & serving)):
                 break
 
             await asyncio.sleep(_POLL_S)

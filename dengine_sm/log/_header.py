@@ -51,7 +51,7 @@ class MachineDescription:
         return name == self.name or name in map(name_in, self.formats)
 
     def is_too_old_for(self, format: str) -> bool:
-        """Tell whether a later release has written the snapshot format `format`, so it is too new.
+        """Tell whether the snapshot format `format` is from a later release, and so is too new.
 
         This concerns only this package's own formats, such as that of the key-value store. For a
         custom machine's format, the result is False.
@@ -88,8 +88,8 @@ def place_of(store: LogStore) -> str:
     An example is `search_path=staging` in a PostgreSQL URL. The log's header records this setting,
     to notice processes that share one log by mistake.
     """
-    placed = offered(store, SupportsPlace)
-    return placed.place if placed is not None else ""
+    with_place = offered(store, SupportsPlace)
+    return with_place.place if with_place is not None else ""
 
 
 async def find_header(
@@ -146,13 +146,13 @@ def check_name(header: Header, machine: MachineDescription, store: LogStore, for
         return
 
     name = name_in(format) or header.name
-    own = machine.name
-    text = f"{store.name} holds the data of {name!r}, but this process runs {own!r}. "
+    own_name = machine.name
+    text = f"{store.name} holds the data of {name!r}, but this process runs {own_name!r}. "
     text += f"To give it a log of its own, {own_log_hint(store)}"
     is_certain = bool(format) or header.origin != Origin.EARLIER
-    text += rename_advice(f"{name}/", f"{own}/")
-    if not (is_built_in(f"{name}/") or is_built_in(f"{own}/")):
-        if name == UNNAMED:  # a seed knows no class
+    text += rename_advice(f"{name}/", f"{own_name}/")
+    if not (is_built_in(f"{name}/") or is_built_in(f"{own_name}/")):
+        if name == UNNAMED:  # a seed does not know the machine's class
             return
         if name.startswith(UNNAMED):
             text += ". Only a snapshot_format tells a renamed class from another application"

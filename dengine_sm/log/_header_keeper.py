@@ -57,7 +57,7 @@ class HeaderKeeper:
                     self.header = header
                     return
 
-                # The next round sees whether another node, or a seed, has come first.
+                # The next round checks whether another node or a seed has written its header first.
                 await self._appender.store("state", pack_header(header), found.end)
             except PurgedError:
                 if published == await client.manifest.published():

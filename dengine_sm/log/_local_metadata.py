@@ -1,10 +1,11 @@
 """The metadata that a node of a shared log keeps in its directory.
 
-    NODE      its name
+    NODE      the node's name
     STREAM    CBOR [identity of the log, position that release 6286cdb had read]
     PLACE     position and tag of the furthest record read, and a CRC-32
 
-`PLACE` is written before the record is applied, so that no state is ahead of it after a kill.
+`PLACE` is written before the record is applied, so that the node's state is never ahead of `PLACE`
+after a kill.
 """
 
 from __future__ import annotations
@@ -41,7 +42,9 @@ def readable(node: str) -> str:
 
     That part is the name of the node's cache directory, which release 0.4.0 put into node names.
     """
-    return re.sub(r"/cache-[0-9a-f]{20}-(visitor-)?", lambda m: "/script-" if m[1] else "/", node)
+    return re.sub(
+        r"/cache-[0-9a-f]{20}-(visitor-)?", lambda match: "/script-" if match[1] else "/", node
+    )
 
 
 class LocalMetadata:

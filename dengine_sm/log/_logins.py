@@ -1,4 +1,4 @@
-"""Helps the store of a shared log to outlast a rotation of its credentials."""
+"""Helps the store of a shared log to keep working while its credentials are rotated."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ class TlsFiles:
 
     def __init__(self, ca: Path | None, cert: Path | None, key: Path | None) -> None:
         # Links stay unresolved, because a rotation may point them to new files.
-        self._ca, self._cert, self._key = (one and one.absolute() for one in (ca, cert, key))
+        self._ca, self._cert, self._key = (path and path.absolute() for path in (ca, cert, key))
         self._contents = self._read()
         self._problem = ""
         self._context = self._load()
@@ -98,7 +98,7 @@ class TlsFiles:
     def _read(self) -> list[bytes | None]:
         """Return the files' contents. Comparing them costs far less than loading a CA bundle."""
         system = ssl.get_default_verify_paths().cafile
-        return [_contents(one) for one in (self._ca or system, self._cert, self._key)]
+        return [_contents(path) for path in (self._ca or system, self._cert, self._key)]
 
     def _load(self) -> ssl.SSLContext:
         what = f"tls_ca {str(self._ca)!r}"
@@ -120,5 +120,5 @@ def _contents(path: Path | str | None) -> bytes | None:
 
 
 def _refuse_passphrase() -> str:
-    """Raise an error where OpenSSL would ask at the terminal."""
+    """Raise an error where OpenSSL would otherwise ask for a passphrase at the terminal."""
     raise OSError("the key is encrypted")

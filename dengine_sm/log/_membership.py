@@ -155,6 +155,7 @@ class Membership:
         await client.store.announce(Member(node, self._address, position, elapsed_ms))
 
     def _is_asked(self, node: str) -> bool:
+        """Tell whether there is a roll call to which `node` has not replied yet."""
         return bool(answered := self._follower.decoder.roll_call) and node not in answered
 
     def _awaited_in_vain(self, node: str) -> list[int]:
@@ -172,6 +173,7 @@ class Membership:
         ]
 
     async def _ask_all(self) -> int:
+        """Begin a roll call, and return the position of its record."""
         question = pack_roll_call(self._client.metadata.node, is_question=True)
         return await self._follower.tell(question, outlasts_apply=False)
 
@@ -186,7 +188,11 @@ class Membership:
 
     def _heard_since(self, asked_at: int) -> set[str]:
         """Return the nodes that have begun or answered a roll call at or after a log position."""
-        return {node for node, at in self._follower.decoder.heard_at.items() if at >= asked_at}
+        return {
+            node
+            for node, position in self._follower.decoder.heard_at.items()
+            if position >= asked_at
+        }
 
     async def is_any_alive(self, names: set[str], limit_s: float) -> bool:
         """Tell whether any of the named nodes answers a roll call within `limit_s`.
@@ -197,7 +203,7 @@ class Membership:
         deadline_s = time.monotonic() + limit_s
         wait = WaitLog(logger, "answer through the log")
         while not names & self._heard_since(asked_at):
-            members = {one.name for one in await self._client.members()}
+            members = {member.name for member in await self._client.members()}
             if not names & members or time.monotonic() > deadline_s:
                 return False
             wait.waits_for(names & members)
@@ -217,7 +223,8 @@ class Membership:
         await wait_shielded(self._calling, f"{self._client.store.name} was closed")
 
     async def _silent(self) -> set[str]:
-        members = {one.name for one in await self._client.members()}
+        """Return the live nodes that have not replied since `call_roll` last began a roll call."""
+        members = {member.name for member in await self._client.members()}
         return members - self._heard_since(self._asked_at)
 
     async def _call_roll(self) -> None:

@@ -11,8 +11,8 @@ from pathlib import Path
 RECONNECT_S = 10.0
 """How long a node may need after an outage to reach the log again; see STORE-12."""
 REJOIN_S = RECONNECT_S + 3.0
-"""For how long after an outage the log's members may lack a live node. After it has reconnected,
-the node still has to give up a heartbeat that hangs, and send the next one.
+"""For how long after an outage a live node may be missing from the log's members. After it has
+reconnected, the node still has to give up a heartbeat that hangs, and send the next one.
 """
 _OUTAGE_S = 3.0
 _ABSENT_S = 4.0
@@ -77,7 +77,7 @@ class Outage:
                 self.reason = ""
 
     def connected(self, began_s: float) -> None:
-        """Note that the log has been opened. If that took seconds, it has sat out an outage."""
+        """Note that the log has been opened; if that took seconds, it counts as an outage."""
         if time.monotonic() - began_s > _OUTAGE_S:
             self.failed_s = time.monotonic()
 
@@ -100,7 +100,7 @@ class Outage:
 
 
 def noted_cause(data_dir: Path) -> str:
-    """Return why the node of a directory does not reach its log; empty if it does."""
+    """Return why the node of a data directory cannot reach its log; empty if it can."""
     with suppress(OSError):
         return (data_dir / _NOTE).read_text("utf-8", "replace")
     return ""

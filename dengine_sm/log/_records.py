@@ -48,9 +48,9 @@ The rules of these records, in which "mark" stands for a snapshot mark:
     extra       The snapshot at that mark does not shorten the history.
     duty        "serves", "saves" or "stops", since 0.6.0. A host repeats it after each mark, and
                 hosts save in the order of these records. Since 0.8.0, a third item describes the
-                difference of answers that the host has found, for tools that have no code.
-    answers/1   Since 0.8.0; `_answer_comparison.py` has the checksum. No range reaches over a mark.
-    erased      A purge appends it, because a checksum can give a short secret away.
+                difference of answers that the host has found, for tools without the machine's code.
+    answers/1   Since 0.8.0; `_answer_comparison.py` has the checksum. No range spans a mark.
+    erased      A purge appends it, because a checksum can reveal a short secret.
 """
 
 from __future__ import annotations
@@ -195,7 +195,7 @@ def pack_commands(
 
 
 def unpack_commands(record: Record) -> tuple[int, int, int, list[bytes]] | None:
-    """Return number, times and commands of a record; None if it is not from dengine-sm.
+    """Return the key, the times and the commands of a record; None if it is not from dengine-sm.
 
     Raises:
         CorruptionError: the record arrived damaged.
@@ -318,7 +318,7 @@ def pack_duty(node: str, duty: Duty, difference: str = "") -> bytes:
 
 def pack_answers(ranges: Sequence[Told]) -> bytes:
     """Return a `state` record of how one host has answered some entries; 0.7.0 ignores it."""
-    return encode([ranges[0].node, "answers/1", [[*one[:4]] for one in ranges]])
+    return encode([ranges[0].node, "answers/1", [[*told[:4]] for told in ranges]])
 
 
 def pack_raised(node: str, index: int) -> bytes:
@@ -438,6 +438,7 @@ class RecordDecoder:
         self.read_bytes = self._answer_bytes = 0
         self.marks = {start.index: SnapshotMarkState(start)}
         """The newest snapshot marks, each by the log index of the last entry before it."""
+
         self.heard_at: dict[str, int] = {}
         """For each node's name, the position of the latest record with which that node has begun or
         answered a roll call.
@@ -446,6 +447,7 @@ class RecordDecoder:
         """The names of the nodes that have taken part in the latest roll call: the node that began
         it, and those that have replied so far.
         """
+
         self.retention = Retention()
         """The newest retention that was read from the log."""
         self.is_mark_extra = self._is_next_extra = False
@@ -453,6 +455,7 @@ class RecordDecoder:
         an upgrade, or to avoid a slow replay. After such a snapshot, the nodes keep more of the
         older snapshots than usual, within limits.
         """
+
         self.first_version: str | None = None
         """The `snapshot_format` of the custom machine that has written the log's first commands. It
         comes from the first `version` record, and is None until such a record is read.
@@ -463,6 +466,7 @@ class RecordDecoder:
         """The snapshot format in the latest `format` record; a log of 0.4.0 names its version only
         there.
         """
+
         self.duties: dict[str, Duty] = {}
         """The latest duty record of each node, in the order in which the duties last changed. Some
         of these nodes may be gone.
@@ -470,6 +474,7 @@ class RecordDecoder:
         self.differences: dict[str, str] = {}
         """For each node, the difference of answers that its latest duty record describes, if any.
         """
+
         self.on_answers: Callable[[Told], None] = lambda told: None
         """Is called with each checksum of answers that a host has appended to the log."""
         self.answered_to = self.erased_to = 0
@@ -478,8 +483,10 @@ class RecordDecoder:
         """
         self.raised_at: dict[str, int] = {}
         """For each node, the log index at which its machine has last raised (`raised` records)."""
+
         self.header_at = 0
         """The position of the latest header that was read."""
+
         self._first_index = first_index
         self._term = term
         self._node = node
@@ -577,12 +584,14 @@ class RecordDecoder:
     @property
     def newest_mark_at(self) -> int:
         """The position of the newest snapshot mark, not counting ignored duplicates."""
-        return max(one.position.sequence for one in self.marks.values())
+        return max(mark.position.sequence for mark in self.marks.values())
 
     @property
     def divergence(self) -> str:
         """How the nodes' snapshots differed when they were last compared; else empty."""
-        return divergence_in({LogId(self._term, at): one.told for at, one in self.marks.items()})
+        return divergence_in(
+            {LogId(self._term, index): mark.told for index, mark in self.marks.items()}
+        )
 
     def difference_among(self, nodes: Iterable[str]) -> str:
         """Return a difference of answers that any of `nodes` has found; empty if none has."""
@@ -603,6 +612,10 @@ class RecordDecoder:
         return self.read_bytes - (mark.bytes_before if mark else 0)
 
     def _read_mark(self, items: list[Committed | SnapshotMark]) -> SnapshotMarkState:
+        """Note a snapshot mark at the present position, and return its state.
+
+        A `SnapshotMark` is added to `items`, unless the node's state is already past that index.
+        """
         for mark in self.marks.values():
             self._compare(mark, is_last=True)
 
@@ -611,6 +624,7 @@ class RecordDecoder:
         mark.position, mark.bytes_before, mark.uploader = self.position, self.read_bytes, ""
         mark.is_optional, mark.is_skipped, mark.skipped_by = False, False, set()
         mark.is_declined, mark.answer_bytes_before = False, self._answer_bytes
+
         while len(self.marks) > _MARKS_KEPT:
             del self.marks[min(self.marks)]
 
@@ -622,51 +636,56 @@ class RecordDecoder:
         return mark
 
     def _read_state(self, record: Record) -> None:
+        """Note what a `state` record says; the module's docstring lists the kinds.
+
+        In the record of a snapshot, `topic` is the log index and `value` is the checksum. In all
+        other records, `topic` is a text that names the kind.
+        """
         try:
-            node, index, checksum = decode(record.data)
+            node, topic, value = decode(record.data)
         except (ValueError, TypeError):
             logger.warning(_FOREIGN, record.position)
             return
 
-        if index == _ENVELOPES_MAGIC.decode():
-            self.roll_call = {node} if checksum else {node, *self.roll_call}
+        if topic == _ENVELOPES_MAGIC.decode():
+            self.roll_call = {node} if value else {node, *self.roll_call}
             self.heard_at[node] = record.position
-        elif index == "retention":
-            self.retention = max(self.retention, Retention(*checksum))
-        elif index == "format":
-            self.format = checksum
-        elif index == "version":
-            self.first_version = checksum if self.first_version is None else self.first_version
-        elif index == "header":
+        elif topic == "retention":
+            self.retention = max(self.retention, Retention(*value))
+        elif topic == "format":
+            self.format = value
+        elif topic == "version":
+            self.first_version = value if self.first_version is None else self.first_version
+        elif topic == "header":
             self.header_at = record.position
-        elif index == "extra":
+        elif topic == "extra":
             self._is_next_extra = True
-        elif index == "duty":
-            if (duty := Duty(*checksum[:2])) != self.duties.get(node):
+        elif topic == "duty":
+            if (duty := Duty(*value[:2])) != self.duties.get(node):
                 self.duties.pop(node, None)
                 self.duties[node] = duty
-            self.differences[node] = "".join(checksum[2:3])
-        elif index == "answers/1":
+            self.differences[node] = "".join(value[2:3])
+        elif topic == "answers/1":
             self._answer_bytes += len(record.data) + _STORED_BYTES
-            for told in (Told._make([*one[:4], node]) for one in checksum):
+            for told in (Told._make([*fields[:4], node]) for fields in value):
                 self.answered_to = max(self.answered_to, told.last)
                 self.on_answers(told)
-        elif index == "erased":
-            self.erased_to = max(self.erased_to, checksum)
-        elif index == "raised":
-            self.raised_at[node] = checksum
-        elif index in ("awaits", "offers"):
-            if mark := self.marks.get(checksum):
+        elif topic == "erased":
+            self.erased_to = max(self.erased_to, value)
+        elif topic == "raised":
+            self.raised_at[node] = value
+        elif topic in ("awaits", "offers"):
+            if mark := self.marks.get(value):
                 mark.awaited_by.add(node)
-                mark.offered_by += [node] * (index == "offers")
-        elif index == "skipped":
-            for skipped in self.marks.keys() & checksum:
+                mark.offered_by += [node] * (topic == "offers")
+        elif topic == "skipped":
+            for skipped in self.marks.keys() & value:
                 self.marks[skipped].skipped_by.add(node)
-        elif mark := self.marks.get(~index if type(index) is int and index < 0 else index):
-            mark.told[node] = checksum
+        elif mark := self.marks.get(~topic if type(topic) is int and topic < 0 else topic):
+            mark.told[node] = value
             mark.uploader = mark.uploader or node
             if node == self._node:
-                mark.checksum = checksum
+                mark.checksum = value
             self._compare(mark, is_last=False)
 
     def _compare(self, mark: SnapshotMarkState, *, is_last: bool) -> None:

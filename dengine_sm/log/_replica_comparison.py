@@ -20,7 +20,7 @@ def checksum_to_tell(metadata: SnapshotMetadata, reproducible_format: str | None
 
     It is empty if equal states may give different checksums in this format (SNAP-3).
     """
-    # Nodes of 0.4.0 tell and compare the bare checksums of today's built-in formats.
+    # Nodes of 0.4.0 append and compare the bare checksums of the newest built-in formats.
     if (format := metadata.format) == newest_built_in(format):
         return metadata.checksum
     if format == reproducible_format or is_built_in(format):
@@ -34,13 +34,15 @@ def comparable(checksum: bytes, told: Mapping[str, bytes]) -> list[bytes]:
     During an upgrade, the nodes' formats differ.
     """
     kind = bool(checksum), checksum[CHECKSUM_BYTES:]
-    return [one for one in told.values() if (bool(one), one[CHECKSUM_BYTES:]) == kind]
+    return [other for other in told.values() if (bool(other), other[CHECKSUM_BYTES:]) == kind]
 
 
 def divergence_in(checksums: Mapping[LogId, Mapping[str, bytes]]) -> str:
-    """Return how the nodes' snapshots differed when they were last compared; else nothing."""
+    """Describe how the nodes' snapshots differed at the last comparison; empty if they did not."""
     for log_id, told in sorted(checksums.items(), reverse=True):
-        peers = {node: comparable(one, told) for node, one in sorted(told.items()) if one}
+        peers = {
+            node: comparable(checksum, told) for node, checksum in sorted(told.items()) if checksum
+        }
         if differing := [node for node, theirs in peers.items() if len({*theirs}) > 1]:
             listed = ", ".join(f"{node} {told[node].hex()[:12]}" for node in differing)
             return f"the replicas have diverged: their checksums at {log_id} are {listed}"
@@ -58,14 +60,14 @@ def require_agreement(
     often than its own. With `is_last`, no more checksums will come, and a tie raises too.
     """
     counts = Counter(comparable(checksum, told))
-    own = counts.pop(checksum, 0)
-    others = max(counts.values(), default=0)
-    if others < own + (not is_last) or not others:
+    own_votes = counts.pop(checksum, 0)
+    rival_votes = max(counts.values(), default=0)
+    if rival_votes < own_votes + (not is_last) or not rival_votes:
         return
 
-    listed = ", ".join(f"{name} {one.hex()[:12]}" for name, one in sorted(told.items()))
+    listed = ", ".join(f"{name} {reported.hex()[:12]}" for name, reported in sorted(told.items()))
     advice = "No state has a majority, so"
-    if others > own:
+    if rival_votes > own_votes:
         advice = (
             "If the others are right, move it aside, but do not delete it, and start again: "
             "the node installs their snapshot. Otherwise"

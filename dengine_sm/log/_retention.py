@@ -1,4 +1,7 @@
-"""Computes how many snapshots a retention keeps, each with the log after it."""
+"""Computes how many snapshots are kept, each with the log after it.
+
+A *retention* is the limit on the age and the size of the history: a `HistorySection`.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +16,14 @@ LEAST = 2
 
 
 def covering(*retentions: HistorySection) -> HistorySection:
-    """Return the shortest retention that keeps all that any of these keeps."""
+    """Return the shortest retention that keeps everything that any of `retentions` keeps."""
     given = {*retentions} - {HistorySection()}
     if len(given) < 2:
         return next(iter(given), HistorySection())
-    sizes = [one.max_bytes for one in given]  # in both limits, 0 means that there is none
-    age_s = max(one.max_age_s or math.inf for one in given)
+    sizes = [
+        retention.max_bytes for retention in given
+    ]  # in both limits, 0 means that there is none
+    age_s = max(retention.max_age_s or math.inf for retention in given)
     return HistorySection(age_s, max(sizes) if all(sizes) else 0)
 
 
@@ -39,7 +44,7 @@ def kept_count(limits: HistorySection, starts: Iterable[tuple[float, int]]) -> i
         if 0 < limits.max_bytes < size_bytes:
             break
         count += 1
-        if 0 < limits.max_age_s <= age_s:  # this one reaches back far enough
+        if 0 < limits.max_age_s <= age_s:  # this starting point reaches back far enough
             break
     return max(count, LEAST)
 
@@ -51,6 +56,8 @@ def published_count(
 
     The manifest has only the snapshots' times, so their sizes are estimated.
     """
-    each_bytes = snapshot_bytes + max(snapshot_bytes, min_log_bytes)
-    ages_s = [*(time.time() - one / 1000 for one in times_ms), 0]
-    return kept_count(limits, ((age, each_bytes * n) for n, age in enumerate(ages_s, 1)))
+    bytes_per_start = snapshot_bytes + max(snapshot_bytes, min_log_bytes)
+    ages_s = [*(time.time() - time_ms / 1000 for time_ms in times_ms), 0]
+    return kept_count(
+        limits, ((age_s, bytes_per_start * count) for count, age_s in enumerate(ages_s, 1))
+    )

@@ -32,8 +32,8 @@ def is_outage(error: BaseException) -> bool:
     This includes lasting errors, because an operator can take every refusal back. It excludes a log
     that is lost, damaged or not readable.
     """
-    is_of_data = isinstance(error, MissingLogError | UnreadableError)
-    return isinstance(error, CommitLogError) and not is_of_data
+    is_data_error = isinstance(error, MissingLogError | UnreadableError)
+    return isinstance(error, CommitLogError) and not is_data_error
 
 
 class RetryPolicy:
@@ -67,35 +67,35 @@ class RetryPolicy:
             DEngineError: no attempt was carried out.
         """
         backoff = Backoff(PAUSE_S, timeout_s=self.timeout_s)
-        doubt = False
-        earlier = ""
+        is_in_doubt = False
+        earlier_failure = ""
         while not self.is_closed:
             try:
                 async with asyncio.timeout_at(None if may_be_long else backoff.deadline_s):
                     return await attempt()
             except StoreUnavailableError as exc:
-                doubt, earlier = doubt or exc.is_in_doubt, f", after: {exc}"
+                is_in_doubt, earlier_failure = is_in_doubt or exc.is_in_doubt, f", after: {exc}"
                 if may_be_long and not backoff.failures:
                     backoff = Backoff(PAUSE_S, timeout_s=self.timeout_s)
-                # An attempt that the deadline cut short would be in doubt.
+                # Give up early, because an attempt that the deadline cut short would be in doubt.
                 if exc.is_lasting or backoff.left_s() < min(1, self.timeout_s / 2):
-                    raise _failure(what, exc, doubt) from exc
+                    raise _failure(what, exc, is_in_doubt) from exc
             except TimeoutError as exc:
-                cause = f"no answer within {self.timeout_s:g} s{earlier}"
+                cause = f"no answer within {self.timeout_s:g} s{earlier_failure}"
                 raise _failure(what, cause, True) from exc
             except DEngineError as exc:
-                if doubt and not (may_be_long or isinstance(exc, DataLossError)):
-                    raise _failure(what, exc, doubt) from exc
+                if is_in_doubt and not (may_be_long or isinstance(exc, DataLossError)):
+                    raise _failure(what, exc, is_in_doubt) from exc
                 raise
 
             await backoff.pause()
 
-        if doubt:
-            raise _failure(what, "the log was closed", doubt)
+        if is_in_doubt:
+            raise _failure(what, "the log was closed", is_in_doubt)
 
         raise NotRunningError(f"cannot {what}: the log is closed")
 
 
 def _failure(what: str, cause: object, is_in_doubt: bool) -> CommitLogError:
-    kind = InDoubtError if is_in_doubt else CommitLogError
-    return kind(f"cannot {what}: {cause}", is_lasting=is_lasting(cause))
+    error_class = InDoubtError if is_in_doubt else CommitLogError
+    return error_class(f"cannot {what}: {cause}", is_lasting=is_lasting(cause))

@@ -98,7 +98,9 @@ class SnapshotManifest:
 
         The result exceeds their number if the log before the oldest snapshot is retained too.
         """
-        return min(self._count_retained([one.position.time_ms for one in published]), _MOST_KEPT)
+        return min(
+            self._count_retained([snapshot.position.time_ms for snapshot in published]), _MOST_KEPT
+        )
 
     async def cut(self) -> list[Published]:
         """Delete the snapshots that are no longer retained, and return the others."""
@@ -137,9 +139,14 @@ class SnapshotManifest:
         return await self._end_at(kept[-1]) if kept else []
 
     async def _end_at(self, oldest: Published) -> list[Published]:
+        """Remove the snapshots before `oldest` from the manifest, and return the others."""
         while True:
             published, version = await self._read()
-            kept = [one for one in published if one.position.sequence >= oldest.position.sequence]
+            kept = [
+                snapshot
+                for snapshot in published
+                if snapshot.position.sequence >= oldest.position.sequence
+            ]
             if kept == published:
                 return kept
             await self._swap("delete old snapshots", _pack(kept), version)
@@ -247,8 +254,8 @@ class SnapshotManifest:
         Return whether the uploaded snapshot is now the newest in the manifest.
 
         `follows` is what `newest_at` has returned before the upload. If another snapshot has been
-        published since, this one is not added: its blob may have begun first, and is then deleted
-        with whatever precedes the other blob.
+        published since, `new` is not added. Its upload may have begun first, and `trim_blobs` then
+        deletes its blob together with everything that was written before the other blob.
         """
         while True:
             published, version = await self._read()
@@ -304,22 +311,22 @@ class SnapshotManifest:
 def size_of_files(directory: Path) -> int:
     """Return about how many bytes the upload of a snapshot has."""
     with storage_errors(directory, "publish a snapshot"):
-        return sum(one.lstat().st_size for one in directory.iterdir())
+        return sum(path.lstat().st_size for path in directory.iterdir())
 
 
 def _pack(published: list[Published]) -> bytes:
     return encode(
-        [_WITH_SESSIONS] * any(one.has_sessions for one in published)
+        [_WITH_SESSIONS] * any(snapshot.has_sessions for snapshot in published)
         + [
             [
-                [*attrs.astuple(one.metadata.last_included)],
-                [one.metadata.checksum, one.metadata.format],
-                [*attrs.astuple(one.position)],
-                [*attrs.astuple(one.origin)],
-                one.blob,
-                *[True] * one.has_sessions,
+                [*attrs.astuple(snapshot.metadata.last_included)],
+                [snapshot.metadata.checksum, snapshot.metadata.format],
+                [*attrs.astuple(snapshot.position)],
+                [*attrs.astuple(snapshot.origin)],
+                snapshot.blob,
+                *[True] * snapshot.has_sessions,
             ]
-            for one in published
+            for snapshot in published
         ]
     )
 

@@ -13,11 +13,11 @@ from dengine_sm.log.store import LogStore, Space
 
 _MIB = 1 << 20
 _LARGE_PART = 1 / 4
-"""The part of a snapshot from which the warning names the idempotency keys."""
+"""The warning mentions the idempotency keys if they take at least this part of a snapshot."""
 
 
 class SharesSpace(Protocol):
-    """A store whose snapshots and records share the limit that `measure_space` tells."""
+    """A store whose snapshots and records share the limit that `measure_space` returns."""
 
     @property
     def snapshot_share(self) -> float:
@@ -40,7 +40,7 @@ class StoresKeys(Protocol):
 def share_warning(
     store: LogStore, space: Space | None, snapshot_bytes: int, key_bytes: int = 0
 ) -> str:
-    """Return the warning for a snapshot that exceeds its share; otherwise nothing.
+    """Return the warning for a snapshot that exceeds its share of the store; otherwise empty.
 
     `key_bytes` is the size of the state's idempotency keys.
     """

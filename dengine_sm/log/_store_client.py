@@ -54,7 +54,8 @@ class StoreClient:
         self.identity = Identity("", 0)
         self.outage = Outage()
         self.send_files = send_files
-        """Yields the archive of a snapshot, and verifies it; a node sets its store's method."""
+        """Yields and verifies a snapshot's archive; a node sets it to its snapshot store's method.
+        """
 
     async def begin(
         self, store: LogStore, clock: LogClock, count_retained: Callable[[Sequence[int]], int]

@@ -84,7 +84,7 @@ class MissingLogError(CommitLogError):
 
 
 class Identity(NamedTuple):
-    """What tells a log from every other, also from a later one of the same name."""
+    """Distinguishes a log from every other, also from a later log of the same name."""
 
     text: str
     created_s: int
@@ -271,7 +271,7 @@ class SupportsOwnLogHint(Protocol):
 
 
 class SupportsPeek(Protocol):
-    """A store whose `tail` appends a barrier, which a user who may only read cannot. Optional."""
+    """A store whose `tail` appends a barrier, which a read-only user cannot do. Optional."""
 
     async def peek_tail(self) -> int:
         """Return the position of the newest record without a write; it may be out of date."""
@@ -319,7 +319,7 @@ class Space(NamedTuple):
 
 
 class SupportsSpace(Protocol):
-    """A store that knows a limit of its servers, so that nodes warn before it. Optional."""
+    """A store that knows a size limit of its servers, so that nodes can warn in time. Optional."""
 
     async def measure_space(self) -> Space | None:
         """Return the limit that is nearest to being reached; called up to once a second."""

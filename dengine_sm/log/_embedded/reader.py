@@ -1,4 +1,4 @@
-"""Reads the log `embedded` from outside the node that has it; `segments.py` has the format."""
+"""Reads the log `embedded` from outside the node that writes it; `segments.py` has the format."""
 
 from __future__ import annotations
 
@@ -150,6 +150,7 @@ class Tail:
         return False
 
     def _read_synced(self) -> tuple[bytes, int, int]:
+        """Return the bytes of SYNCED, the first index of the newest file, and its synced end."""
         torn = None
         while synced := self._synced.read():
             try:
@@ -165,7 +166,9 @@ class Tail:
         return self._directory / f"{first_index:020}.log"
 
     def _first_path(self) -> Path:
-        paths = [one for one in segment_paths(self._directory) if int(one.stem) <= self.index + 1]
+        paths = [
+            path for path in segment_paths(self._directory) if int(path.stem) <= self.index + 1
+        ]
         if not paths:
             raise PurgedError(f"the log no longer has the entry after {self._first}")
         return paths[-1]
@@ -181,9 +184,9 @@ class Tail:
         """Yield the entries of a file that were not read yet, up to an offset."""
         try:
             with FileIO(segment.path) as file:
-                fd, (at, head), base = file.fileno(), self._frame, segment.end
+                fd, (head_offset, head), base = file.fileno(), self._frame, segment.end
                 end = os.fstat(fd).st_size if end is None else end
-                if end < base or os.pread(fd, len(head), at) != head:
+                if end < base or os.pread(fd, len(head), head_offset) != head:
                     raise PurgedError("the log was replaced")
                 frames = self._passing(segment, fd, end)
                 first_index = max(after, self.index) + 1

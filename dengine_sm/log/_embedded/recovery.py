@@ -75,15 +75,15 @@ def check_log(directory: Path, least_bytes: float = math.inf) -> tuple[list[Segm
         raise _lost(directory, "the commit log is missing")
 
     segments = [read_header(path) for path in paths]
-    checked = len(segments)
+    first_checked = len(segments)
     buffer = bytearray()
-    while checked and least_bytes > 0:
-        checked -= 1
-        _read_frames(segments[checked], buffer)
-        least_bytes -= segments[checked].end
+    while first_checked and least_bytes > 0:
+        first_checked -= 1
+        _read_frames(segments[first_checked], buffer)
+        least_bytes -= segments[first_checked].end
 
-    for at, (segment, following) in enumerate(pairwise(segments)):
-        if at < checked:
+    for number, (segment, following) in enumerate(pairwise(segments)):
+        if number < first_checked:
             segment.is_checked = False
             segment.end, segment.next_index = segment.path.stat().st_size, following.first_index
         else:
@@ -102,16 +102,20 @@ def check_log(directory: Path, least_bytes: float = math.inf) -> tuple[list[Segm
 
 
 def _read_frames(segment: Segment, buffer: bytearray) -> None:
-    # Files share the buffer: new memory for each takes longer than reading and checking it.
+    """Read a file's valid frames, and update `segment` with their extent and the last times."""
+    # All files share the buffer, because allocating memory for a file takes longer than reading and
+    # checking it.
     with segment.path.open("rb") as file:
         buffer += bytes(max(0, os.fstat(file.fileno()).st_size - len(buffer)))
         data = memoryview(buffer)[: file.readinto(buffer)]
+
     for offset, count, payload in frames_in(data, segment, HEADER.size):
         segment.note_frame(offset, offset + FRAME.size + len(payload), count)
         if count:
-            last = payload
+            last_payload = payload
+
     if segment.next_index > segment.first_index:
-        time_ms, elapsed_ms, *_ = decode_prefix(last)
+        time_ms, elapsed_ms, *_ = decode_prefix(last_payload)
         segment.times = (time_ms, elapsed_ms)
 
 
@@ -125,20 +129,21 @@ def _check_end(segment: Segment, last: LogId) -> None:
 
 
 def check_skipped(segment: Segment) -> None:
-    """Check a file that the start has not read; raise `DataLossError` for damage."""
-    found = read_header(segment.path)
+    """Check a file that `recover` has skipped; raise `DataLossError` if it is damaged."""
+    reread = read_header(segment.path)
     with storage_errors(segment.path, "read"):
-        _read_frames(found, bytearray())
-    _check_end(found, segment.last_id)
+        _read_frames(reread, bytearray())
+    _check_end(reread, segment.last_id)
 
 
 def _unfinished_bytes(segment: Segment) -> int:
+    """Return the size of what follows a file's last valid frame, without the trailing zeros."""
     data = segment.path.read_bytes()
     rest = len(data[segment.end :].rstrip(b"\0"))
     # SYNCED may be old after a power failure. A sound frame further on shows that the damaged frame
     # had been synced, and so is no unfinished append.
-    for place in _MAYBE_FRAME.finditer(data, segment.end + 1, segment.end + rest):
-        if next(frames_in(data, segment, place.start()), None):
+    for candidate in _MAYBE_FRAME.finditer(data, segment.end + 1, segment.end + rest):
+        if next(frames_in(data, segment, candidate.start()), None):
             raise _lost(segment.path, f"damaged at offset {segment.end}, with entries after it")
     return rest
 

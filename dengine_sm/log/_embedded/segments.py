@@ -7,17 +7,17 @@
     SYNCED = first index of the newest file, end of its newest synced frame, crc
 
 A frame is written and synced before the next one, so a crash leaves at most one frame unfinished,
-after the end in SYNCED. Everything before that end was synced: if it is not there, it is lost, and
-the log refuses to open. Files are filled with zeros ahead of the frames, because a sync
+after the end in SYNCED. Everything before that end was synced, so if any of it is missing, data was
+lost, and the log refuses to open. Files are filled with zeros ahead of the frames, because a sync
 is faster when the file does not grow.
 
 A frame with envelopes has their positions as a fourth item. Before the first such frame of a file,
 the version in its header is raised from 3 to 4.
 
-A large command is written in pieces first. Frames of small commands may come between them, which
-then wait for one piece at most. The frame with its entry follows in the same file, and has the
-offsets of the pieces in place of the command. Pieces without an entry, as a crash may leave them,
-mean nothing.
+A large command is written in pieces first. Frames of small commands may come between the pieces, so
+a small command waits for one piece at most. The frame with the large command's entry follows in the
+same file, and has the offsets of the pieces in place of the command. Pieces without an entry, which
+a crash may leave, are ignored.
 """
 
 from __future__ import annotations
@@ -98,8 +98,8 @@ class Segment:
         The result describes a frame at or before that entry: the log index of the frame's first
         entry, and the frame's offset.
         """
-        at = bisect_right(self.places, (index, self.end)) - 1
-        return self.places[at] if at >= 0 else (self.first_index, HEADER.size)
+        slot = bisect_right(self.places, (index, self.end)) - 1
+        return self.places[slot] if slot >= 0 else (self.first_index, HEADER.size)
 
     @property
     def last_id(self) -> LogId:
@@ -120,9 +120,9 @@ def create_log(
     with storage_errors(directory, "create the log"):
         # An existing directory is filled in place, because it may be a link or a mount point, or
         # have other programs' files.
-        is_there = os.path.lexists(directory)
-        aside = directory.with_name(f"{directory.name}-{secrets.token_hex(4)}.new")
-        make_directory(filled := directory if is_there else aside)
+        exists = os.path.lexists(directory)
+        temporary = directory.with_name(f"{directory.name}-{secrets.token_hex(4)}.new")
+        make_directory(filled := directory if exists else temporary)
         for path in segment_paths(filled):
             path.unlink()
 
@@ -135,8 +135,8 @@ def create_log(
 
         _create_file(filled / "SYNCED", pack_synced(last.index + 1, HEADER.size))
         create_segment(filled, last.term + 1, last, times)
-        if not is_there:
-            os.replace(aside, directory)
+        if not exists:
+            os.replace(temporary, directory)
             sync_path(directory.parent)
 
 
@@ -184,10 +184,10 @@ def time_at(directory: Path, index: int) -> int:
     If the log does not have that time, return the time of the next entry, or 0 without one.
     """
     paths = segment_paths(directory)
-    at = bisect_right(paths, directory / f"{index + 1:020}.log")
-    if not at:
+    following = bisect_right(paths, directory / f"{index + 1:020}.log")
+    if not following:
         raise PurgedError(f"the log begins after index {index}")
-    segment = read_header(paths[at - 1])
+    segment = read_header(paths[following - 1])
     if segment.before.index == index and segment.times[0]:
         return segment.times[0]
     blocks = read_segment(segment, max(index, segment.first_index))
@@ -232,14 +232,14 @@ def _with_version(header: bytes, version: int) -> bytes:
 
 
 def _create_file(path: Path, content: bytes) -> None:
-    aside = path.with_suffix(".tmp")
-    fd = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+    temporary = path.with_suffix(".tmp")
+    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     try:
         write_at(fd, content, 0)
         sync(fd)
     finally:
         os.close(fd)
-    os.replace(aside, path)
+    os.replace(temporary, path)
     sync_path(path.parent)
 
 
@@ -265,7 +265,7 @@ def decode_frames(
         first_index: earlier entries are skipped.
     """
     block = None
-    begun = 0
+    block_offset = 0
     for offset, count, payload in frames:
         skipped = max(0, first_index - index)
         index += count
@@ -273,21 +273,24 @@ def decode_frames(
             continue
 
         time_ms, elapsed_ms, parts, *envelopes = decode_prefix(payload)
-        commands = [one if type(one) is bytes else _join(fd, segment, one) for one in parts]
+        commands = [part if type(part) is bytes else _join(fd, segment, part) for part in parts]
         if envelopes or skipped:
             commands = with_envelopes(commands, *envelopes)[skipped:]
 
         times = [(time_ms, elapsed_ms)] * len(commands)
-        new = EntryBlock(index - len(commands), segment.term, times, commands)
-        if block and len(block) + count <= MAX_BATCH_COMMANDS and offset - begun < _BLOCK_BYTES:
-            block.extend(new)
+        entries = EntryBlock(index - len(commands), segment.term, times, commands)
+        if (
+            block
+            and len(block) + count <= MAX_BATCH_COMMANDS
+            and offset - block_offset < _BLOCK_BYTES
+        ):
+            block.extend(entries)
             continue
 
         if block:
             yield block
-
-        block = new
-        begun = offset
+        block = entries
+        block_offset = offset
 
     if block:
         yield block
@@ -331,7 +334,10 @@ def frames_in(
 
 
 def _checksum(payload: bytes | memoryview, salt: int, offset: int, count: int) -> int:
-    """Return a checksum that only this payload has, and only at this place of this file."""
+    """Return a frame's checksum, which also covers the file's salt and the frame's offset.
+
+    So a frame is valid only in the file and at the offset for which it was written.
+    """
     return crc32(payload, crc32(b"%d %d %d" % (salt, offset, count)))
 
 
@@ -345,8 +351,8 @@ def check_version(path: Path) -> None:
     if header[:4] != b"DSLG" or version in _VERSIONS:
         return
 
-    is_flipped = any(crc == crc32(_with_version(header, one)) for one in _VERSIONS)
-    if crc == crc32(header[:-4]) or (0 < version < 256 and not is_flipped):
+    is_version_damaged = any(crc == crc32(_with_version(header, known)) for known in _VERSIONS)
+    if crc == crc32(header[:-4]) or (0 < version < 256 and not is_version_damaged):
         raise StorageFormatError(
             f"{path}: has log format version {version}, expected version 3 or 4; use the "
             "release that wrote it; nothing was changed",
@@ -359,10 +365,10 @@ def read_header(path: Path) -> Segment:
         header = file.read(HEADER.size)
     if len(header) < HEADER.size or crc32(header[:-4]) != int.from_bytes(header[-4:], "big"):
         raise _lost(path, "the header is damaged")
-    magic, version, salt, term, first, before, *times, _ = HEADER.unpack(header)
+    magic, version, salt, term, first, term_before, *times, _ = HEADER.unpack(header)
     if magic != b"DSLG" or version not in _VERSIONS or path.stem != f"{first:020}":
         raise _lost(path, f"expected a log file of version 3 or 4 from index {path.stem}")
-    last = LogId(before, first - 1)
+    last = LogId(term_before, first - 1)
     return Segment(path, salt, term, first, last, (times[0], times[1]), next_index=first)
 
 

@@ -96,6 +96,7 @@ class FileLog:
         """The identity and change time that the log's directory had when `require_in_place` last
         found the open file there.
         """
+
         self._options = options or FileLogOptions()
         self._segments: list[Segment] = []
         self._fd = self._synced_fd = -1
@@ -110,12 +111,14 @@ class FileLog:
         """Whether an attempt to begin a new file has failed. The new file may exist, so the old
         file must not grow.
         """
+
         self._worker: Worker | None = None
         self._scrubbing: asyncio.Task[None] | None = None
         self._broken: StorageError | None = None
         self._last_id = LogId.ZERO
         self._queue: deque[Coming | Committed] = deque()
         self._arrived: asyncio.Future[None] | None = None
+
         self.syncs = Durations()
         self.may_block = False
         """Whether the event loop does brief syncs itself, because handing them to a thread costs as
@@ -123,7 +126,7 @@ class FileLog:
         """
         self._sync_s = 0.0
 
-    # Life
+    # Opening and closing
 
     async def open(self, clock: LogClock, *, is_new: bool) -> None:
         """Open and recover; see `CommitLog.open`."""
@@ -145,7 +148,7 @@ class FileLog:
         Damage is only logged. A replay does not rely on this check, because it checks whatever it
         reads.
         """
-        for segment in [one for one in self._segments if not one.is_checked]:
+        for segment in [segment for segment in self._segments if not segment.is_checked]:
             try:
                 await in_thread(check_skipped, segment)
             except StorageError as exc:
@@ -296,9 +299,9 @@ class FileLog:
         parts: list[bytes | list[int]] = []
         for command in commands:
             starts = range(0, len(command), _PIECE_BYTES)
-            pieces = [memoryview(command)[at : at + _PIECE_BYTES] for at in starts]
+            pieces = [memoryview(command)[start : start + _PIECE_BYTES] for start in starts]
             if len(pieces) > 1:
-                parts.append([await worker.run(partial(self._write, one)) for one in pieces])
+                parts.append([await worker.run(partial(self._write, piece)) for piece in pieces])
             else:
                 parts.append(command)
         return parts
@@ -372,7 +375,7 @@ class FileLog:
         return offset
 
     def _sync_frame(self, segment: Segment, offset: int, end: int, count: int) -> None:
-        """Sync the frame just written and note its end; a failure ends all writing."""
+        """Sync the frame just written, and record its end in SYNCED; a failure ends all writing."""
         synced = pack_synced(segment.first_index, end)
         try:
             began_s, began_cpu_s = time.perf_counter(), time.process_time()
@@ -380,7 +383,7 @@ class FileLog:
             self._sync_s = time.perf_counter() - began_s
             self.syncs.add(self._sync_s)
             if self._sync_s >= _BRIEF_S and time.process_time() - began_cpu_s >= _BRIEF_S:
-                # Another thread has computed, so the time includes a wait for the GIL. Handing
+                # Another thread has used the CPU, so the time includes waiting for the GIL. Handing
                 # the sync to the worker would cost the event loop more such waits than these two.
                 self._sync_s -= 2 * sys.getswitchinterval()
 
@@ -433,7 +436,7 @@ class FileLog:
                 self._reserved = offset + len(_ZEROS)
 
     async def begin_file(self) -> None:
-        """Go on in a new file, so that a purge can delete all entries up to here."""
+        """Append to a new file from now on, so that a purge can delete all entries up to here."""
         if self._worker is not None:
             await self._worker.run(self._begin_file)
 
