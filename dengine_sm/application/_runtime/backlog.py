@@ -1,8 +1,11 @@
-"""Counts the stored tasks of each function, and keeps the keys of its next ones.
+"""Counts the stored tasks of each function, and keeps the keys of the tasks that run next.
 
 The tables of tasks are not sorted by function. So a cursor reads them once, in steps, and from then
-on each write tells the backlog what has changed. Nothing of this is stored, so nodes of earlier
+on each write tells the backlog what has changed. None of this is stored, so nodes of earlier
 releases may change the tables too.
+
+A *line* is what the backlog knows of one lane. It is *short* if at least half of its room for keys
+is free and the lane may have later tasks; a *refill* then reads their keys from the rows.
 """
 
 from __future__ import annotations
@@ -45,7 +48,7 @@ class _Line:
     """The tasks of one lane."""
 
     count: int = 0
-    """How many are stored, including those that were taken."""
+    """How many tasks are stored, including those that were taken."""
     keys: list[Any] = attrs.Factory(list)
     """The sorted keys of the first tasks that were not taken."""
     rest: tuple[Any, Any] | None = None
@@ -55,9 +58,9 @@ class _Line:
 
     def add(self, key: Any) -> None:
         if self.rest is None or key < self.rest[0]:
-            at = bisect_left(self.keys, key)
-            if self.keys[at : at + 1] != [key]:
-                self.keys.insert(at, key)
+            position = bisect_left(self.keys, key)
+            if self.keys[position : position + 1] != [key]:
+                self.keys.insert(position, key)
             if len(self.keys) <= _KEPT_KEYS:
                 return
             key = self.keys.pop()
@@ -65,9 +68,9 @@ class _Line:
         self.rest = min(first, key), max(last, key)
 
     def discard(self, key: Any) -> None:
-        at = bisect_left(self.keys, key)
-        if self.keys[at : at + 1] == [key]:
-            del self.keys[at]
+        position = bisect_left(self.keys, key)
+        if self.keys[position : position + 1] == [key]:
+            del self.keys[position]
 
     def is_short(self) -> bool:
         return self.rest is not None and len(self.keys) <= _KEPT_KEYS // 2
@@ -91,7 +94,7 @@ class Backlog:
         self._lock = BriefLock()
         """Guards the changes of `_lines`. It is never held during a call of the engine."""
         self._rows_lock = threading.Lock()
-        """Keeps a write from coming between a read of rows and their entry into `_lines`."""
+        """Keeps a write from happening after rows were read and before they are in `_lines`."""
 
     def reset(self) -> None:
         """Forget everything, so that `read` begins again."""
@@ -125,7 +128,7 @@ class Backlog:
         return True in map(attrgetter("is_retry"), self._lines.copy())
 
     def take(self, lane: Lane, key: Any) -> None:
-        """Remove a key from its line. Reading on may bring it back while its task is stored."""
+        """Remove a key from its line. A later `read` may bring it back while its task is stored."""
         with self._lock:
             if line := self._lines.get(lane):
                 line.discard(key)
@@ -140,17 +143,22 @@ class Backlog:
     def writing(self, stored: Tasks, changes: Mapping[bytes, bytes | None]) -> Iterator[None]:
         """Follow the changes that the block writes to the rows of `stored`."""
         with self._rows_lock:
-            found = () if self._uncounted is None else stored.changed_by(changes)
-            changed = [(lane_of(k, one), k, by) for k, one, by in found if due_ms(k) < FAILED]
+            task_changes = () if self._uncounted is None else stored.changed_by(changes)
+            changed = [
+                (lane_of(key, task), key, delta)
+                for key, task, delta in task_changes
+                if due_ms(key) < FAILED
+            ]
             yield
+
             uncounted = self._uncounted or {}
             with self._lock:
-                for lane, key, by in changed:
-                    if by < 0 and (line := self._lines.get(lane)):
+                for lane, key, delta in changed:
+                    if delta < 0 and (line := self._lines.get(lane)):
                         line.discard(key)
                     start, stop = uncounted.get(lane.is_retry, (key, key))
                     if not start <= key < stop:
-                        self._count(lane, key, by)
+                        self._count(lane, key, delta)
 
     def _count(self, lane: Lane, key: Any, by: int) -> None:
         line = self._lines.get(lane) or self._lines.setdefault(lane, _Line())
@@ -171,15 +179,15 @@ class Backlog:
         return min(short)[1] if short else None
 
     def read(self) -> None:
-        """Read a bounded number of rows, to count on and to refill a line that runs short."""
+        """Read a bounded number of rows, to continue the count and to refill a short line."""
         with self._rows_lock, self._reading() as tasks:
             if self._uncounted is None:
                 self._uncounted = {True: ((0, 0), (FAILED, 0)), False: (0, tasks.last_number() + 1)}
 
             for is_retry, (start, stop) in [*self._uncounted.items()]:
-                found, rest = _counting_step(tasks, start, stop)
+                counted, rest = _counting_step(tasks, start, stop)
                 with self._lock:
-                    for lane, key in found:
+                    for lane, key in counted:
                         self._count(lane, key, 1)
                 if rest is None:
                     del self._uncounted[is_retry]
@@ -196,18 +204,18 @@ class Backlog:
             assert line.rest is not None
             start, room = line.rest[0], _KEPT_KEYS - len(line.keys)
 
-        found, resume = _step(tasks, start, None, room)
+        scanned, resume = _step(tasks, start, None, room)
         with self._lock:
-            # The rows serve every line that continues among them. Otherwise functions whose tasks
-            # alternate would each read all rows.
+            # These rows refill every line whose later tasks begin among them. Otherwise functions
+            # whose tasks alternate would each read all rows.
             for lane, line in self._lines.items():
                 if line.rest is None or lane.is_retry != short.is_retry:
                     continue
                 first, last = line.rest
                 if start <= first and (resume is None or first < resume):
                     line.rest = None if resume is None or last < resume else (resume, last)
-                    for other, key in found:
-                        if other == lane and first <= key <= last:
+                    for task_lane, key in scanned:
+                        if task_lane == lane and first <= key <= last:
                             line.add(key)
 
 
@@ -231,5 +239,5 @@ def _counting_step(
 def _step(tasks: Tasks, start: Any, stop: Any, most: int) -> tuple[list[tuple[Lane, Any]], Any]:
     """Return the lanes and keys of the first tasks of a range, and the next key or None."""
     rows = islice(tasks.table_of(start).range(start, stop), most + 1)
-    found = [(lane_of(key, stored), key) for key, stored in rows]
-    return found, found.pop()[1] if len(found) > most else None
+    keyed_lanes = [(lane_of(key, stored), key) for key, stored in rows]
+    return keyed_lanes, keyed_lanes.pop()[1] if len(keyed_lanes) > most else None

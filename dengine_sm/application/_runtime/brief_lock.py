@@ -1,4 +1,4 @@
-"""A lock for short sections that many busy threads pass all the time."""
+"""A lock for short critical sections that many busy threads enter all the time."""
 
 import threading
 import time
@@ -9,8 +9,9 @@ _RETRY_S = 0.0002
 class BriefLock:
     """A lock whose waiters sleep and try again, instead of queueing.
 
-    A waiter for a plain lock gets it before it has the GIL. The running thread then has to queue
-    too, and from then on each section costs a switch of threads, which is known as a lock convoy.
+    A waiter for a plain lock gets the lock before it has the GIL. The running thread then has to
+    queue too, and from then on each critical section costs a switch of threads, which is known as a
+    lock convoy.
     """
 
     def __init__(self) -> None:

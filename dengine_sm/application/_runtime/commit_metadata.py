@@ -11,7 +11,7 @@ An outcome is one of:
     true            it succeeded, and nothing else wrote a field
     text            it raised an exception of this class
     false           it was refused
-    null            it succeeded without user code: it is no call, or a retry of an earlier one
+    null            it succeeded without user code: it is not a call, or it repeats an earlier call
 
 The names and shapes of a command's parameters are in the row `SIGNATURE` + id, which the first
 effect that needs it writes.
@@ -55,7 +55,7 @@ class Notes:
         """The id of each command signature that is known to be stored already, by the version of
         the class and the command's name.
         """
-        self._marks = {one for cls in newest.versions.values() for one in marks_of(cls)}
+        self._marks = {mark for cls in newest.versions.values() for mark in marks_of(cls)}
         self._row = self._row_after(None)
         self._checks_marks = True
 
@@ -65,15 +65,17 @@ class Notes:
         A field that the program lacks keeps its mark, because its values may still be stored in the
         state, or in the arguments of a timer or task.
         """
-        kept = {one for one in decode_prefix(stored) if not one.endswith(")")} if stored else set()
+        kept = (
+            {mark for mark in decode_prefix(stored) if not mark.endswith(")")} if stored else set()
+        )
         kept = kept and kept.difference(*map(_fields_of, self._newest.versions.values()))
         return encode(sorted(self._marks | kept)) if self._marks or kept else None
 
     def mark_secrets(self, rows: Overlay, requests: Sequence[Call | bytes]) -> None:
         """Store the names of the fields and parameters that this program marks with `Secret`."""
         # Code that has secrets checks the row in each commit, since other code may have replaced
-        # it. Code without secrets removes the row once, and then leaves alone what newer processes
-        # store there.
+        # it. Code without secrets removes the row once, and then does not touch what newer
+        # processes store there.
         if self._checks_marks:
             if (stored := rows.get(SECRETS)) != self._row:
                 self._row = self._row_after(stored)
@@ -89,7 +91,9 @@ class Notes:
         call. Signatures that are not in `rows` yet are added.
         """
         ids = []
-        for called in {(one.version, one.name): 0 for one in requests if type(one) is Call}:
+        for called in {
+            (request.version, request.name): 0 for request in requests if type(request) is Call
+        }:
             if id := self._stored.get(called) or self._add(rows, *called):
                 ids.append(id)
         return ids
@@ -109,11 +113,13 @@ class Notes:
 
 def _fields_of(cls: MachineClass) -> Iterator[str]:
     """Yield the name that `marks_of` would give each field of a class and of its records."""
-    yield from (one.stored_as + part for one in cls.fields.values() for part in ("", " key"))
+    yield from (field.stored_as + part for field in cls.fields.values() for part in ("", " key"))
     owners: list[Any] = [*cls.fields.values(), *cls.operations.values()]
-    for one in {part for owner in owners for type_ in owner.types for part in type_.reachable()}:
-        if isinstance(one, Structure):
-            yield from (f"{one.name}.{key}" for key in one.keys.values())
+    for reached_type in {
+        part for owner in owners for type_ in owner.types for part in type_.reachable()
+    }:
+        if isinstance(reached_type, Structure):
+            yield from (f"{reached_type.name}.{key}" for key in reached_type.keys.values())
 
 
 def marks_of(cls: MachineClass) -> Iterator[str]:
@@ -125,15 +131,18 @@ def marks_of(cls: MachineClass) -> Iterator[str]:
     for field in cls.fields.values():
         yield from (field.stored_as + part for part in field.secrets)
         yield from marks_in(*field.types)
-    for one in cls.operations.values():
-        yield from (f"{one.name}({name})" for name in secret_parameters(one.function, one.names))
-        yield from marks_in(*one.types)
+    for operation in cls.operations.values():
+        yield from (
+            f"{operation.name}({name})"
+            for name in secret_parameters(operation.function, operation.names)
+        )
+        yield from marks_in(*operation.types)
 
 
 def marks_in(*types: Type) -> set[str]:
     """Return the `Secret` fields of all records within some types, each as "Class.field"."""
-    records = [one for type_ in types for one in type_.reachable() if isinstance(one, Structure)]
-    return {f"{one.name}.{key}" for one in records for key in one.secrets}
+    records = [part for type_ in types for part in type_.reachable() if isinstance(part, Structure)]
+    return {f"{record.name}.{key}" for record in records for key in record.secrets}
 
 
 def outcomes_of(
@@ -150,8 +159,14 @@ def outcomes_of(
     if len(runs) > 1 or CONVERTING in changes:
         number_of = dict(zip(changes, range(len(changes)), strict=True)).get
 
-    for seed, timer, done in runs:
-        outcome = done if type(done) is str else [*map(number_of, done)] if number_of else True  # type: ignore[arg-type]  # keys
+    for seed, timer, keys_or_error in runs:
+        outcome = (
+            keys_or_error
+            if type(keys_or_error) is str
+            else [*map(number_of, keys_or_error)]
+            if number_of
+            else True
+        )  # type: ignore[arg-type]  # keys
         if timer:
             timers.append((seed[1], timer, outcome))
         else:

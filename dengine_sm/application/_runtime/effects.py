@@ -8,17 +8,18 @@ An entry is `MAGIC` and a CBOR array:
 
 A turn is the time during which one node holds the write lease; see `write_lease.py`.
 
-An effect is accepted if its base is the id of the effect that was accepted last, and it is no other
-node's turn. A node that loses is queued. The parts together are `[rows, notes]`; applying ignores
-the notes, which say what was called.
+An effect's *base* is the id of the last effect in the state on which it was evaluated. An effect is
+accepted if its base is the id of the effect that was accepted last, and it is no other node's turn.
+A node whose effect is rejected is queued for a turn. The parts together are `[rows, notes]`;
+applying ignores the notes, which say what was called.
 
 Effects are applied only after the switch, the entry that ends the logged calls of format 1. The
 first effect holds the whole state, so that replicas agree whatever replaying those calls gave each
 of them.
 
 The base alone makes commands serializable: an accepted effect has read the state that it changes.
-Turns only add fairness, since a slow command would lose to faster ones for ever. So a turn that is
-ended too early costs an evaluation, and clocks need not agree.
+Turns only add fairness, since a slow command would otherwise lose to faster ones for ever. So a
+turn that is ended too early only costs an evaluation, and clocks need not agree.
 
 A reservation asks the other nodes to wait longer for a renewal. It is encoded as the first part of
 an effect that never gets another part; its id names a node and a time. So every release applies it
@@ -168,11 +169,15 @@ class Effect:
         values_bytes = sum(map(len, filter(None, self.rows.values())))
         size_bytes = sum(map(len, self.rows)) + values_bytes + len(self.notes)
         body = encode_large((self.rows, self.notes), size_bytes)
-        size = max_bytes - _OVERHEAD_BYTES - 4 * len(node)
+
+        part_size = max_bytes - _OVERHEAD_BYTES - 4 * len(node)
         # The first part takes the write lease. It is small, since all nodes read it even if it
         # loses.
-        first = min(size, _FIRST_PART_BYTES) if node and len(body) > size else size
-        cuts = [0, *range(first, len(body), size), len(body)]
+        first_size = (
+            min(part_size, _FIRST_PART_BYTES) if node and len(body) > part_size else part_size
+        )
+        cuts = [0, *range(first_size, len(body), part_size), len(body)]
+
         for number, (start, stop) in enumerate(pairwise(cuts)):
             is_last = stop == len(body)
             part = body[start:stop]
@@ -246,7 +251,11 @@ def _read_body(data: bytes) -> list[Any]:
 def notes_of(effect: Effect) -> tuple[int, int, list[bytes]]:
     """Return the wall-clock and elapsed time of an effect's evaluation, and its commands."""
     time_ms, elapsed_ms, commands = decode_prefix(effect.notes)
-    return time_ms, elapsed_ms, [one if type(one) is bytes else encode(one) for one in commands]
+    return (
+        time_ms,
+        elapsed_ms,
+        [command if type(command) is bytes else encode(command) for command in commands],
+    )
 
 
 class Applying:
@@ -275,10 +284,10 @@ class Applying:
 
         `own` is the entry that this node is appending, whose fields need not be decoded again.
         """
-        for at, data in enumerate(block.payloads[start:], start):
-            self.progress.advance(block.first_index + at, block.times[at])
+        for position, data in enumerate(block.payloads[start:], start):
+            self.progress.advance(block.first_index + position, block.times[position])
             if data and not self._apply_entry(own[1] if data == own[0] else read_entry(data)):
-                self.rejected.add(at)
+                self.rejected.add(position)
         self.progress.term = block.term
 
     def _apply_entry(self, fields: list[Any] | None) -> bool:

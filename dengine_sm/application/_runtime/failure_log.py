@@ -16,7 +16,8 @@ logger = logging.getLogger("dengine_sm.application")
 class FailureLog:
     """Logs at most 10 failures of one kind in a minute; any thread may use it.
 
-    Failures are of one kind if they have the same message, job, exception class and lines.
+    Failures are of one kind if they have the same message, job, exception class and traceback
+    lines.
 
     The first log record of the next minute says how many failures were left out. The traceback of a
     timer has no local variables. In a cluster, only the node that ran the job logs its failure.
@@ -39,8 +40,12 @@ class FailureLog:
             *args: the other arguments of the format.
             is_error: False for an outcome that the application may have intended.
         """
-        lines = [(one.f_code.co_filename, at) for one, at in traceback.walk_tb(error.__traceback__)]
+        lines = [
+            (frame.f_code.co_filename, line)
+            for frame, line in traceback.walk_tb(error.__traceback__)
+        ]
         kind = (text, name, type(error), frozenset(lines))
+
         now_s = monotonic()
         with self._lock:
             began_s, count = self._windows.get(kind, (now_s, 0))

@@ -1,4 +1,4 @@
-"""What an application needs to read `machine NAME/1`, whose log holds calls and not effects."""
+"""Interfaces for reading the format `machine NAME/1`, whose log holds calls and not effects."""
 
 from __future__ import annotations
 

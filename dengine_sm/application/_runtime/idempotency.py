@@ -65,6 +65,7 @@ class IdempotencyKeys:
         self._missing = call.key if used is None else ""
         if used is None or self._has_expired(used, now_ms):
             return None
+
         if not used[1]:
             text = f"the key {call.key!r} was used, and a purge has erased its result"
             return False, answer_of(IdempotencyKeyReused(text), None)
@@ -100,9 +101,9 @@ class IdempotencyKeys:
         """
         values = [*call.values]
         operation = caller_of(self._newest, call.version, call.name)
-        for at, default in reversed(operation.encoded_defaults.items()):
-            if values[at:] == [default]:
-                del values[at]
+        for position, default in reversed(operation.encoded_defaults.items()):
+            if values[position:] == [default]:
+                del values[position]
         return _digest_of(call.name, values)
 
     def _canonical(self, call: Call) -> list[bytes]:
@@ -124,6 +125,7 @@ class IdempotencyKeys:
             plain = attrs.evolve(call, values=[*map(without_zones, operation.types, call.values)])
             plainest = _digest_of(call.name, operation.plainest(call.values))
             return used[1] in (self._digest(plain), plainest)
+
         (values, tags), (old_values, old_tags) = self._canonical(call), used[4]
         return bool(values == old_values and (tags == old_tags or not (tags and old_tags)))
 

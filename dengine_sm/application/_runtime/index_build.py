@@ -58,11 +58,13 @@ class IndexBuild:
         entries: list[bytes] = []
         for part in sorted_parts(chain.from_iterable(self._entries.values())):
             entries += part
+
         last = None
         for value in map(_value_in, entries if self._is_unique else ()):
             if value == last:
                 self._suspects.add(value)
             last = value
+
         self._tree = Tree(b"", self.pages.get, self.pages, lambda error: error)
         self._tree.load(entries)
 

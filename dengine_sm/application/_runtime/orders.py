@@ -67,10 +67,13 @@ def change_timers(
     numbers = set()
     problems = []
     crashed = timers.crashed.by_number
+
     for id in ids:
         numbers.add(number := int(id) if id.isdecimal() and len(id) < 19 else 0)
-        if one := crashed.get(number):
-            if action == "retry" and (problem := problem_of(TimerCall.of(one.call).signature_id)):
+        if crashed_timer := crashed.get(number):
+            if action == "retry" and (
+                problem := problem_of(TimerCall.of(crashed_timer.call).signature_id)
+            ):
                 problems.append(f"timer {id} {problem}")
         elif number in failed and number not in timers.parked:
             if action == "retry" and number not in timers:
