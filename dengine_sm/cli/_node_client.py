@@ -1,4 +1,4 @@
-"""Gives a command a client of the node for its `--target`."""
+"""Gives a CLI command a client of the node that its `--target` names."""
 
 from __future__ import annotations
 

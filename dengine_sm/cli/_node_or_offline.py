@@ -147,7 +147,7 @@ async def node_for(
             return
 
         node = await stack.enter_async_context(node_or_answer)
-        # A service with other code would give the command another meaning.
+        # If the service has other code, it would give the command another meaning.
         if runs_code and use is Use.WRITE:
             require_deployed(node)
 
@@ -208,7 +208,7 @@ def _answer(
 ) -> Any:
     """Answer the request's `question` from a few rows of the state, without starting a node.
 
-    It returns None if a node is needed, as for any state machine that is no `Machine`.
+    Return None if a node is needed, as for any state machine that is not a `Machine`.
     """
     from dengine_sm.application import Machine
     from dengine_sm.application._hosted.admin import excerpts, inspection
@@ -281,6 +281,11 @@ def _on_copy(request: _Request, config: NodeConfig) -> _NodeOrAnswer:
 
 
 def _in_place(request: _Request, config: NodeConfig, use: Use, has_settings: bool) -> _NodeOrAnswer:
+    """Return a temporary node that runs in the data directory itself, for a command that writes.
+
+    A command with `Use.FOLLOW` is refused. `has_settings` tells whether a configuration file was
+    given.
+    """
     data = request.data
     machine = request.machine
     path = data.path
@@ -299,7 +304,7 @@ def _in_place(request: _Request, config: NodeConfig, use: Use, has_settings: boo
 
     # Another user's node could not use the files that this process would create. A volume often
     # belongs to root, but each start of a node writes the file STATE anew.
-    owners = [one.stat().st_uid for one in (path, path / "STATE") if one.exists()]
+    owners = [file.stat().st_uid for file in (path, path / "STATE") if file.exists()]
     if os.geteuid() not in owners:
         raise ConfigError(
             f"{data}: belongs to the user {owners[-1] or owners[0]}; run this command as that "
@@ -361,5 +366,5 @@ def with_starting_nodes(machine: dict[str, Any], target: Target) -> dict[str, An
 def without_temporary_node(status: dict[str, Any]) -> dict[str, Any]:
     """Remove the temporary nodes of CLI commands from the live nodes in a status."""
     if nodes := (status["shared_log"] or {}).get("nodes"):
-        nodes[:] = [one for one in nodes if f"/{TEMPORARY_NAME}-" not in one["node"]]
+        nodes[:] = [node for node in nodes if f"/{TEMPORARY_NAME}-" not in node["node"]]
     return status

@@ -53,8 +53,8 @@ def print_result(
     If `facts` is a list, each item gets its own line of JSON.
     """
     if as_json:
-        for one in facts if isinstance(facts, list) else [facts]:
-            print_json(one)
+        for item in facts if isinstance(facts, list) else [facts]:
+            print_json(item)
     elif isinstance(shown, str | bytes):
         click.echo(shown)
     else:
@@ -86,15 +86,15 @@ def progress_display(*, counts_bytes: bool = True) -> Iterator[Progress]:
     console = Console(file=terminal_of(sys.stderr) or sys.stderr)
     amount = progress.DownloadColumn() if counts_bytes else progress.MofNCompleteColumn()
     columns = progress.BarColumn(), amount, progress.TimeElapsedColumn()
-    shown = progress.Progress(
+    display = progress.Progress(
         "{task.description}", *columns, console=console, transient=True, redirect_stdout=False
     )
     with ExitStack() as stack:
         if console.is_terminal:
-            stack.enter_context(shown)
+            stack.enter_context(display)
             # rich has replaced `sys.stderr` with its own stream, which has to be escaped too.
             stack.enter_context(redirect_stderr(escaping(sys.stderr)))
-        yield shown
+        yield display
 
 
 @contextmanager
@@ -109,7 +109,7 @@ def progress_bar(
 @contextmanager
 def open_with_progress(file: Path) -> Iterator[BinaryIO]:
     """Open a file to read it once, and show the progress of reading on a terminal."""
-    with progress_display() as shown, shown.open(file, "rb", description="reading") as stream:
+    with progress_display() as display, display.open(file, "rb", description="reading") as stream:
         yield stream
 
 

@@ -43,25 +43,31 @@ def backends(as_json: bool) -> None:
     start has to rebuild the state. Exit code 3 if a plugin does not load.
     """
     kinds: dict[str, Any] = {"log.engine": LogBackend, "backup": BackupBackend}
-    found = [("state_machine.backend", one) for one in installed(Backend)]
+    plugins = [("state_machine.backend", plugin) for plugin in installed(Backend)]
     for setting, kind in kinds.items():
-        broken = {one.name for _, one in found if one.error}  # list a broken plugin only once
-        found += [(setting, one) for one in installed(kind) if one.plug or one.name not in broken]
+        broken = {
+            plugin.name for _, plugin in plugins if plugin.error
+        }  # list a broken plugin only once
+        plugins += [
+            (setting, plugin)
+            for plugin in installed(kind)
+            if plugin.plug or plugin.name not in broken
+        ]
 
     rows = [
         {
-            "name": one.name,
-            "setting": None if one.error else setting,
-            "distribution": one.distribution,
-            "survives": one.plug.survives.value if isinstance(one.plug, Backend) else None,
-            "summary": _summary(one),
+            "name": plugin.name,
+            "setting": None if plugin.error else setting,
+            "distribution": plugin.distribution,
+            "survives": plugin.plug.survives.value if isinstance(plugin.plug, Backend) else None,
+            "summary": _summary(plugin),
         }
-        for setting, one in found
+        for setting, plugin in plugins
     ]
-    texts = {one.value: survival_text(one) for one in Survives}
+    texts = {survives.value: survival_text(survives) for survives in Survives}
     shown = [[*(row | {"survives": texts.get(str(row["survives"]))}).values()] for row in rows]
     print_result(as_json, rows, [["name", "setting", "distribution", "state", "summary"], *shown])
-    if any(one.error for _, one in found):
+    if any(plugin.error for _, plugin in plugins):
         raise click.exceptions.Exit(_exit_codes.CONFIG)
 
 
@@ -142,9 +148,9 @@ def _check_class(place: str, options: tuple[str, ...]) -> None:
             "--option: only an installed backend or log has options; expected none for MODULE:CLASS"
         )
 
-    found = import_class(place)
+    cls = import_class(place)
     try:
-        source = _source_of(found, place)
+        source = _source_of(cls, place)
     except ConfigError as exc:
         raise PluginError(str(exc), name=place) from exc
 

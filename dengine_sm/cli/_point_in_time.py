@@ -84,8 +84,8 @@ def pending_lines(pending: Pending, how_to_cancel: str) -> list[str]:
     """Describe the tasks and timers that a restored state will run."""
     lines = [
         f"  {count} x {kind[:-1]} {printable(name)}"
-        for kind, found in pending.items()
-        for name, count in Counter(one["name"] for one in found).most_common()
+        for kind, jobs in pending.items()
+        for name, count in Counter(job["name"] for job in jobs).most_common()
     ]
     if not any(chain(*pending.values())):
         return ["no task or timer would run again"]

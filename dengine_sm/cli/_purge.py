@@ -76,27 +76,27 @@ def purge(ask: Ask, as_json: bool) -> None:
         nonlocal elsewhere
         if ask.target.kind is Kind.LOG:
             elsewhere = _OF_A_URL + _of_the_log(ask.target.config().log.engine)
-        elif shared := ask(lambda one: one.status())["shared_log"]:
+        elif shared := ask(lambda client: client.status())["shared_log"]:
             elsewhere = _OF_A_CLUSTER + _of_the_log(shared.get("log"))
         return ask(
-            lambda one: call_service(one, PurgeRequest(), PurgeResponse, timeout_s=timeout_s)
+            lambda client: call_service(client, PurgeRequest(), PurgeResponse, timeout_s=timeout_s)
         )
 
     with progress_bar("purging"):
         try:
-            done = run()
+            response = run()
         except StoreFullError:  # no temporary node can start
             delete_older_history(ask.target.config_of_data())
             try:
-                done = run()
+                response = run()
             except StoreFullError as exc:
                 raise StillFullError(exc) from exc
 
-    left = [f"{name} in the data directory" for name in done.others]
-    left += elsewhere + _OUT_OF_REACH
-    text = f"the history now begins at position {done.index}. A purge cannot reach:"
-    facts = {"position": done.index, "not_reached": left}
-    print_result(as_json, facts, "\n  ".join([text, *left]))
+    not_reached = [f"{name} in the data directory" for name in response.others]
+    not_reached += elsewhere + _OUT_OF_REACH
+    text = f"the history now begins at position {response.index}. A purge cannot reach:"
+    facts = {"position": response.index, "not_reached": not_reached}
+    print_result(as_json, facts, "\n  ".join([text, *not_reached]))
 
 
 def _of_the_log(name: object) -> list[str]:

@@ -56,8 +56,8 @@ def get(key: bytes, ask: Ask, as_json: bool) -> None:
     """
     value = ask(lambda client: client.get(key))
     if as_json:
-        found = {"value": None} if value is None else json_fields(value=value)
-        print_json(json_fields(key=key) | found)
+        value_fields = {"value": None} if value is None else json_fields(value=value)
+        print_json(json_fields(key=key) | value_fields)
     elif value is not None:
         click.echo(value)
     if value is None:

@@ -243,10 +243,10 @@ def _stopped_itself(node: Node, error: Exception) -> DEngineError:
 
 async def _until_told(node: Node) -> None:
     """Wait for SIGTERM or Ctrl-C, or raise the failure that stops the node."""
-    told = asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, told.set)
-    tasks = [asyncio.create_task(work) for work in (told.wait(), node.wait_stopped())]
+    stop_requested = asyncio.Event()
+    for stop_signal in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(stop_signal, stop_requested.set)
+    tasks = [asyncio.create_task(work) for work in (stop_requested.wait(), node.wait_stopped())]
     feeding = asyncio.create_task(feed_watchdog())
     done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     for task in (*tasks, feeding):
@@ -316,6 +316,7 @@ def recover(target: Target, source: str | None, machine: str | None, as_json: bo
         seed = "restore a backup into a new log: dengine-sm cluster seed FILE --target URL"
         stop = "stop the node, and run: dengine-sm recover --target DIRECTORY"
         target.require(Kind.DIRECTORY, advice={Kind.LOG: seed, Kind.SERVERS: stop})
+
     target.data().require_data()
     config, chosen = machine_of_stopped(target.config(), machine)
     if source is not None:
@@ -323,13 +324,15 @@ def recover(target: Target, source: str | None, machine: str | None, as_json: bo
         text = f"recovered up to entry {last.index}; the old files are in {aside}"
         print_result(as_json, {"last_applied": last.index, "moved_aside": str(aside)}, text)
         return
-    found = run_async(survey(config, chosen))
-    problem = found.log.partition(";")[0]  # the rest of the message names this command
-    ends = {"log": found.from_log, "state": found.from_state}
+
+    sources = run_async(survey(config, chosen))
+    problem = sources.log.partition(";")[0]  # the rest of the message names this command
+    ends = {"log": sources.from_log, "state": sources.from_state}
     if as_json:
         reached = {name: None if isinstance(end, str) else end.index for name, end in ends.items()}
         print_json({"problem": problem} | reached)
         return
+
     click.echo(f"log: {problem or 'sound'}")
     for name, end in ends.items():
         reach = end if isinstance(end, str) else f"reaches entry {end.index}"

@@ -31,7 +31,7 @@ def defrag(ask: Ask, as_json: bool) -> None:
     snapshot and a second copy of the state; the node's log shows the progress.
     """
     if ask.target.kind is Kind.LOG:
-        each = "run it for each node: dengine-sm defrag --target HOST:PORT"
-        ask.target.require(Kind.DIRECTORY, advice={Kind.LOG: each})
+        advice = "run it for each node: dengine-sm defrag --target HOST:PORT"
+        ask.target.require(Kind.DIRECTORY, advice={Kind.LOG: advice})
     before, after = ask(lambda client: client.defragment())
     print_flat({"before_bytes": before, "after_bytes": after}, as_json)

@@ -1,4 +1,4 @@
-"""Writes the fields of an application, or keys and values, as SQLite's tables."""
+"""Writes the fields of an application, or keys and values, as SQLite tables."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def write_database(
             rows = stack.enter_context(rows_at(log_range, scratch, progress_bar("reading")))
             machine, version = log_range.data_name, schema_reader.version_in(rows)
             fields = schema_reader.fields_in(rows).values()
-            tables = [tabular.flattened(one, written.notes, reveals=reveals) for one in fields]
+            tables = [tabular.flattened(field, written.notes, reveals=reveals) for field in fields]
 
         time_ms = log_range.last.time_ms
         facts = machine, version, log_range.last.index, shown(time_ms, UTC) if time_ms else None
@@ -92,8 +92,8 @@ def _write(
         database.executescript(f"PRAGMA {schema}.journal_mode=OFF; PRAGMA {schema}.synchronous=OFF")
 
     database.execute("BEGIN")
-    names = distinct([one.name for one in tables], reserved="sqlite_")
-    sizes = [one.size for one in tables if one.size is not None]
+    names = distinct([table.name for table in tables], reserved="sqlite_")
+    sizes = [table.size for table in tables if table.size is not None]
     total = sum(sizes) if len(sizes) == len(tables) else None
     with progress_bar("exporting", total, counts_bytes=False) as advance:
         for table, name in zip(tables, names, strict=True):
@@ -143,10 +143,10 @@ def _stage(
 
 def _declarations(table: tabular.Flat, classes: list[set[type]], notes: list[str]) -> Iterator[str]:
     names = distinct([name for name, _ in table.columns])
-    for name, (wanted, usual), found in zip(names, table.columns, classes, strict=True):
+    for name, (wanted, usual), column_classes in zip(names, table.columns, classes, strict=True):
         if name != wanted:
             notes.append(f"{table.name}: the field {wanted!r} is the column {name!r}")
-        first, *others = sorted(_DECLARED[one] for one in found - {NoneType} or [usual])
+        first, *others = sorted(_DECLARED[cls] for cls in column_classes - {NoneType} or [usual])
         if others:
             notes.append(f"{table.name}: the column {name!r} has {' and '.join([first, *others])}")
         yield quoted(name) if others else f"{quoted(name)} {first}"

@@ -44,17 +44,17 @@ def status(ask: Ask, as_json: bool) -> None:
     names the stored fields that the running code does not have; `dump` still shows them.
     `machine.idempotency_keys` counts the stored idempotency keys, which are in every snapshot.
     """
-    found = ask(lambda client: client.status()) if ask.target.kind is Kind.SERVERS else _status(ask)
-    machine = found["machine"] or {}
+    facts = ask(lambda client: client.status()) if ask.target.kind is Kind.SERVERS else _status(ask)
+    machine = facts["machine"] or {}
     if "building" in machine and not as_json:
         machine["building"] = [f"index {name}" for name in machine["building"]]
     if "deploy_progress" in machine and not as_json:
         machine["deploy_progress"] = [*map(_progress_line, machine["deploy_progress"])]
     for kind in () if as_json else machine.keys() & {"tasks", "timers"}:
         machine[kind] = _job_lines(machine[kind])
-    if found.get("plugins") and not as_json:
-        found["plugins"] = [_PLUGIN_LINE.format_map(one) for one in found["plugins"]]
-    print_flat(found, as_json)
+    if facts.get("plugins") and not as_json:
+        facts["plugins"] = [_PLUGIN_LINE.format_map(plugin) for plugin in facts["plugins"]]
+    print_flat(facts, as_json)
 
 
 def _status(ask: Ask) -> dict[str, Any]:
@@ -64,7 +64,7 @@ def _status(ask: Ask) -> dict[str, Any]:
     from dengine_sm.node._state.formats import stored_formats
 
     try:
-        found = ask(lambda client: client.status(), lambda data: data.status())
+        facts = ask(lambda client: client.status(), lambda data: data.status())
     except MissingCodeError as exc:
         return _unasked(_node_or_offline.describe(ask.target, exc.format))
     except MissingOptionsError as exc:  # the rest of the status needs no replay
@@ -72,17 +72,17 @@ def _status(ask: Ask) -> dict[str, Any]:
         format = next(iter(stored_formats(ask.target.data().path).values()), "")
         return _unasked(_node_or_offline.describe(ask.target, as_declared(format)))
 
-    if found["machine"]:
-        found["machine"] = _node_or_offline.with_starting_nodes(found["machine"], ask.target)
+    if facts["machine"]:
+        facts["machine"] = _node_or_offline.with_starting_nodes(facts["machine"], ask.target)
     if ask.has_read_copy:
-        return _unasked(_node_or_offline.of_copy(found, ask.target.data()))
+        return _unasked(_node_or_offline.of_copy(facts, ask.target.data()))
     if ask.has_started_node:  # A temporary node has read the log only from the newest snapshot on.
-        found["plugins"] = None  # they are this command's, and not those of the service
-        found["shared_log"] = (
-            _node_or_offline.describe(ask.target, "")["shared_log"] | found["shared_log"]
+        facts["plugins"] = None  # they are this command's, and not those of the service
+        facts["shared_log"] = (
+            _node_or_offline.describe(ask.target, "")["shared_log"] | facts["shared_log"]
         )
-    found = _node_or_offline.without_temporary_node(found)
-    return _unasked(found) if ask.has_started_node or found["ready"] is None else found
+    facts = _node_or_offline.without_temporary_node(facts)
+    return _unasked(facts) if ask.has_started_node or facts["ready"] is None else facts
 
 
 def _unasked(found: dict[str, Any]) -> dict[str, Any]:
@@ -106,16 +106,16 @@ def _job_lines(jobs: dict[str, Any]) -> list[str]:
         return [f"{jobs['pending']} pending, {jobs['failing']} of them failing{error}"]
 
     lines = [", ".join(f"{count} {state}" for state, count in jobs["states"].items())]
-    for name, one in jobs.get("functions", {}).items():
-        if one["running"] is None:
-            lines.append(f"{name}: {one['waiting']} waiting, or running on another node")
+    for name, counts in jobs.get("functions", {}).items():
+        if counts["running"] is None:
+            lines.append(f"{name}: {counts['waiting']} waiting, or running on another node")
         else:
-            lines.append(f"{name}: {one['running']} running, {one['waiting']} waiting")
+            lines.append(f"{name}: {counts['running']} running, {counts['waiting']} waiting")
 
     if "uncounted" in jobs:
         lines.append(f"{jobs['uncounted']} are not yet counted by function")
 
-    lines += ["{state}: {name} {id}: {error:.200}".format_map(one) for one in jobs["examples"]]
+    lines += ["{state}: {name} {id}: {error:.200}".format_map(job) for job in jobs["examples"]]
     if names := jobs.get("waiting_for_code"):
         lines.append(f"waiting for code: {names}")
     return lines

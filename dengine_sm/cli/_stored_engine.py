@@ -1,6 +1,7 @@
 """Lets `run` keep the engine that has stored a directory's state, if no backend is named.
 
-A custom machine is never chosen so, because a replay with other options can lose commands for good.
+A custom state machine is never chosen in this way, because a replay with other options can lose
+commands permanently.
 """
 
 from __future__ import annotations
@@ -34,7 +35,9 @@ class KeptEngine:
 
 
 def kept_engine(config: NodeConfig, machine: type | None) -> KeptEngine | None:
-    """Return the stored engine if the node can go on with it; otherwise it takes the default.
+    """Return the stored engine if the node can keep using it, and otherwise None.
+
+    With None, the node takes the backend of `config`, which is the default unless one is named.
 
     Args:
         config: a configuration that does not come from a file.
@@ -60,7 +63,7 @@ def kept_engine(config: NodeConfig, machine: type | None) -> KeptEngine | None:
 
 
 def _with_stored_engine(config: NodeConfig, machine: type | None) -> StateMachineSection | None:
-    """Return the section with the stored engine; None if a backend is named, or none is stored."""
+    """Return `[state_machine]` with the stored engine; None if one is named, or none is stored."""
     section = config.state_machine
     if is_given(section.backend) or section.storage:
         return None
@@ -94,7 +97,7 @@ def _checked(config: NodeConfig, machine: type | None) -> KeptEngine:
 
 
 def _with_unknown_options(builder: NodeBuilder, config: NodeConfig) -> MachineSource:
-    """Load an engine whose options are not noted, unless it would use another database."""
+    """Load an engine whose options were not recorded, unless it would use another database."""
     try:
         source = builder.source()
         is_found = not source.destroys or _is_on_its_server(source, config)

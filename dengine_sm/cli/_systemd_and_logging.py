@@ -31,7 +31,7 @@ def set_up_logging(level: str, form: str) -> None:
     logging.basicConfig(handlers=[handler])
     logging.getLogger("dengine_sm").setLevel(level.upper())
 
-    # A plugin that sets its level at its import does so later, and so keeps it too.
+    # A plugin that sets its level when it is imported does so after this, so that level stays too.
     for point in installed_entry_points("dengine_sm"):
         package = re.split(r"\W", point.value)[0]  # `point.module` raises for a malformed value
         logger = logging.getLogger(package)

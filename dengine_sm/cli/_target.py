@@ -142,12 +142,12 @@ class Target:
         from dengine_sm._locations.log_urls import located
         from dengine_sm.config import load_config
 
-        own = {
+        from_target = {
             "node.data_dir": self.location.path if self.kind is Kind.DIRECTORY else None,
             "log.url": self.location.text if self.kind is Kind.LOG else None,
             "state_machine.backend": self.backend,
         }
-        config = load_config(self.config_file, overrides={**own, **overrides})
+        config = load_config(self.config_file, overrides={**from_target, **overrides})
         return with_installed_names(located(config))
 
     def config_of_data(self) -> NodeConfig:
@@ -238,7 +238,7 @@ def _chosen(
     """Return the target that the command line names, or else the one in `DENGINE_SM_TARGET`."""
     source = click.get_current_context().get_parameter_source("target")
     is_typed = source is ParameterSource.COMMANDLINE
-    given = {spelling: one for spelling, one in earlier.items() if one is not None}
+    given = {spelling: value for spelling, value in earlier.items() if value is not None}
     if len(given) > 1 or (given and is_typed and not may_override):
         named = " and ".join([*given, *["--target"] * is_typed])
         raise click.UsageError(f"expected only one of {named}")

@@ -51,10 +51,10 @@ def _add_list(group: click.Group, summary: str, *columns: str) -> None:
     @json_option
     def list_jobs(as_json: bool, ask: Ask) -> None:
         kind = str(group.name)
-        found = ask(lambda client: _read(client, kind), lambda data: data.jobs(kind))
+        jobs = ask(lambda client: _read(client, kind), lambda data: data.jobs(kind))
         head = ["id", "state", "due", "call", *columns]
-        rows = [[_call(one) if name == "call" else one.get(name) for name in head] for one in found]
-        print_result(as_json, found, [[*map(str.upper, head)], *rows])
+        rows = [[_call(job) if name == "call" else job.get(name) for name in head] for job in jobs]
+        print_result(as_json, jobs, [[*map(str.upper, head)], *rows])
 
 
 async def _pages(client: Client, kind: str) -> AsyncIterator[list[dict[str, Any]]]:
@@ -71,30 +71,30 @@ async def _pages(client: Client, kind: str) -> AsyncIterator[list[dict[str, Any]
 
 
 async def _read(client: Client, kind: str) -> list[dict[str, Any]]:
-    return [one async for page in _pages(client, kind) for one in page]
+    return [job async for page in _pages(client, kind) for job in page]
 
 
 async def _functions_of(client: Client, ids: set[str]) -> dict[str, str]:
-    """Return the function of each task with one of some IDs, among the first tasks of the list."""
-    found = dict[str, str]()
+    """Return the function name of each task in `ids`, as far as the list's first pages have it."""
+    functions = dict[str, str]()
     pages = 0
     async for page in _pages(client, "tasks"):
-        found |= {one["id"]: one["name"] for one in page if one["id"] in ids}
-        if len(found) == len(ids) or (pages := pages + 1) == _MOST_PAGES:
+        functions |= {task["id"]: task["name"] for task in page if task["id"] in ids}
+        if len(functions) == len(ids) or (pages := pages + 1) == _MOST_PAGES:
             break
-    return found
+    return functions
 
 
 def _select(listed: list[dict[str, Any]], functions: tuple[str, ...]) -> list[dict[str, Any]]:
-    """Return the tasks of some functions, and print which functions have no failed task.
+    """Return the tasks of the given functions, and print which of these have no failed task.
 
-    The command line selects, because an older server would ignore a filter in a request.
+    The CLI does the filtering, because an older server would ignore a filter in a request.
     """
-    failed = sorted({one["name"] for one in listed if one["state"] == "failed"})
+    failed = sorted({task["name"] for task in listed if task["state"] == "failed"})
     others = f"; functions with failed tasks: {', '.join(failed)}" if failed else ""
     for name in sorted({*functions}.difference(failed)):
         click.echo(f"no tasks of {name!r} are in the state failed{others}", err=True)
-    return [one for one in listed if one["name"] in functions]
+    return [task for task in listed if task["name"] in functions]
 
 
 def _tell_counts(done: str, functions: Counter[str | None]) -> None:
@@ -104,7 +104,9 @@ def _tell_counts(done: str, functions: Counter[str | None]) -> None:
 
 
 def _call(job: dict[str, Any]) -> str:
-    return f"{job['name']}({', '.join(f'{k}={v}' for k, v in job['arguments'].items())})"
+    return (
+        f"{job['name']}({', '.join(f'{name}={value}' for name, value in job['arguments'].items())})"
+    )
 
 
 def _tell_what_is_left(kind: str, action: str, states: Counter[str]) -> None:
@@ -131,7 +133,7 @@ _FUNCTION = click.Option(
 
 def _add_change(group: click.Group, action: str, done: str, summary: str, *samples: str) -> None:
     kind = str(group.name)
-    examples = [f"dengine-sm {kind} {action} {one}" for one in samples]
+    examples = [f"dengine-sm {kind} {action} {sample}" for sample in samples]
     params = [_FUNCTION] if group is tasks else []
 
     @command(*examples, group=group, name=action, help=summary, params=params)
@@ -164,24 +166,24 @@ def _add_change(group: click.Group, action: str, done: str, summary: str, *sampl
 
         async def change_failed(client: Client) -> None:
             # List all jobs first, so that a job that fails again is not retried a second time.
-            named = []
+            failed_ids = []
             listed = await _read(client, kind)
             if functions:
                 listed = _select(listed, functions)
-            elif all(one["state"] != "failed" for one in listed):
+            elif all(job["state"] != "failed" for job in listed):
                 click.echo(f"no {kind} are in the state failed", err=True)
 
-            names.update((one["id"], one["name"]) for one in listed)
-            for one in listed:
-                if action == "retry" and (reason := one.get("cannot_retry")):
-                    facts.append({"id": one["id"], "result": "skipped", "reason": reason})
-                elif one["state"] == "failed":
-                    named.append(one["id"])
+            names.update((job["id"], job["name"]) for job in listed)
+            for job in listed:
+                if action == "retry" and (reason := job.get("cannot_retry")):
+                    facts.append({"id": job["id"], "result": "skipped", "reason": reason})
+                elif job["state"] == "failed":
+                    failed_ids.append(job["id"])
 
-            for start in range(0, len(named), _IDS_PER_COMMIT):
-                await change(client, named[start : start + _IDS_PER_COMMIT])
+            for start in range(0, len(failed_ids), _IDS_PER_COMMIT):
+                await change(client, failed_ids[start : start + _IDS_PER_COMMIT])
 
-            _tell_what_is_left(kind, action, Counter(one["state"] for one in listed))
+            _tell_what_is_left(kind, action, Counter(job["state"] for job in listed))
 
         async def change_given(client: Client) -> None:
             given = [*dict.fromkeys(map(inputs.printable, ids))]
@@ -192,12 +194,12 @@ def _add_change(group: click.Group, action: str, done: str, summary: str, *sampl
         try:
             ask(change_failed if failed else change_given)
         finally:  # earlier commits stay if a later one fails
-            rows = [(one["id"], one["result"], one.get("reason")) for one in facts]
+            rows = [(fact["id"], fact["result"], fact.get("reason")) for fact in facts]
             print_result(as_json, facts, rows)
             if group is tasks:
-                _tell_counts(done, Counter(names.get(one["id"]) for one in facts))
+                _tell_counts(done, Counter(names.get(fact["id"]) for fact in facts))
 
-        if any("reason" in one for one in facts):
+        if any("reason" in fact for fact in facts):
             click.get_current_context().exit(_exit_codes.NEGATIVE)
 
 

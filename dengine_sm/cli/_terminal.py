@@ -18,9 +18,9 @@ from dengine_sm._base import inputs
 
 
 class _Escaping(io.BufferedIOBase):
-    """A stream that writes to a terminal, and escapes control characters but newlines and tabs.
+    """A stream that writes to a terminal, and escapes control characters except newlines and tabs.
 
-    It denies being a terminal, so that no library adds colors.
+    It reports that it is not a terminal, so that no library adds colors.
     """
 
     def __init__(self, terminal: TextIO, encoding: str) -> None:
@@ -35,7 +35,7 @@ class _Escaping(io.BufferedIOBase):
 
     def write(self, data: Any) -> int:
         text = self._decode(data)
-        self.terminal.write(re.sub("[^\n\t -~]+", lambda found: inputs.printable(found[0]), text))
+        self.terminal.write(re.sub("[^\n\t -~]+", lambda match: inputs.printable(match[0]), text))
         return len(data)
 
     def flush(self) -> None:

@@ -27,7 +27,7 @@ _TYPED, _FLAGS = "dengine_sm.typed", "dengine_sm.flags"
 """The keys under which click's `Context.meta` holds two dicts that `as_typed` uses.
 
 An argument that names a pipe, such as `-`, is replaced by a temporary file. `_TYPED` maps that
-file's path to the name to show, such as `stdin`. `_FLAGS` maps each key of the configuration to the
+file's path to the argument as the user typed it. `_FLAGS` maps each key of the configuration to the
 flag that has set it.
 """
 
@@ -142,12 +142,12 @@ def replacing(file: Path) -> Iterator[Path]:
         directory = TemporaryDirectory(".new", f"{file.name:.50}.", target.parent)
 
     with directory:
-        yield (aside := Path(directory.name, "output"))
+        yield (temporary := Path(directory.name, "output"))
         with storage_errors(file, "write"):
             with needing("file modes", may_be_denied=True):
-                aside.chmod(0o600)  # as private as the data directory
-            sync_path(aside)
-            os.replace(aside, target)
+                temporary.chmod(0o600)  # as private as the data directory
+            sync_path(temporary)
+            os.replace(temporary, target)
             sync_path(target.parent)
 
 
@@ -187,7 +187,7 @@ def as_typed(text: object) -> str:
     """Reword a path or an error message, so that it names what the user gave on the command line.
 
     An argument that names a pipe, such as `-`, is replaced by a temporary file. That file's path is
-    shown as the pipe, such as `stdin`. A key of the configuration is shown as the flag that set it.
+    shown as that argument. A key of the configuration is shown as the flag that set it.
     """
     shown = str(text)
     meta = click.get_current_context().meta
@@ -197,6 +197,7 @@ def as_typed(text: object) -> str:
 
 
 def _claim(stream: str, ctx: click.Context) -> None:
+    """Reserve `stdin` or `stdout` for one file argument; refuse it if it is closed or taken."""
     if getattr(sys, stream) is None:
         raise click.UsageError(f"{stream} is closed", ctx)
     if stream in ctx.meta:

@@ -113,15 +113,15 @@ def token(name: str, ask: Ask) -> None:
 
     The one before it stays valid, older ones do not: run this twice to revoke a token.
     """
-    new = secrets.token_urlsafe(32)
+    new_token = secrets.token_urlsafe(32)
 
     def change(users: Users) -> Users:
-        found = _find(users, name)
-        tokens = (hash_token(new), *found.tokens)[:_KEPT_TOKENS]
-        return users.with_user(attrs.evolve(found, tokens=tokens))
+        account = _find(users, name)
+        tokens = (hash_token(new_token), *account.tokens)[:_KEPT_TOKENS]
+        return users.with_user(attrs.evolve(account, tokens=tokens))
 
     _change(ask, change)
-    click.echo(new)
+    click.echo(new_token)
 
 
 @command("dengine-sm user remove shop", group=user)
@@ -137,6 +137,6 @@ def remove(name: str, ask: Ask) -> None:
 @json_option
 def list_users(as_json: bool, ask: Ask) -> None:
     """List the users with their roles."""
-    found = _change(ask, lambda users: users).users.values()
-    facts = [{"name": one.name, "roles": one.roles} for one in found]
-    print_result(as_json, facts, [(one.name, " ".join(one.roles)) for one in found])
+    accounts = _change(ask, lambda users: users).users.values()
+    facts = [{"name": account.name, "roles": account.roles} for account in accounts]
+    print_result(as_json, facts, [(account.name, " ".join(account.roles)) for account in accounts])

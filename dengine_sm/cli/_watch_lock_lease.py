@@ -51,8 +51,8 @@ def watch(key: bytes, is_prefix: bool, revision: int, ask: Ask, as_json: bool) -
     """
 
     async def follow(client: Client) -> None:
-        what = {"prefix": key} if is_prefix else {"key": key}
-        async for event in client.watch(**what, start_revision=revision):
+        selection = {"prefix": key} if is_prefix else {"key": key}
+        async for event in client.watch(**selection, start_revision=revision):
             op = "delete" if event.entry is None else "put"
             value = {} if event.entry is None else {"value": event.entry.value}
             fields = {"op": op, "revision": event.revision, **json_fields(key=event.key, **value)}
@@ -150,9 +150,11 @@ def _until_signal(ask: Ask, work: Callable[[Client], Any]) -> int:
     async def cancellable(client: Client) -> Any:
         task = asyncio.current_task()
         assert task is not None
-        for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
-            if signal.getsignal(number) != signal.SIG_IGN:  # `nohup` has set it to be ignored
-                asyncio.get_running_loop().add_signal_handler(number, task.cancel, number.name)
+        for stop_signal in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):
+            if signal.getsignal(stop_signal) != signal.SIG_IGN:  # `nohup` has set it to be ignored
+                asyncio.get_running_loop().add_signal_handler(
+                    stop_signal, task.cancel, stop_signal.name
+                )
         return await work(client)
 
     try:
@@ -233,9 +235,9 @@ async def _end_children() -> None:
     children = Descendants()
     children.send_signal(signal.SIGTERM)
     try:
-        ending = Backoff(_PAUSE_S, timeout_s=_TERMINATE_S)
-        while children.running() and ending.left_s() > 0:
-            await ending.pause()
+        backoff = Backoff(_PAUSE_S, timeout_s=_TERMINATE_S)
+        while children.running() and backoff.left_s() > 0:
+            await backoff.pause()
     finally:
         children.send_signal(signal.SIGKILL)
 
@@ -283,14 +285,14 @@ def keep_alive(lease_id: int, once: bool, ask: Ask, as_json: bool) -> None:
     async def renew(client: Client) -> None:
         from dengine_sm.client._servers import until_answered
 
-        once_more = partial(_call, client, "LeaseKeepAlive", ID=lease_id)
-        answer = await once_more()
+        send_keep_alive = partial(_call, client, "LeaseKeepAlive", ID=lease_id)
+        answer = await send_keep_alive()
         while answer.TTL:
             _print_lease(lease_id, answer.TTL, as_json)
             if once:
                 return
             await asyncio.sleep(answer.TTL / 3)
-            answer = await until_answered(once_more, longest_pause_s=min(1, answer.TTL / 10))
+            answer = await until_answered(send_keep_alive, longest_pause_s=min(1, answer.TTL / 10))
         answer_no(f"lease {lease_id:x} has ended")
 
     ask(renew)
@@ -324,5 +326,5 @@ def timetolive(lease_id: int, ask: Ask, as_json: bool) -> None:
 @json_option
 def list_leases(ask: Ask, as_json: bool) -> None:
     """List all leases."""
-    for one in ask(lambda client: _call(client, "LeaseLeases")).leases:
-        print_result(as_json, {"lease": f"{one.ID:x}"}, f"{one.ID:x}")
+    for granted in ask(lambda client: _call(client, "LeaseLeases")).leases:
+        print_result(as_json, {"lease": f"{granted.ID:x}"}, f"{granted.ID:x}")
