@@ -1,4 +1,4 @@
-"""Leaves out the fields that `Field(exclude=...)` marks on classes that are not of pydantic.
+"""Leaves out the fields that `Field(exclude=...)` marks on classes that are not pydantic classes.
 
 A `TypedDict` is a plain `dict` at run time, so only the declared type tells what to leave out.
 """
@@ -19,7 +19,7 @@ from dengine_sm.application._types.wire_compat import _mapped
 
 
 def without_excluded(type_: Type, value: Any) -> Any:
-    """Return a result without its excluded fields; a record that loses one becomes a `dict`."""
+    """Return a result without its excluded fields; a record that loses a field becomes a `dict`."""
     if not _has_exclusions(type_):
         return value
     if isinstance(type_, OneOf):
@@ -45,26 +45,26 @@ def with_numbers(type_: Type, value: Any) -> Any:
     Python takes `True` as a number, but JSON Schema does not.
     """
     codec = call_codec(type_)
-    found = []
+    replaced = []
 
     def converted(part: Type, data: Any) -> Any:
         if type(data) is bool and part.kind in ("int", "float"):
-            found.append(data := int(data))
+            replaced.append(data := int(data))
         return _mapped(part, data, converted)
 
     data = converted(type_, codec.encode(value))
-    return codec.decode(data) if found else value
+    return codec.decode(data) if replaced else value
 
 
 @lru_cache(1024)
 def _has_exclusions(type_: Type) -> bool:
     if isinstance(type_, Structure) and is_pydantic(type_.cls):  # pydantic omits them itself
         return False
-    return any(isinstance(one, Structure) and one.exclusions for one in type_.reachable())
+    return any(isinstance(part, Structure) and part.exclusions for part in type_.reachable())
 
 
 def _of_union(type_: OneOf, value: Any) -> Any:
-    members = [one for one in type_.parts if type(value) in one.classes]
+    members = [part for part in type_.parts if type(value) in part.classes]
     for member in members[:-1]:
         with suppress(TypeError):
             call_codec(member).encode(value)
@@ -88,6 +88,6 @@ def _of_collection(type_: Collection, value: Any) -> Any:
     if not type_.is_open:
         return [*map(without_excluded, type_.parts, value)]
 
-    items = [without_excluded(first, one) for one in value]
+    items = [without_excluded(first, item) for item in value]
     is_set = type_.cls in (set, frozenset)
-    return sorted(items, key=lambda one: dumps(json_of(one))) if is_set else items
+    return sorted(items, key=lambda item: dumps(json_of(item))) if is_set else items

@@ -32,7 +32,9 @@ def names_of(type_: Structure) -> dict[str, str]:
         if isinstance(type_, Model):
             names |= {pydantic_support.key_of(type_.cls, name): name for name in type_.fields}
         if not rules.has_overlaps:
-            names |= {p[0]: name for name, field in fields for p in field.paths if len(p) == 1}
+            names |= {
+                path[0]: name for name, field in fields for path in field.paths if len(path) == 1
+            }
     return names
 
 

@@ -48,7 +48,7 @@ _LENGTHS = {"string": "Length", "array": "Items", "object": "Properties"}
 
 
 class _Component(dict[str, Any]):
-    """A named schema that remembers what it describes: two classes may have one name."""
+    """A named schema that remembers what it describes, because two classes may share a name."""
 
     source: Any = None
 
@@ -71,7 +71,9 @@ def json_schema(
 
     hint = type_.hint if isinstance(type_, Structure) else type_
     source = hint, is_result
-    known = (name for name, one in components.items() if getattr(one, "source", None) == source)
+    known = (
+        name for name, schema in components.items() if getattr(schema, "source", None) == source
+    )
     if (name := next(known, None)) is None:
         name = _free_name(_title(hint), components, "Result" * is_result)
         components[name] = component = _Component()
@@ -91,7 +93,7 @@ def _free_name(title: str, components: dict[str, Any], suffix: str = "") -> str:
     stem = re.sub(r"[^A-Za-z0-9]+", "_", title).strip("_") or "Value"
     taken = {name.replace("_", "").lower() for name in components}
     names = chain([stem, f"{stem}_{suffix}"], (f"{stem}_{number}" for number in count(2)))
-    return next(one for one in names if one.replace("_", "").lower() not in taken)
+    return next(name for name in names if name.replace("_", "").lower() not in taken)
 
 
 def _title(hint: Any) -> str:
@@ -105,11 +107,11 @@ def _is_alias_cycle(type_: Type) -> bool:
 
     Recursion through a class does not count.
     """
-    found = [*type_.parts] if isinstance(type_, Collection) else []
-    for one in found:
-        if not isinstance(one, Structure):
-            found += [part for part in one.parts if part not in found]
-    return type_ in found
+    reached = [*type_.parts] if isinstance(type_, Collection) else []
+    for inner in reached:
+        if not isinstance(inner, Structure):
+            reached += [part for part in inner.parts if part not in reached]
+    return type_ in reached
 
 
 def _unnamed(type_: Type, components: dict[str, Any], is_result: bool) -> Schema:
@@ -125,7 +127,7 @@ def _unnamed(type_: Type, components: dict[str, Any], is_result: bool) -> Schema
     if isinstance(type_, Choice):
         if type_.kind == "flag":
             return {"type": "string", "description": f"Of {', '.join(type_.members)}, joined by |"}
-        choices = [*{repr(one): one for one in choices_of(type_)}.values()]
+        choices = [*{repr(choice): choice for choice in choices_of(type_)}.values()]
         return ({"type": "string"} if {*map(type, choices)} == {str} else {}) | {"enum": choices}
 
     if not isinstance(type_, Scalar):
@@ -245,8 +247,10 @@ class _Serialized:
         # too, and `oneOf` says the same without it.
         is_union = "oneOf" in part and "discriminator" in part
         return {
-            key: self._reference(one) if key == "$ref" and type(one) is str else self._linked(one)
-            for key, one in part.items()
+            key: self._reference(value)
+            if key == "$ref" and type(value) is str
+            else self._linked(value)
+            for key, value in part.items()
             if not (is_union and key == "discriminator")
         }
 

@@ -39,7 +39,7 @@ def rivals_of(union: OneOf, member: Type, value: Any) -> list[Type]:
     rivals: list[Type] = []
     for tag, group in _rivals_by_tag(union, member):
         if tag is None or type(value) is not dict or tag not in value:
-            rivals += [one for one in group if _may_fit(one, value)]
+            rivals += [rival for rival in group if _may_fit(rival, value)]
     return rivals
 
 
@@ -49,9 +49,12 @@ def has_rivals(type_: Type) -> bool:
 
     Only JSON that gives all fields counts, so a `Literal` field can tell two records apart.
     """
-    unions = [one for one in type_.reachable() if isinstance(one, OneOf)]
+    unions = [part for part in type_.reachable() if isinstance(part, OneOf)]
     groups = (
-        group for one in unions for member in one.parts for group in _rivals_by_tag(one, member)
+        group
+        for union in unions
+        for member in union.parts
+        for group in _rivals_by_tag(union, member)
     )
     return any(tag is None for tag, _ in groups)
 
@@ -88,16 +91,16 @@ def _may_have_fields(type_: Any, other: Any) -> bool:
 
 def _tag_between(first: Any, second: Any) -> str | None:
     for name, key in keys_of(first).items():
-        own = first.fields[name]
+        field = first.fields[name]
         other = second.fields.get(names_of(second).get(key))
-        are_literals = other and own.kind == other.kind == "literal"
-        if are_literals and {*_choices(own)}.isdisjoint(_choices(other)):
+        are_literals = other and field.kind == other.kind == "literal"
+        if are_literals and {*_choices(field)}.isdisjoint(_choices(other)):
             return key
     return None
 
 
 def _choices(literal: Any) -> list[str]:
-    return [repr(json_of(one)) for one in literal.members.values()]
+    return [repr(json_of(choice)) for choice in literal.members.values()]
 
 
 @lru_cache(4096)
@@ -106,7 +109,7 @@ def _forms_of(type_: Type) -> frozenset[type]:
     if isinstance(type_, Scalar):
         return _FORMS.get(type_.kind, frozenset([str]))
     if isinstance(type_, Choice):
-        forms = {type(json_of(one)) for one in type_.members.values()}
+        forms = {type(json_of(choice)) for choice in type_.members.values()}
         return frozenset(forms | ({Decimal} if float in forms else set()))
     if isinstance(type_, Collection):
         return frozenset([dict, list] if type_.cls is dict else [list])
@@ -122,7 +125,7 @@ def _may_fit(type_: Type, value: Any) -> bool:
 
 
 def _lacks_none(type_: Any, keys: Keys[str]) -> bool:
-    """Tell whether some keys include all fields that a structure requires."""
+    """Tell whether the JSON keys `keys` cover all fields that the record `type_` requires."""
     return _required(type_).issubset(map(names_of(type_).get, keys))
 
 
@@ -135,7 +138,9 @@ def _required(type_: Structure) -> frozenset[str]:
 def _always_written(type_: Structure) -> frozenset[str]:
     omitted = {*type_.optional, *type_.exclusions}
     if rules := rules_of(type_.cls):
-        omitted |= {name for name, one in rules.fields.items() if one.is_excluded or one.exclude_if}
+        omitted |= {
+            name for name, field in rules.fields.items() if field.is_excluded or field.exclude_if
+        }
     given = type_.arguments if isinstance(type_, Record) else type_.fields
     return frozenset(given.keys() - omitted)
 
@@ -152,13 +157,13 @@ def is_complete(type_: Type, value: Any, seen: Seen) -> bool:
 
 def _has_all_parts(type_: Type, value: Any, seen: Seen) -> bool:
     if isinstance(type_, OneOf):
-        return any(is_complete(one, value, seen) for one in type_.parts)
+        return any(is_complete(member, value, seen) for member in type_.parts)
 
     if isinstance(type_, Collection):
         if type_.cls is dict:
             pairs = value.items() if type(value) is dict else value
-            items = [one[-1] if type(one) in (list, tuple) and one else None for one in pairs]
-            return all(is_complete(type_.parts[1], one, seen) for one in items)
+            items = [pair[-1] if type(pair) in (list, tuple) and pair else None for pair in pairs]
+            return all(is_complete(type_.parts[1], item, seen) for item in items)
         parts = [*type_.parts] * (len(value) if type_.is_open else 1)
         return len(parts) == len(value) and all(map(is_complete, parts, value, [seen] * len(value)))
 
@@ -173,7 +178,9 @@ def _has_all_parts(type_: Type, value: Any, seen: Seen) -> bool:
         return is_complete(type_.fields["root"], value, seen)
     if type(value) is not dict or not _always_written(type_).issubset(map(names.get, value)):
         return False
-    return all(is_complete(type_.fields[names[k]], value[k], seen) for k in value if k in names)
+    return all(
+        is_complete(type_.fields[names[key]], value[key], seen) for key in value if key in names
+    )
 
 
 def is_form_of(found: Any, value: Any) -> bool:
@@ -219,5 +226,5 @@ def is_same(first: Any, later: Any) -> bool:
 
 def _as_set(items: Any) -> list[Any]:
     """Return the items without repeats, in the order in which a set is written."""
-    by_order = {_order(stored_json_of(one)): one for one in items}
+    by_order = {_order(stored_json_of(item)): item for item in items}
     return [by_order[key] for key in sorted(by_order)]

@@ -81,16 +81,16 @@ def _declared(value: Any, rules: Rules) -> Any:
         extra = {}
 
     written = rules.serialized(value, {*plain, *extra}) if rules.needs_pydantic else {}
-    found = {}
+    fields = {}
     for name, field in rules.fields.items():
         if field.key in written:
-            found[field.key] = written[field.key]
+            fields[field.key] = written[field.key]
         elif name in plain and not field.is_excluded:
             item = getattr(value, name)
             if not (field.exclude_if and field.exclude_if(item)):
-                found[field.key] = item
+                fields[field.key] = item
 
-    return found | {key: item for key, item in extra.items() if key not in found} | written
+    return fields | {key: item for key, item in extra.items() if key not in fields} | written
 
 
 def _form(value: Any, write: Write) -> Any:
@@ -142,9 +142,9 @@ def object_or_pairs(pairs: list[list[Any]], keys: Iterable[Any] = ()) -> Any:
         pairs: the JSON forms of each key and its value.
         keys: the keys themselves. Bytes that are not UTF-8 cannot be the key of an object.
     """
-    found = {key if type(key) is str else dumps(key): item for key, item in pairs}
+    json_object = {key if type(key) is str else dumps(key): item for key, item in pairs}
     is_binary = any(type(key) is bytes and type(json_of(key)) is dict for key in keys)
-    return pairs if is_binary or len(found) < len(pairs) else found
+    return pairs if is_binary or len(json_object) < len(pairs) else json_object
 
 
 def _stored(model: Any) -> Any:

@@ -34,7 +34,7 @@ def concrete_origin(hint: Any) -> Any:
 
 def concrete_repr(hint: Any) -> str:
     """Return the `repr` that a hint would have with built-in collections and plain dates."""
-    return re.sub(r"[\w.]+", lambda found: _SPELLINGS.get(found[0], found[0]), repr(hint))
+    return re.sub(r"[\w.]+", lambda name: _SPELLINGS.get(name[0], name[0]), repr(hint))
 
 
 def is_allowed(cls: type, abstract: type) -> bool:

@@ -65,7 +65,7 @@ def coerced(type_: Type, value: Any) -> Any:
         return [coerced(type_, item) for item in value] if is_array else _base_value(value)
 
     if isinstance(type_, OneOf):
-        for member in sorted(type_.parts, key=lambda one: type(value) not in one.classes):
+        for member in sorted(type_.parts, key=lambda part: type(value) not in part.classes):
             with suppress(TypeError):
                 call_codec(member).encode(converted := coerced(member, value))
                 return converted
@@ -120,5 +120,4 @@ def _structure(type_: Structure, value: Any) -> Any:
     record = copy(value)
     for name, field in fields.items():
         object.__setattr__(record, name, coerced(field, getattr(value, name)))
-
     return record

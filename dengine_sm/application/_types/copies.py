@@ -53,7 +53,7 @@ used on them too, so that all nodes refuse the same commands.
 
 
 class NewerDataError(TypeError):
-    """Older code has met a value that it cannot read, or could not keep."""
+    """Older code has met a value that it cannot read, or that it would lose."""
 
 
 def lost(cls: str, key: str, reason: str) -> NewerDataError:
@@ -75,7 +75,9 @@ def known_in(shape: Shape, data: Any) -> Any:
     """Return encoded data without the fields that only newer code knows, for a comparison."""
     unknown = shape.unknown if isinstance(shape, RecordShape) else ()
     parts = [
-        (at, known_in(one, inner)) for at, one, inner in shape.children(data) if at not in unknown
+        (key, known_in(part, inner))
+        for key, part, inner in shape.children(data)
+        if key not in unknown
     ]
     if shape.kind in ("set of any", "frozenset of any"):
         return sorted(parts, key=repr)
@@ -102,7 +104,7 @@ def exact_traces(shape: RecordShape, data: Any) -> list[Trace]:
     The list has the `id` of each string and large number in the record, since a copy shares these
     objects with its original. Its last item is the record's whole content.
     """
-    ids = [(shape.name, *one) for one in _scalars(shape, data) if type(one[1]) is int]
+    ids = [(shape.name, *scalar) for scalar in _scalars(shape, data) if type(scalar[1]) is int]
     return [*ids, content_of(shape, data)]
 
 
@@ -124,7 +126,7 @@ def _records_in(shape: Shape, data: Any) -> Iterator[tuple[RecordShape, Any]]:
 
 
 def _values_in(shape: Shape, data: Any) -> Counter[Value]:
-    return Counter(value for one in _records_in(shape, data) for value in newer_values(*one))
+    return Counter(value for record in _records_in(shape, data) for value in newer_values(*record))
 
 
 def _scalars(shape: Shape, data: Any, field: str = "") -> Iterator[tuple[str, int | str]]:
@@ -142,10 +144,11 @@ def _scalars(shape: Shape, data: Any, field: str = "") -> Iterator[tuple[str, in
         yield field, id(data)
     elif data and data is not True and not (parts or isinstance(shape, ChoiceShape)):
         yield field, repr(data)
+
     fills = shape.fills if isinstance(shape, RecordShape) else {}
-    for at, part, inner in parts:
-        if inner != fills.get(at or ""):
-            yield from _scalars(part, inner, field or at or "")
+    for key, part, inner in parts:
+        if inner != fills.get(key or ""):
+            yield from _scalars(part, inner, field or key or "")
 
 
 class _Read(NamedTuple):
@@ -190,6 +193,7 @@ class Copies:
         one, and that the command has not stored as they are. Each entry has the `Trace` values by
         which a copy is recognised, and the data of the original record.
         """
+
         self._stored: list[tuple[RecordShape, Any]] = []
         """The shape and data of each constructed record that the command has stored, if the call
         has arguments from an earlier state. `_note_copies_of_past` warns if one is a copy of such
@@ -211,6 +215,7 @@ class Copies:
         `Trace` values by which other possible originals can be found. Of equal records, the last
         one counts.
         """
+
         self._inserted: set[bytes] = set()
         self._inserted_traces: set[Trace] = set()
         self._untraced: set[str] = set()
@@ -241,12 +246,12 @@ class Copies:
         the very same objects as those of `new`. The result is the original or None, and the `Trace`
         values of `new`, with which the caller can look for less certain matches.
         """
-        for one, data, is_read in self.unindexed:
-            content, scalars = content_of(one, data), [*_scalars(one, data)]
-            ids = one.name, *(scalar for _, scalar in scalars if type(scalar) is int)
-            traces = {content, *((one.name, *scalar) for scalar in scalars)}
+        for record_shape, data, is_read in self.unindexed:
+            content, scalars = content_of(record_shape, data), [*_scalars(record_shape, data)]
+            ids = record_shape.name, *(scalar for _, scalar in scalars if type(scalar) is int)
+            traces = {content, *((record_shape.name, *scalar) for scalar in scalars)}
             if is_read:
-                self._read[ids] = read = _Read(content, _unknown_values(one, data), data)
+                self._read[ids] = read = _Read(content, _unknown_values(record_shape, data), data)
                 for trace in traces:
                     self._traced.setdefault(trace, set()).add(read.values)
             else:
@@ -257,8 +262,8 @@ class Copies:
 
     def note_warning(self, kind: WarningKind, cls: str, key: str, line: str | None = None) -> None:
         """Note a warning about the field `cls.key`, to be given if the command succeeds."""
-        if (found := (kind, f"{cls}.{key}")) not in self.pending_warnings:
-            self.pending_warnings[found] = user_line() if line is None else line
+        if (warning := (kind, f"{cls}.{key}")) not in self.pending_warnings:
+            self.pending_warnings[warning] = user_line() if line is None else line
 
     def note_stored(self, cls: str) -> None:
         """Remember the user's line that first stores a record of a class, for later warnings.
@@ -306,12 +311,12 @@ class Copies:
         if not changed:
             return
 
-        own = _unknown_values(shape, new)
+        own_values = _unknown_values(shape, new)
         (original, traces) = self._find(shape, new)
         if original is not None:
-            self._note_copy(original.values - own)
-            if original.values != own:
-                cls, key, _ = min(original.values ^ own)
+            self._note_copy(original.values - own_values)
+            if original.values != own_values:
+                cls, key, _ = min(original.values ^ own_values)
                 self.note_warning(WarningKind.MAY_BE_COPY, cls, key)
                 if original.content == content_of(shape, new):
                     self.error = lost(cls, key, f"overwrites a {cls} with a copy of another")
@@ -322,9 +327,9 @@ class Copies:
         # the new record was copied from a third one.
         for trace in traces:
             for values in self._traced.get(trace, ()) if trace[1] in {"", *changed} else ():
-                if values != own:
-                    self.note_warning(WarningKind.MAY_BE_COPY, *min(values ^ own)[:2])
-                    self._note_copy(values - own if type(trace[2]) is int else frozenset())
+                if values != own_values:
+                    self.note_warning(WarningKind.MAY_BE_COPY, *min(values ^ own_values)[:2])
+                    self._note_copy(values - own_values if type(trace[2]) is int else frozenset())
                     break
 
     def overwrite_item(self, shape: Shape, old: Any) -> None:
@@ -426,15 +431,15 @@ class Copies:
         lost, the command fails if the argument equals the removed record, and gets a warning if the
         two only agree in some field.
         """
-        left = {content_of(*one) for one in _records_in(shape, new)}
-        for one in _records_in(shape, old):
-            if (content := content_of(*one)) in left:
+        remaining = {content_of(*record) for record in _records_in(shape, new)}
+        for record in _records_in(shape, old):
+            if (content := content_of(*record)) in remaining:
                 continue
             if content in self._arguments:
                 reason = f"removes such a {content[0]}, and stores the caller's copy of it"
-                self._at_stake |= dict.fromkeys(newer_values(*one), reason)
-            elif not self._arguments.isdisjoint(_fields(*one)):
-                self._resent |= newer_values(*one)
+                self._at_stake |= dict.fromkeys(newer_values(*record), reason)
+            elif not self._arguments.isdisjoint(_fields(*record)):
+                self._resent |= newer_values(*record)
 
 
 def _unknown_values(shape: RecordShape, data: Any) -> Values:
@@ -442,4 +447,4 @@ def _unknown_values(shape: RecordShape, data: Any) -> Values:
 
     Defaults are left out, and so are the fields that only an older caller lacks.
     """
-    return frozenset(one for one in newer_values(shape, data) if one[1] not in shape.fields)
+    return frozenset(value for value in newer_values(shape, data) if value[1] not in shape.fields)

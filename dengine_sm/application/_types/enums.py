@@ -37,36 +37,41 @@ def is_mixed(cls: type) -> bool:
 
 def value_of(member: Any) -> Any:
     """Return the plain value that a member of an enum such as `IntEnum` or `StrEnum` equals."""
-    base = next(one for one in _BASES if isinstance(member, one))
+    base = next(cls for cls in _BASES if isinstance(member, cls))
     return str.__str__(member) if base is str else base(member)
 
 
 def classes_in(types: Iterable[Type]) -> list[Any]:
-    """Return the enums within some types."""
-    found = {cls for one in types for part in one.reachable() for cls in part.classes}
-    return sorted((cls for cls in found if issubclass(cls, Enum)), key=lambda cls: cls.__name__)
+    """Return the enum classes within the given types, sorted by name."""
+    classes = {cls for type_ in types for part in type_.reachable() for cls in part.classes}
+    return sorted((cls for cls in classes if issubclass(cls, Enum)), key=lambda cls: cls.__name__)
 
 
 def sort_values(types: Iterable[Type]) -> SortValues:
     """Return the sort values of the enums in some types that must not sort by member name."""
-    of: dict[type, dict[str, Any]] = {}
-    for part in (part for one in types for part in one.reachable()):
+    values_by_class: dict[type, dict[str, Any]] = {}
+    for part in (part for type_ in types for part in type_.reachable()):
         enums = [cls for cls in part.classes if issubclass(cls, Enum)]
-        # In a union, members of two classes may have one name.
+        # In a union, members of two classes may have the same name.
         names = Counter(name for cls in enums if not is_mixed(cls) for name in cls.__members__)
         for cls in enums:
             members = cls.__members__
             if is_mixed(cls):
-                of[cls] = {name: value_of(one) for name, one in members.items()}
+                values_by_class[cls] = {name: value_of(member) for name, member in members.items()}
             elif any(names[name] > 1 for name in members):
-                of[cls] = {name: [f"{name} {cls.__name__}"] for name in members}
+                values_by_class[cls] = {name: [f"{name} {cls.__name__}"] for name in members}
             else:
-                of.setdefault(cls, dict.fromkeys(members))
+                values_by_class.setdefault(cls, dict.fromkeys(members))
 
     # Shapes have only the name of a class, which another class may have too.
     values: SortValues = {}
-    for name in sorted({cls.__name__ for cls in of}):
-        pairs = [pair for cls in of if cls.__name__ == name for pair in of[cls].items()]
+    for name in sorted({cls.__name__ for cls in values_by_class}):
+        pairs = [
+            pair
+            for cls in values_by_class
+            if cls.__name__ == name
+            for pair in values_by_class[cls].items()
+        ]
         merged = dict(sorted(pairs, key=itemgetter(0)))
         if all(merged[member] == value for member, value in pairs):
             values[name] = {member: value for member, value in merged.items() if value is not None}
@@ -84,6 +89,7 @@ def sortable(member: Member, values: SortValues) -> Any:
     if isinstance(member.names, str):
         value = known.get(member.names, member)
         return Member(value[0]) if type(value) is list else value
+
     rest, *names = member.names
     if not known or not all(name in known for name in names):
         return member
@@ -94,11 +100,11 @@ def sortable(member: Member, values: SortValues) -> Any:
 
 def names_in(shape: Shape) -> Iterator[str]:
     """Yield the names of the enums within a shape."""
-    for one in shape.reachable():
-        if isinstance(one, ChoiceShape) and one.kind == "literal":
-            yield from (name.partition(".")[0] for name in one.members)
-        elif isinstance(one, ChoiceShape):
-            yield one.name
+    for part in shape.reachable():
+        if isinstance(part, ChoiceShape) and part.kind == "literal":
+            yield from (name.partition(".")[0] for name in part.members)
+        elif isinstance(part, ChoiceShape):
+            yield part.name
 
 
 def ambiguous_in(type_: Type) -> list[Any]:
@@ -106,14 +112,15 @@ def ambiguous_in(type_: Type) -> list[Any]:
 
     An example is each member of the `IntEnum` in `Priority | int`.
     """
-    unions = [one for one in type_.reachable() if one.kind == "union"]
+    unions = [part for part in type_.reachable() if part.kind == "union"]
     return [
         member
         for union in unions
         for cls in classes_in([union])
         if is_mixed(cls)
         for base in _BASES
-        if issubclass(cls, base) and sum(issubclass(one, base) for one in union.classes) > 1
+        if issubclass(cls, base)
+        and sum(issubclass(member_class, base) for member_class in union.classes) > 1
         for member in cls
     ]
 
@@ -125,7 +132,11 @@ def twins(value: Any, members: Sequence[Any]) -> list[Any]:
     `members` are the enum members that can stand in for plain values in this way.
     """
     if isinstance(value, tuple):
-        found = product(*(twins(item, members) for item in value))
-        return [tuple.__new__(type(value), items) for items in found]
+        combinations = product(*(twins(item, members) for item in value))
+        return [tuple.__new__(type(value), items) for items in combinations]
     plain = [value_of(value)] if is_mixed(type(value)) else []
-    return [value, *plain, *(one for one in members if one is not value and one == value)]
+    return [
+        value,
+        *plain,
+        *(member for member in members if member is not value and member == value),
+    ]

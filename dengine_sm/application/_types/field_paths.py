@@ -13,17 +13,17 @@ from dengine_sm.application._types.shapes import Child, RecordShape, Shape, clos
 
 def records_at(shape: Shape, path: Sequence[str] = ()) -> list[RecordShape]:
     """Return the outermost records within the field at a path; without a path, within `shape`."""
-    parts = closure(shape, lambda one: () if isinstance(one, RecordShape) else one.inner())
-    records = [one for one in parts if isinstance(one, RecordShape)]
+    parts = closure(shape, lambda part: () if isinstance(part, RecordShape) else part.inner())
+    records = [part for part in parts if isinstance(part, RecordShape)]
     if not path:
         return records
-    fields = [one.fields[path[0]] for one in records if path[0] in one.fields]
-    return [one for field in fields for one in records_at(field, path[1:])]
+    fields = [record.fields[path[0]] for record in records if path[0] in record.fields]
+    return [record for field in fields for record in records_at(field, path[1:])]
 
 
 def has_field(shape: Shape, path: Sequence[str]) -> bool:
     """Tell whether a shape has a field at a path; the empty path stands for the shape itself."""
-    return not path or any(path[-1] in one.fields for one in records_at(shape, path[:-1]))
+    return not path or any(path[-1] in record.fields for record in records_at(shape, path[:-1]))
 
 
 def paths_of(shape: Shape, within: Sequence[Shape] = ()) -> Iterator[tuple[str, ...]]:
@@ -41,7 +41,7 @@ def has_value(shape: Shape, data: Any, path: Sequence[str]) -> bool:
 def live_children(shape: Shape, data: Any) -> list[Child]:
     """Return the parts of encoded data without dropped fields, whose names may be in use again."""
     if isinstance(shape, RecordShape) and shape.dropped and data is not None:
-        data = {name: one for name, one in data.items() if name not in shape.dropped}
+        data = {name: value for name, value in data.items() if name not in shape.dropped}
     return shape.children(data)
 
 
@@ -53,7 +53,7 @@ def values_at(shape: Shape, data: Any, path: Sequence[str]) -> Iterator[tuple[Sh
 
     parts = live_children(shape, data)
     if isinstance(shape, RecordShape):
-        parts = [one for one in parts if one[0] == path[0]]
+        parts = [child for child in parts if child[0] == path[0]]
         path = path[1:]
     for _, part, inner in parts:
         yield from values_at(part, inner, path)

@@ -19,6 +19,6 @@ SPELLINGS = {f"{_MODULE}.FakeDate": "datetime.date", f"{_MODULE}.FakeDatetime": 
 def plain_class(cls: T) -> T:
     """Return `date` or `datetime` for freezegun's subclass, and anything else unchanged."""
     if isinstance(cls, type) and cls.__module__ == _MODULE:
-        bases: list[Any] = [one for one in cls.__mro__ if one.__module__ == "datetime"]
+        bases: list[Any] = [base for base in cls.__mro__ if base.__module__ == "datetime"]
         return bases[0] if bases else cls
     return cls

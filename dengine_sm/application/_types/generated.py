@@ -45,8 +45,8 @@ def is_names(data: Any) -> bool:
 
 
 def _each(fields: Fields, text: str, separator: str = ", ") -> str:
-    """Repeat some source for each field, with the field's number in place of `#`."""
-    return separator.join(text.replace("#", str(at)) for at in range(len(fields)))
+    """Repeat the source `text` for each field, with the field's number in place of `#`."""
+    return separator.join(text.replace("#", str(number)) for number in range(len(fields)))
 
 
 def _read(fields: Fields, is_unusual: str, item: str) -> str:
@@ -79,13 +79,15 @@ def _converted(fields: Fields, read: str = "v#", note: str = "", indent: int = 4
     back unchanged, the source skips the call.
     """
     lines = []
-    for at, (_, _, convert) in enumerate(fields):
+    for number, (_, _, convert) in enumerate(fields):
         step = ["v# = f#(v#)"]
         if note:
             step = ["try: v# = f#(v#)", f"except TypeError as exc: {note}(exc, p#); raise"]
         if test := _UNCHANGED.get(convert):
             step = [f"if not ({test}):", *(f"    {line}" for line in step)]
-        lines += [line.replace("#", str(at)) for line in [f"v# = {read}"] * (read != "v#") + step]
+        lines += [
+            line.replace("#", str(number)) for line in [f"v# = {read}"] * (read != "v#") + step
+        ]
     return ("\n" + " " * indent).join(lines) or "pass"
 
 
@@ -93,7 +95,7 @@ def _converted(fields: Fields, read: str = "v#", note: str = "", indent: int = 4
 def _compiled(parameters: str, body: str) -> CodeType:
     """Compile a function's body once for all classes whose fields are of the same kinds."""
     module = compile(f"def convert({parameters}):{body}", "<dengine_sm codec>", "exec")
-    return next(one for one in module.co_consts if isinstance(one, CodeType))
+    return next(constant for constant in module.co_consts if isinstance(constant, CodeType))
 
 
 def _function(
@@ -115,15 +117,15 @@ def _function(
         "assign": object.__setattr__,
         "at_field": at_field,
         "at_item": at_item,
-        **{f"p{at}": place for at, place in enumerate(places)},
+        **{f"p{number}": place for number, place in enumerate(places)},
     }
-    for at, (name, key, convert) in enumerate(fields):
-        variables |= {f"n{at}": name, f"k{at}": key, f"f{at}": convert}
+    for number, (name, key, convert) in enumerate(fields):
+        variables |= {f"n{number}": name, f"k{number}": key, f"f{number}": convert}
 
     # Python specializes code for its globals and classes, so each function gets its own copy.
     code = _compiled(parameters, body)
-    attributes = {f"a{at}": intern(str(name)) for at, (name, _, _) in enumerate(fields)}
-    names = tuple(attributes.get(one, one) for one in code.co_names)
+    attributes = {f"a{number}": intern(str(name)) for number, (name, _, _) in enumerate(fields)}
+    names = tuple(attributes.get(name, name) for name in code.co_names)
     return FunctionType(code.replace(co_names=names), variables)
 
 
@@ -131,7 +133,7 @@ def tuple_converter(
     parts: Sequence[Convert], source: type, target: type, refuse: Convert
 ) -> Convert:
     """Return a function that converts a tuple or list of fixed length to a new tuple or list."""
-    fields = [(at, at, one) for at, one in enumerate(parts)]
+    fields = [(number, number, convert) for number, convert in enumerate(parts)]
     items = _each(fields, "v#,", " ")
     body = f"""
     if type(given) is not source or len(given) != {len(parts)}:
@@ -146,7 +148,7 @@ def record_encoder(
 ) -> Convert:
     """Return the encoder of a dataclass or attrs class.
 
-    With `may_have_more`, the encoder passes a value to `general` if it has attributes that are no
+    With `may_have_more`, the encoder passes a value to `general` if it has attributes that are not
     fields.
     """
     has_more = "not names.issuperset(getattr(given, '__dict__', ()))" if may_have_more else "False"
@@ -246,8 +248,10 @@ def _setter(cls: type, name: str) -> Callable[[Any, Any], None]:
     It bypasses pydantic's `__setattr__`. The attribute's descriptor is looked up once here, which
     is faster than a lookup for each model.
     """
-    found = next((vars(base)[name] for base in cls.__mro__ if name in vars(base)), None)
-    return getattr(found, "__set__", lambda model, value: object.__setattr__(model, name, value))
+    descriptor = next((vars(base)[name] for base in cls.__mro__ if name in vars(base)), None)
+    return getattr(
+        descriptor, "__set__", lambda model, value: object.__setattr__(model, name, value)
+    )
 
 
 def record_contents(names: Iterable[str]) -> tuple[Convert, Callable[[Any, Any], bool]]:

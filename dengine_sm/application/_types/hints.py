@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     JSON: TypeAlias = "dict[str, JSON] | list[JSON] | str | int | float | bool | None"
     """A JSON document."""
 else:
-    # At run time this is no recursive alias, because the forward references of an alias would be
+    # At run time this is not a recursive alias, because the forward references of an alias would be
     # looked up in the module that uses it.
     JSON = NewType("JSON", Any)
 
@@ -58,17 +58,17 @@ def _marks_in(hint: Any, *, is_whole: bool = True) -> Iterable[StoredAs]:
     if isinstance(hint, StoredAs) and not is_whole:
         raise TypeError("StoredAs renames a field: expected Annotated around the whole type")
     is_wrapper = origin in (Union, UnionType) or unqualified(hint)[0] is not hint
-    inner = [one for part in parts for one in _marks_in(part, is_whole=is_whole and is_wrapper)]
+    inner = [mark for part in parts for mark in _marks_in(part, is_whole=is_whole and is_wrapper)]
     return [hint] if isinstance(hint, StoredAs) else inner
 
 
 def stored_name(hint: Any, default: str) -> str:
     """Return the name that `StoredAs` gives a field in its annotation, or else `default`."""
-    return next((one.name for one in _marks_in(hint)), default)
+    return next((mark.name for mark in _marks_in(hint)), default)
 
 
 def require_distinct(stored_names: Mapping[str, str], owner: str) -> None:
-    """Refuse two fields with one stored name."""
+    """Raise TypeError if two fields have the same stored name."""
     seen: dict[str, str] = {}
     for name, stored in stored_names.items():
         if seen.setdefault(stored, name) != name:
@@ -83,14 +83,14 @@ def is_alias(hint: Any) -> bool:
 
 def unqualified(hint: Any) -> tuple[Any, set[str]]:
     """Strip `Annotated` and qualifiers such as `NotRequired`; return the hint and their names."""
-    found = set()
+    qualifiers = set()
     while origin := get_origin(hint):
         name = getattr(origin, "_name", "") if type(origin).__module__ in _TYPING else ""
         if origin is not Annotated and name not in _QUALIFIERS:
             break
-        found.add(name)
+        qualifiers.add(name)
         hint = get_args(hint)[0]
-    return hint, found
+    return hint, qualifiers
 
 
 def unaliased(hint: Any, names: Mapping[str, Any] | None = None) -> Any:
@@ -122,11 +122,11 @@ def unaliased(hint: Any, names: Mapping[str, Any] | None = None) -> Any:
 
 
 def _own_names(owner: Any) -> dict[str, Any]:
-    return {one.__name__: one for one in (owner, *getattr(owner, "__type_params__", ()))}
+    return {named.__name__: named for named in (owner, *getattr(owner, "__type_params__", ()))}
 
 
 def _bound(variables: Any, arguments: Any) -> dict[str, Any]:
-    return {one.__name__: hint for one, hint in zip(variables, arguments, strict=False)}
+    return {variable.__name__: hint for variable, hint in zip(variables, arguments, strict=False)}
 
 
 def substituted(hint: Any, bound: Mapping[str, Any]) -> Any:
@@ -134,7 +134,7 @@ def substituted(hint: Any, bound: Mapping[str, Any]) -> Any:
     if isinstance(hint, TypeVar):
         return bound.get(hint.__name__, hint)
     if bound and get_origin(hint) and (variables := getattr(hint, "__parameters__", ())):
-        return hint[tuple(bound.get(one.__name__, one) for one in variables)]
+        return hint[tuple(bound.get(variable.__name__, variable) for variable in variables)]
     return hint
 
 
@@ -148,25 +148,27 @@ def hints_of(
 
     hints = get_type_hints(cls, None, {**_own_names(cls), **names}, include_extras)
     bound = _bindings(hint)
-    anywhere = {name: one for known in reversed(bound.values()) for name, one in known.items()}
-    if not anywhere:
+    all_bound = {
+        name: argument for known in reversed(bound.values()) for name, argument in known.items()
+    }
+    if not all_bound:
         return hints
 
     owners = {name: base for base in cls.__mro__[::-1] for name in inspect.get_annotations(base)}
     # A TypedDict has the annotations of its bases as its own.
     return {
-        name: substituted(one, anywhere | bound.get(owners[name], {}))
-        for name, one in hints.items()
+        name: substituted(annotation, all_bound | bound.get(owners[name], {}))
+        for name, annotation in hints.items()
     }
 
 
 def _bindings(hint: Any) -> dict[Any, dict[str, Any]]:
     """Return the type arguments of a class and of each base, by the names of type variables."""
     cls = get_origin(hint) or hint
-    own = _bound(getattr(cls, "__parameters__", ()), get_args(hint))
-    found = {cls: own}
+    own_bound = _bound(getattr(cls, "__parameters__", ()), get_args(hint))
+    bindings = {cls: own_bound}
     if isinstance(cls, type):
         for base in vars(cls).get("__orig_bases__", cls.__bases__):
             if getattr(base, "__module__", "") not in _TYPING:
-                found |= _bindings(substituted(base, own))
-    return found
+                bindings |= _bindings(substituted(base, own_bound))
+    return bindings

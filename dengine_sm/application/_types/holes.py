@@ -24,14 +24,14 @@ from dengine_sm.application._types.structures import DERIVES, Record
 from dengine_sm.application._types.unfilled import Unfilled, UnfilledError
 
 MARKER = {"|?": None}
-"""This has the form of a union's value, but no member can have that name."""
+"""The data of a hole. It has the form of a union's value, but no member can have the name `?`."""
 
 
 class Access(Enum):
     """What the running migration may do with a hole."""
 
     CLOSED = auto()
-    """A later migration fills the field, so this one may only carry it along."""
+    """A later migration fills the field, so the running migration may only carry it along."""
     OPEN = auto()
     """The migration may set the field. Until then, the field has its default, if there is one."""
     READ_ONLY = auto()
@@ -53,10 +53,10 @@ class Hole:
         """What a decoded record has in place of the missing value."""
 
         self.was_loaded = False
-        """Whether a decoded record has got `value`."""
+        """Whether `value` was put into a decoded record."""
         self.was_read = False
         self.was_written = False
-        """Whether the field has got a value although it is not open."""
+        """Whether the field was given a value although its access is not `OPEN`."""
 
         self.is_optional = field.name in field.record.optional
         self.default: object = MARKER
@@ -72,12 +72,12 @@ class Hole:
         classes = self.field.type.classes
         if int in classes:  # A number accepts a `bool`, but nobody tests it for one.
             classes -= {bool}
-        members = [one for cls in classes if issubclass(cls, Enum) for one in cls]
+        members = [member for cls in classes if issubclass(cls, Enum) for member in cls]
         return [*[None] * (NoneType in classes), *[True, False] * (bool in classes), *members]
 
     @contextmanager
     def standing_in(self, value: object) -> Iterator[None]:
-        """Give the records that a block decodes another value than `Unfilled`."""
+        """Within the block, decoded records get `value` for this field instead of `Unfilled`."""
         unfilled = self.value
         self.value = value
         try:
@@ -86,7 +86,7 @@ class Hole:
             self.value = unfilled
 
     def field_codec(self, plain: Codec) -> Codec:
-        """Return the codec of the field, given that of its real values."""
+        """Return the codec of the field, given the codec `plain` of its real values."""
         is_open = self.access is Access.OPEN
         default = MARKER if self.access is Access.CLOSED else self.default
 
@@ -115,20 +115,20 @@ def codec_with(holes: Sequence[Hole], type_: Type, shape: Shape) -> Codec:
     # The codec of a record includes those of its parts, so the innermost records come first.
     nodes = [
         (hole, node)
-        for hole in sorted(holes, key=lambda one: -len(one.path))
+        for hole in sorted(holes, key=lambda hole: -len(hole.path))
         for node in records_at(shape, hole.path[:-1])
         if node.name == hole.field.record.name and hole.field.key in node.fields
     ]
 
     made: Codecs = {}
     for node in dict.fromkeys(node for _, node in nodes):
-        own = [hole for hole, other in nodes if other is node]
-        for hole in own:
+        node_holes = [hole for hole, other in nodes if other is node]
+        for hole in node_holes:
             _add_hole(hole, node, made)
 
-        record = own[0].field.record
+        record = node_holes[0].field.record
         codec = record.graph_codec(node, made)
-        if absent := {one.field.key for one in own if _is_absent(one)}:
+        if absent := {hole.field.key for hole in node_holes if _is_absent(hole)}:
             codec = _without_markers(codec, absent)
         if isinstance(record, Record) and records.post_init_of(record.cls):
             codec = _deriving(codec, holes)
@@ -154,7 +154,9 @@ def _add_hole(hole: Hole, node: RecordShape, made: Codecs) -> None:
 
 def _without_markers(codec: Codec, keys: set[str]) -> Codec:
     def decode(data: dict[str, object]) -> object:
-        return codec.decode({k: one for k, one in data.items() if k not in keys or one != MARKER})
+        return codec.decode(
+            {key: value for key, value in data.items() if key not in keys or value != MARKER}
+        )
 
     return attrs.evolve(codec, decode=decode)
 
@@ -162,12 +164,13 @@ def _without_markers(codec: Codec, keys: set[str]) -> Codec:
 def _deriving(codec: Codec, holes: Sequence[Hole]) -> Codec:
     """Adapt the codec of a record whose post-init method may derive attributes from a hole.
 
-    The codec runs that method by itself and ignores its errors, so the migration has read nothing.
+    The codec runs that method by itself and ignores its errors. So if the method reads a hole, that
+    does not count as a read by the migration.
     """
 
     @contextmanager
     def unnoticed() -> Iterator[None]:
-        unread = [one for one in holes if not one.was_read]
+        unread = [hole for hole in holes if not hole.was_read]
         yield
         for hole in unread:
             hole.was_read = False

@@ -112,15 +112,15 @@ class Choice(Type):
             return data
 
         def decode_flag(data: Any) -> Any:
-            bits = (cls(one) if type(one) is int else cls[one] for one in array(data))
+            bits = (cls(bit) if type(bit) is int else cls[bit] for bit in array(data))
             return reduce(or_, bits, cls(0))
 
         def identify(value: Any) -> Any:
             if type(value) is not cls:  # a member of a `StrEnum` equals its text
-                equal = [one for one in cls if one == value]
+                equal = [member for member in cls if member == value]
                 if not equal and issubclass(cls, IntFlag) and isinstance(value, int) and value >= 0:
                     with suppress(ValueError):  # a combination of bits
-                        equal = [one for one in [cls(value)] if one == value]
+                        equal = [member for member in [cls(value)] if member == value]
                 value = checker(cls)(equal[0] if equal else value)
             return {"e": names(value)}
 
@@ -131,18 +131,18 @@ class Choice(Type):
     def _literal_codec(self, in_force: Any) -> Codec:
         choices = tuple(self.members.values())
         data_of = {
-            name: {"e": name} if isinstance(one, Enum) else one
-            for name, one in self.members.items()
+            name: {"e": name} if isinstance(choice, Enum) else choice
+            for name, choice in self.members.items()
         }
 
         def find(given: Any, among: Mapping[str, Any]) -> str:
-            for name, one in among.items():
-                if type(given) is type(one) and given == one:
+            for name, choice in among.items():
+                if type(given) is type(choice) and given == choice:
                     return name
             raise TypeError(f"expected one of {choices}, observed {with_class(given)}")
 
         def identify(value: Any) -> Any:
-            name = next((name for name, one in self.members.items() if one == value), None)
+            name = next((name for name, choice in self.members.items() if choice == value), None)
             return data_of[name] if name and type(data_of[name]) is dict else identity(value)
 
         return Codec(
@@ -154,9 +154,9 @@ class Choice(Type):
 
 def flag_names(value: Flag) -> list[Any]:
     """Return the names of a flag's set bits, followed by its unnamed bits as one number."""
-    members = [one for one in type(value) if one in value]
-    rest = value.value & ~sum(one.value for one in members)
-    return sorted(str(one.name) for one in members) + ([rest] if rest else [])
+    members = [member for member in type(value) if member in value]
+    rest = value.value & ~sum(member.value for member in members)
+    return sorted(str(member.name) for member in members) + ([rest] if rest else [])
 
 
 class Collection(Type):
@@ -205,7 +205,7 @@ class Collection(Type):
             return super()._merged(stored, place, merge)
 
         parts, length = [*map(serialize_shape, stored.parts)], 0
-        if self.is_open and parts and all(one == parts[0] for one in parts):
+        if self.is_open and parts and all(part == parts[0] for part in parts):
             merge.changes.append(Change("widen", place, f"widens {stored} to {self}"))
             length = len(parts) if merge.is_pending else 0
         elif stored.is_open:
@@ -218,7 +218,7 @@ class Collection(Type):
 
     def _extended(self, stored: CollectionShape, place: str, merge: Merge) -> Shape:
         pairs = enumerate(zip(self.parts, stored.parts, strict=True))
-        parts = [new.merged_graph(old, f"{place}[{n}]", merge) for n, (new, old) in pairs]
+        parts = [new.merged_graph(old, f"{place}[{index}]", merge) for index, (new, old) in pairs]
         return attrs.evolve(stored, parts=parts)
 
     def _codec(self, shape: CollectionShape, made: Codecs) -> Codec:
@@ -283,7 +283,7 @@ class Collection(Type):
             items = given if isinstance(given, tuple) else check(given)
             if is_open:
                 return [parts[0].identify(item) for item in items]
-            return [one.identify(item) for one, item in zip(parts, counted(items), strict=True)]
+            return [part.identify(item) for part, item in zip(parts, counted(items), strict=True)]
 
         def encode_any(given: Any) -> Any:
             # The order of a set differs between processes, and a retry has to be the same call.
@@ -294,8 +294,8 @@ class Collection(Type):
             takes_sets = is_ordered and self.also_takes(set)
             return Codec(encode_any if takes_sets else encode, decode, identify)
 
-        encoders = [one.encode for one in parts]
-        decoders = [one.decode for one in parts]
+        encoders = [part.encode for part in parts]
+        decoders = [part.decode for part in parts]
         return Codec(
             tuple_converter(encoders, tuple, list, lambda bad: counted(check(bad))),
             tuple_converter(decoders, list, tuple, lambda bad: counted(array(bad))),
@@ -372,7 +372,7 @@ class OneOf(Type):
 
     def also_takes(self, cls: type) -> bool:
         """Tell whether `cls` fits a member of the union that is abstract, such as `Sequence`."""
-        return any(one.also_takes(cls) for one in self.parts)
+        return any(part.also_takes(cls) for part in self.parts)
 
     def _copier(self, round_trip: Convert) -> Convert:
         if self.only is None or NONE not in self.members:
@@ -409,14 +409,21 @@ class OneOf(Type):
 
     def _codec(self, shape: UnionShape, made: Codecs) -> Codec:
         codecs = {
-            name: one.graph_codec(shape.members[name], made) for name, one in self.members.items()
+            name: member.graph_codec(shape.members[name], made)
+            for name, member in self.members.items()
         }
         bare, pending = shape.bare, shape.pending
 
         def members_for(cls: type) -> list[str]:
             members = self.members
-            names = [n for n, one in members.items() if cls in one.classes or one.also_takes(cls)]
-            return sorted(names, key=lambda n: (cls not in members[n].classes, n in pending, n))
+            names = [
+                name
+                for name, member in members.items()
+                if cls in member.classes or member.also_takes(cls)
+            ]
+            return sorted(
+                names, key=lambda name: (cls not in members[name].classes, name in pending, name)
+            )
 
         by_class = {cls: members_for(cls) for cls in self.classes}
 
@@ -464,14 +471,14 @@ class OneOf(Type):
         return Codec(encode, decode, identify)
 
     def _only_fit(self, codecs: Mapping[str, Codec], data: Any) -> Any:
-        """Decode an argument without a tag, from a client whose parameter is no union yet.
+        """Decode an argument without a tag, from a client whose parameter is not a union yet.
 
         The data has to fit a member, and all members that it fits have to give the same class.
         """
-        found = []
+        readings = []
         for codec in codecs.values():
             with suppress(TypeError):
-                found.append(codec.decode(data))
-        if len({*map(type, found)}) != 1:
+                readings.append(codec.decode(data))
+        if len({*map(type, readings)}) != 1:
             raise TypeError(f"expected {self}, observed {data!r:.80}")
-        return found[0]
+        return readings[0]

@@ -1,7 +1,7 @@
 """Records which fields of a record's class the migrations with `fills` have removed or filled.
 
 Each annotation has a `Type` of its own, and a task belongs to no machine. So these facts are kept
-by the record's class, from the definition of the machine on.
+in `MOVED`, keyed by the record's class, from the time when the machine's class is defined.
 """
 
 from __future__ import annotations
@@ -13,19 +13,20 @@ import attrs
 REMEDY = "read it with the new code, or give the parameter of a task or timer the old class"
 TOMBSTONE_TEXT = "a migration has moved this field: use the new code"
 TOMBSTONES = (TOMBSTONE_TEXT.encode(), [TOMBSTONE_TEXT.encode()], {"|": TOMBSTONE_TEXT.encode()})
-"""An answer has one of these in place of a removed field, whichever the field's type refuses.
+"""The values that an answer has in place of a removed field; such a value is a *tombstone*.
 
-A caller that still has the field then fails instead of using its default, and any other ignores it.
+The answer has a tombstone that the field's type refuses. A caller that still has the field then
+fails instead of using the field's default, and any other caller ignores the tombstone.
 """
 
 
 class MovedFieldError(TypeError):
-    """A record and its reader are on different sides of a migration."""
+    """A record's data is from before a migration and its reader from after it, or the reverse."""
 
 
 @attrs.frozen
 class RemovedField:
-    """A field that a migration has taken from a record."""
+    """A field that a migration has removed from a record."""
 
     migration: str
     tombstone: object
@@ -62,7 +63,7 @@ def is_tombstone(data: object) -> bool:
 
 
 def from_before(record: str, field: str, migration: str) -> MovedFieldError:
-    """Return the error for a record that has no value for a filled field."""
+    """Return the error for a record from before a migration, which lacks a field that it fills."""
     return MovedFieldError(
         f"this {record} is from before the migration {migration}, and has no value for {field}; "
         + REMEDY

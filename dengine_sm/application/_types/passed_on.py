@@ -44,13 +44,13 @@ def passed_on(
     carried = origins.carried
     carried.clear()
     data = _encoded(types, args)
-    return data, [_shape_with(one, carried) for one in types] if carried else None
+    return data, [_shape_with(type_, carried) for type_ in types] if carried else None
 
 
 def carries_fields(stored: StoredShape) -> bool:
     """Tell whether a timer's or task's argument has fields that the scheduling code lacked."""
     shapes = parse_shape(stored).reachable()
-    return any(isinstance(one, RecordShape) and one.carried for one in shapes)
+    return any(isinstance(shape, RecordShape) and shape.carried for shape in shapes)
 
 
 def origins_for_task(call: Sequence[Any]) -> Origins | None:
@@ -95,22 +95,25 @@ def sent_by_task(types: Sequence[Type], args: Sequence[Any]) -> list[Any]:
 
 
 def _encoded(types: Sequence[Type], args: Sequence[Any]) -> list[Any]:
-    return [_tracing_codec(one).encode(value) for one, value in zip(types, args, strict=True)]
+    return [_tracing_codec(type_).encode(value) for type_, value in zip(types, args, strict=True)]
 
 
 @lru_cache(1024)
 def _tracing_codec(type_: Type) -> Codec:
     shape = type_.graph({})
-    for one in shape.reachable():
-        if isinstance(one, RecordShape):
-            one.become(attrs.evolve(one, unknown=PASSED_ON))
+    for part in shape.reachable():
+        if isinstance(part, RecordShape):
+            part.become(attrs.evolve(part, unknown=PASSED_ON))
     return type_.codec_for(shape)
 
 
 def _shape_with(type_: Type, carried: dict[str, dict[str, StoredShape]]) -> StoredShape:
     shape = type_.graph({})
-    for one in shape.reachable():
-        if isinstance(one, RecordShape) and (more := carried.get(one.name)):
-            added = {key: parse_shape(more[key]) for key in sorted(more.keys() - one.fields.keys())}
-            one.become(attrs.evolve(one, fields={**one.fields, **added}, carried=[*added]))
+    for part in shape.reachable():
+        if isinstance(part, RecordShape) and (field_shapes := carried.get(part.name)):
+            added = {
+                key: parse_shape(field_shapes[key])
+                for key in sorted(field_shapes.keys() - part.fields.keys())
+            }
+            part.become(attrs.evolve(part, fields={**part.fields, **added}, carried=[*added]))
     return serialize_shape(shape)

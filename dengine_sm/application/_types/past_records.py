@@ -115,12 +115,13 @@ class PastRecords(Origins):
         fields. It is listed in `_resembled` instead, so that the node can give a warning.
         """
         data = codec.encode(record)
-        if found := self.returned.get(id(record)):
-            return self._carrying(shape.name, data, found[1], found[2])
+        if carrier := self.returned.get(id(record)):
+            return self._carrying(shape.name, data, carrier[1], carrier[2])
+
         *ids, content = exact_traces(shape, data)
         copied = next(filter(None, map(self._originals.get, ids)), None)
         if original := copied or self._originals.get(content):
-            newer = {key: one for key, one in original[1].items() if key in original[0].unknown}
+            newer = {key: value for key, value in original[1].items() if key in original[0].unknown}
             self._resembled.append((content if copied else only_equal(content), newer))
         return data
 
@@ -172,8 +173,10 @@ class PutBack(NamedTuple):
         """
         shapes, copies = decode_any(self.described)
         codecs = dict(zip(types, map(_codec_of, types, shapes), strict=False))
-        decode = partial(decode, codec_of=lambda one: codecs.get(one) or call_codec(one))
-        return arguments_in(decode, self.values, [(tuple(a), dict(b)) for a, b in copies])
+        decode = partial(decode, codec_of=lambda type_: codecs.get(type_) or call_codec(type_))
+        return arguments_in(
+            decode, self.values, [(tuple(content), dict(newer)) for content, newer in copies]
+        )
 
 
 @contextmanager

@@ -49,28 +49,37 @@ class Rules:
     def __init__(self, cls: Any) -> None:
         self.cls = cls
         schema = cls.__pydantic_core_schema__
-        self._definitions = {one["ref"]: one for one in schema.get("definitions", ())}
+        self._definitions = {
+            definition["ref"]: definition for definition in schema.get("definitions", ())
+        }
+
         config = getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", {})
-        self._formatted = {one for name in config.keys() & _FORMATS for one in _FORMATS[name]}
+        self._formatted = {kind for name in config.keys() & _FORMATS for kind in _FORMATS[name]}
         self.takes_names = bool(config.get("validate_by_name") or config.get("populate_by_name"))
         self._takes_aliases = config.get("validate_by_alias") is not False
         self.bytes_encoding: str = config.get("val_json_bytes", "utf8")
+
         validators = cls.__pydantic_decorators__.model_validators.values()
-        self.reads_any_key = any(one.info.mode != "after" for one in validators)
+        self.reads_any_key = any(validator.info.mode != "after" for validator in validators)
         self.is_root: bool = getattr(cls, "__pydantic_root_model__", False)
         self.is_serialized = False
         """Whether pydantic has to write the JSON of the whole value, as for a model serializer."""
+
         inner = self._fields_in(schema)
         fields = inner.get("fields", {})
-        named = fields.items() if type(fields) is dict else [(one["name"], one) for one in fields]
-        self.fields = {name: self._field(name, one) for name, one in named}
+        named = (
+            fields.items() if type(fields) is dict else [(field["name"], field) for field in fields]
+        )
+        self.fields = {name: self._field(name, field) for name, field in named}
         self.computed = [
-            one.get("alias") or one["property_name"] for one in inner.get("computed_fields", ())
+            field.get("alias") or field["property_name"]
+            for field in inner.get("computed_fields", ())
         ]
         self.serializes_extras = self._declares(inner.get("extras_schema"), set())
         self.needs_pydantic = bool(self.computed) or self.serializes_extras
-        self.needs_pydantic |= any(one.is_serialized for one in self.fields.values())
-        paths = {name: one.paths[0] for name, one in self.fields.items()}
+        self.needs_pydantic |= any(field.is_serialized for field in self.fields.values())
+
+        paths = {name: field.paths[0] for name, field in self.fields.items()}
         self.has_aliases = any(path != (name,) for name, path in paths.items())
         self.has_overlaps = self.has_aliases and _overlap(paths.values())
         """Whether one field's alias path equals or lies within another's, as with `AliasPath("a")`
@@ -106,11 +115,10 @@ class Rules:
     def _declares(self, schema: Any, seen: set[str]) -> bool:
         """Tell whether a field's core schema has JSON rules that only pydantic can apply.
 
-        The own rules of an inner pydantic class do not count, because that class has its own
-        `Rules`.
+        The rules of a nested pydantic class do not count, because that class has its own `Rules`.
         """
         if isinstance(schema, list | tuple):
-            return any(self._declares(one, seen) for one in schema)
+            return any(self._declares(part, seen) for part in schema)
         if type(schema) is not dict:
             return False
         if type(schema.get("type")) is not str:  # fields by name, or the members of a union
@@ -119,15 +127,21 @@ class Rules:
         cls = schema.get("cls")
         serializer = schema.get("serialization")
         if cls and is_pydantic(cls):
-            own = [one.func for one in cls.__pydantic_decorators__.model_serializers.values()]
-            return _is_declared(serializer) and schema["serialization"].get("function") not in own
+            own_functions = [
+                decorator.func
+                for decorator in cls.__pydantic_decorators__.model_serializers.values()
+            ]
+            return (
+                _is_declared(serializer)
+                and schema["serialization"].get("function") not in own_functions
+            )
 
         if _is_declared(serializer) or schema["type"] in self._formatted:
             return True
         if any(map(schema.get, _DECLARATIONS)):
             return True
 
-        parts = [one for key, one in schema.items() if key not in _NO_SCHEMAS]
+        parts = [part for key, part in schema.items() if key not in _NO_SCHEMAS]
         if (ref := schema.get("schema_ref")) and ref not in seen:
             seen.add(ref)
             parts.append(self._definitions.get(ref))
@@ -166,7 +180,7 @@ def is_pydantic(cls: type) -> bool:
 
 @lru_cache(1024)
 def rules_of(cls: type) -> Rules | None:
-    """Return the rules of a class; None if it is not of pydantic."""
+    """Return the rules of a pydantic class; None for any other class."""
     return Rules(cls) if is_pydantic(cls) else None
 
 
@@ -201,7 +215,9 @@ def _is_declared(serializer: Any) -> bool:
 
 def _overlap(paths: Collection[Path]) -> bool:
     from_the_end = any(type(step) is int and step < 0 for path in paths for step in path)
-    return from_the_end or any(a == b[: len(a)] for a, b in permutations(paths, 2))
+    return from_the_end or any(
+        prefix == path[: len(prefix)] for prefix, path in permutations(paths, 2)
+    )
 
 
 def _place(data: Any, path: Path, value: Any) -> None:
@@ -224,8 +240,8 @@ def _generator() -> Any:
         def ser_schema(self, schema: Any) -> Any:
             # If the serializer has no return type, pydantic would claim the field's type, so allow
             # any value.
-            found = super().ser_schema(schema)
-            return {} if found is None and _is_declared(schema) else found
+            described = super().ser_schema(schema)
+            return {} if described is None and _is_declared(schema) else described
 
         def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> Any:
             return {}

@@ -34,7 +34,7 @@ def is_model(cls: Any) -> bool:
 
 
 def is_url(cls: Any) -> bool:
-    """Tell whether a class is `AnyUrl`, `HttpUrl` or their like."""
+    """Tell whether a class is `AnyUrl` or a subclass, such as `HttpUrl`."""
     return _is_subclass(cls, "pydantic.networks", "AnyUrl")
 
 
@@ -53,8 +53,10 @@ def text_codec(cls: Any) -> Codec | None:
     text = SCALARS[str]
     if is_url(cls) or is_secret(cls):
         read: Callable[[Any], str] = str if is_url(cls) else cls.get_secret_value
-        codec = converted(cls, lambda one: text.encode(read(one)), lambda d: cls(text.decode(d)))
-        return Codec(codec.encode, codec.decode, lambda one: {"p": codec.encode(one)})
+        codec = converted(
+            cls, lambda value: text.encode(read(value)), lambda data: cls(text.decode(data))
+        )
+        return Codec(codec.encode, codec.decode, lambda value: {"p": codec.encode(value)})
 
     if not issubclass(cls, str) or not hasattr(cls, "__get_pydantic_core_schema__"):
         return None
@@ -100,10 +102,10 @@ def _declared(cls: Any, name: str, names: Mapping[str, Any], default: Any) -> An
     Resolving all annotations would fail, because some of `BaseModel` exist only for type checkers.
     """
     for base in cls.__mro__:
-        if name in (own := getattr(base, "__annotations__", {})):
+        if name in (declared := getattr(base, "__annotations__", {})):
             if base.__module__.startswith("pydantic."):
                 break
-            body = {"__annotations__": {name: own[name]}, "__module__": base.__module__}
+            body = {"__annotations__": {name: declared[name]}, "__module__": base.__module__}
             return get_type_hints(type(base.__name__, (), body), None, dict(names))[name]
     return default
 
@@ -140,9 +142,9 @@ def key_of(cls: Any, name: str) -> str:
 
 def attributes_of(model: Any) -> dict[str, Any]:
     """Return the fields, private attributes and extra fields that a model has."""
-    own = vars(model)
+    attributes = vars(model)
     cls = type(model)
-    values = {name: own[name] for name in cls.__pydantic_fields__ if name in own}
+    values = {name: attributes[name] for name in cls.__pydantic_fields__ if name in attributes}
     if private := model.__pydantic_private__:
         values.update(private)
     if cls.model_config.get("extra") == "allow":
@@ -226,8 +228,8 @@ def raise_if_invalid(cls: Any, error: Any) -> None:
     """If `error` is a `ValidationError`, raise a TypeError of one line that omits the input."""
     if _is_subclass(type(error), "pydantic_core", "ValidationError"):
         problems = [
-            f"{'.'.join(map(str, [cls.__name__, *one['loc']]))}: {one['msg']}"
-            for one in error.errors()
+            f"{'.'.join(map(str, [cls.__name__, *problem['loc']]))}: {problem['msg']}"
+            for problem in error.errors()
         ]
         raise TypeError("; ".join(problems)) from error
 
@@ -235,7 +237,8 @@ def raise_if_invalid(cls: Any, error: Any) -> None:
 def check_fields(cls: Any, values: Mapping[str, Any]) -> None:
     """Run a pydantic class's validators on its fields, given by alias or, failing that, by name.
 
-    It is not known which of the two the maker of the value used, and a validator may depend on it.
+    It is not known whether the value was made with aliases or with names, and a validator may
+    depend on that.
     """
     try:
         validated(cls, values)
@@ -256,6 +259,7 @@ def validate_again(model: Any, values: Mapping[str, Any]) -> None:
     if given and (shadowed := given.keys() & fields.keys()):
         text = f"{type(model).__name__}.{min(shadowed)}: is a field and an extra field"
         raise TypeError(text) from ValueError(text)  # the cause marks a refusal, as pydantic's does
+
     is_set = model.__pydantic_fields_set__
     for name, info in fields.items():
         if name in is_set or not _is_default(info, values[name]):

@@ -30,7 +30,7 @@ class RecordField(NamedTuple):
 
 def types_at(type_: Type, path: Sequence[str]) -> list[Type]:
     """Return the types at a path of stored names; a path through a union may have several."""
-    return [one.type for one in fields_at(type_, path)] if path else [type_]
+    return [field.type for field in fields_at(type_, path)] if path else [type_]
 
 
 def records_in(type_: Type, path: Sequence[str] = ()) -> list[Structure]:
@@ -38,7 +38,9 @@ def records_in(type_: Type, path: Sequence[str] = ()) -> list[Structure]:
     return [
         part
         for start in types_at(type_, path)
-        for part in closure(start, lambda one: () if isinstance(one, Structure) else one.parts)
+        for part in closure(
+            start, lambda inner: () if isinstance(inner, Structure) else inner.parts
+        )
         if isinstance(part, Structure)
     ]
 
@@ -54,7 +56,7 @@ def fields_at(type_: Type, path: Sequence[str]) -> list[RecordField]:
 
 
 def lost_fields(old: Type, new: Type) -> Iterator[tuple[RecordField, Structure]]:
-    """Yield each field in `old`, with the record at its place in `new` if that has lost it.
+    """Yield each field in `old` that the record at the same place in `new` lacks, with that record.
 
     A field in `__dropped__` does not count.
     """
@@ -72,10 +74,13 @@ def lost_fields(old: Type, new: Type) -> Iterator[tuple[RecordField, Structure]]
 
 
 def _counterparts(old: Type, new: Type) -> list[tuple[Structure, Structure]]:
-    """Pair each outermost record of `old` with its namesake in `new`, or else with all there."""
+    """Pair each outermost record of `old` with its namesake in `new`, or else with all of them.
+
+    Only the outermost records of `new` count.
+    """
     successors = records_in(new)
     return [
         (before, after)
         for before in records_in(old)
-        for after in [one for one in successors if one.name == before.name] or successors
+        for after in [record for record in successors if record.name == before.name] or successors
     ]

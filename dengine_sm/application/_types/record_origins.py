@@ -80,18 +80,18 @@ def arguments_in(
     If a record's data has fewer or more fields than its class, or `resembled` has items, the result
     is an `OlderArguments`, which has the details.
     """
-    tokens = INCOMPLETE.set(found := Incomplete()), _CARRIERS.set(carriers := list[Carrier]())
+    tokens = INCOMPLETE.set(incomplete := Incomplete()), _CARRIERS.set(carriers := list[Carrier]())
     try:
         args = decode(values)
     finally:
         INCOMPLETE.reset(tokens[0])
         _CARRIERS.reset(tokens[1])
 
-    if found or carriers or resembled:
+    if incomplete or carriers or resembled:
         args = OlderArguments(args)
         args.resembled = resembled
         args.source = (decode, values)
-        args.incomplete = found
+        args.incomplete = incomplete
         args.carriers = carriers
 
     return args
@@ -129,7 +129,7 @@ class Origins:
             for record, _, missing, data_of in incomplete.values()
             for key in missing
         }
-        self._missing = {one[:2] for one in self._defaults}
+        self._missing = {default[:2] for default in self._defaults}
         self.arguments: Collection[int] = ()
         """The ids of the objects in the command's arguments."""
         self.copies = Copies()
@@ -138,9 +138,9 @@ class Origins:
         timer or task that it is encoding. They are keyed by class name and field name, and go into
         that timer's or task's stored signature.
         """
+
         for carrier in carriers:
             self.note(*carrier)
-
         self.receive(carriers)
         self._carriers = len(self._data)
         """The number of items at the start of `_data` that came from the call's arguments, such as
@@ -164,8 +164,11 @@ class Origins:
         `resembled` lists further arguments that may be copies of records from an earlier state.
         """
         self.copies = Copies()
-        carriers = {n: (exact_traces(*one), one[1]) for n, one in self.noted().items()}
-        others = {-at: ([content], data) for at, (content, data) in enumerate(resembled, 1)}
+        carriers = {
+            number: (exact_traces(*original), original[1])
+            for number, original in self.noted().items()
+        }
+        others = {-number: ([content], data) for number, (content, data) in enumerate(resembled, 1)}
         self.copies.put_back = carriers | others
 
     def noted(self) -> dict[int, tuple[RecordShape, dict[str, Any]]]:
@@ -211,29 +214,31 @@ class Origins:
         it.
         """
         data = codec.encode(record)
-        found = self._records.get(id(record))
+        noted = self._records.get(id(record))
         if shape.unknown is PASSED_ON:
             self.copies.note_stored(shape.name)
-            if found and found[1] >= 0:
-                if found[1] < self._carriers:
-                    self.copies.received.subtract(newer_values(found[2], self._data[found[1]]))
-                return self._carrying(shape.name, data, self._data[found[1]], found[2])
+            if noted and noted[1] >= 0:
+                if noted[1] < self._carriers:
+                    self.copies.received.subtract(newer_values(noted[2], self._data[noted[1]]))
+                return self._carrying(shape.name, data, self._data[noted[1]], noted[2])
 
             self.copies.unindexed.append((shape, data, False))
             self.copies.insert(shape, data, is_argument=id(record) in self.arguments)
             return {  # what the caller has omitted stays omitted
-                k: v for k, v in data.items() if (type(record), k, encode(v)) not in self._defaults
+                key: value
+                for key, value in data.items()
+                if (type(record), key, encode(value)) not in self._defaults
             }
 
         if id(record) in self._incomplete:
             if id(record) in self._unstored:
                 self._unstored[id(record)] = codec
             data[ORIGIN] = -id(record)
-        elif found and self._fits(*found[1:], shape):
-            data[ORIGIN] = found[1]
-            self.copies.put_back.pop(found[1], None)
-            if self._defaults and found[1] >= 0:
-                self._check_reset(type(record), shape, data, self._data[found[1]])
+        elif noted and self._fits(*noted[1:], shape):
+            data[ORIGIN] = noted[1]
+            self.copies.put_back.pop(noted[1], None)
+            if self._defaults and noted[1] >= 0:
+                self._check_reset(type(record), shape, data, self._data[noted[1]])
         else:
             self.copies.unindexed.append((shape, data, False))
             if id(record) in self.arguments:
@@ -288,7 +293,9 @@ class Origins:
         """
         if (codec := self._unstored.pop(-number, None)) and old is not None:
             _, data, missing, data_of = self._incomplete[-number]
-            data |= {key: one for key, one in data_of(codec.decode(old)).items() if key in missing}
+            data |= {
+                key: value for key, value in data_of(codec.decode(old)).items() if key in missing
+            }
             self.must_rerun = True
 
 
@@ -314,7 +321,7 @@ def traced(codec: Codec, shape: RecordShape) -> Codec:
             if carriers is not None and not data.keys().isdisjoint(shape.unknown):
                 carriers.append((record, data, shape))
             return record
-        record = codec.decode({key: one for key, one in data.items() if key != ORIGIN})
+        record = codec.decode({key: value for key, value in data.items() if key != ORIGIN})
         origins.note(record, data, shape)
         return record
 

@@ -42,7 +42,7 @@ def _fields(cls: Any) -> Any:
 
 def values_of(record: Any) -> dict[str, Any]:
     """Return the fields of a record by their names."""
-    return {one.name: getattr(record, one.name) for one in _fields(type(record))}
+    return {field.name: getattr(record, field.name) for field in _fields(type(record))}
 
 
 def _pydantic_field(cls: Any, name: str) -> Any:
@@ -51,13 +51,13 @@ def _pydantic_field(cls: Any, name: str) -> Any:
 
 def hidden_in_repr(cls: Any) -> set[str]:
     """Return the names of a class's fields that have `repr=False` or a `repr` function."""
-    fields = {one.name: one for one in _fields(cls)} if has_fields(cls) else {}
+    fields = {field.name: field for field in _fields(cls)} if has_fields(cls) else {}
     fields |= getattr(cls, "__pydantic_fields__", {})
-    return {name for name, one in fields.items() if one.repr is not True}
+    return {name for name, field in fields.items() if field.repr is not True}
 
 
 def always(value: Any) -> bool:
-    """Return True, as the test of whether to omit a value from a field with `exclude=True`."""
+    """Return True: this is the condition for omitting a field that has `exclude=True`."""
     return True
 
 
@@ -66,7 +66,7 @@ def exclusions_of(cls: Any, hints: Mapping[str, Any]) -> dict[str, Callable[[Any
 
     The result is empty for pydantic's own classes, which apply these settings themselves.
     """
-    found: dict[str, Callable[[Any], bool]] = {}
+    exclusions: dict[str, Callable[[Any], bool]] = {}
     for name, hint in () if is_pydantic(cls) or issubclass(cls, tuple) else hints.items():
         field = getattr(cls, "__dataclass_fields__", {}).get(name)
         marks = [_pydantic_field(cls, name), field and field.default]
@@ -77,11 +77,11 @@ def exclusions_of(cls: Any, hints: Mapping[str, Any]) -> dict[str, Callable[[Any
         for mark in marks:
             if type(mark).__module__ == "pydantic.fields":
                 if getattr(mark, "exclude", None):
-                    found[name] = always
+                    exclusions[name] = always
                 elif condition := getattr(mark, "exclude_if", None):
-                    found.setdefault(name, condition)
+                    exclusions.setdefault(name, condition)
 
-    return found
+    return exclusions
 
 
 def _argument(cls: Any, field: Any) -> str | None:
@@ -96,16 +96,16 @@ def fields_of(hint: Any, names: Mapping[str, Any]) -> list[tuple[str, str | None
     """Return each field's name, the name of its argument in the constructor, and its annotation."""
     cls = get_origin(hint) or hint
     hints = hints_of(hint, names)
-    if any(isinstance(one, dataclasses.InitVar) for one in hints.values()):
+    if any(isinstance(annotation, dataclasses.InitVar) for annotation in hints.values()):
         raise TypeError(f"{cls.__name__} cannot be stored: its InitVar is no part of the value")
-    if missing := [one.name for one in _fields(cls) if one.name not in hints]:
+    if missing := [field.name for field in _fields(cls) if field.name not in hints]:
         raise TypeError(f"{cls.__name__}.{missing[0]}: expected an annotation")
-    return [(one.name, _argument(cls, one), hints[one.name]) for one in _fields(cls)]
+    return [(field.name, _argument(cls, field), hints[field.name]) for field in _fields(cls)]
 
 
 def has_default(cls: Any, name: str) -> bool:
     """Tell whether a field has a default of any kind."""
-    field = next(one for one in _fields(cls) if one.name == name)
+    field = next(field for field in _fields(cls) if field.name == name)
     if info := _pydantic_field(cls, name):
         return not info.is_required()
     if attrs.has(cls):
@@ -119,7 +119,7 @@ def default_of(cls: Any, name: str) -> Any:
     Raises:
         TypeError: the field has no default, or one that depends on other fields.
     """
-    field = next(one for one in _fields(cls) if one.name == name)
+    field = next(field for field in _fields(cls) if field.name == name)
     if info := _pydantic_field(cls, name):
         if not info.is_required():
             return info.get_default(call_default_factory=True)
@@ -140,8 +140,8 @@ def default_of(cls: Any, name: str) -> Any:
 def compared(cls: Any) -> dict[str, Callable[[Any], Any] | None]:
     """Return the fields that `==` compares, each with the key function that attrs applies first."""
     if attrs.has(cls):
-        return {one.name: one.eq_key for one in _fields(cls) if one.eq}
-    return {one.name: None for one in _fields(cls) if one.compare}
+        return {field.name: field.eq_key for field in _fields(cls) if field.eq}
+    return {field.name: None for field in _fields(cls) if field.compare}
 
 
 def has_own_eq(cls: Any) -> bool:
@@ -177,7 +177,7 @@ def builder_of(cls: Any) -> Callable[[Mapping[str, Any]], Any]:
 
 
 def derive_attributes(record: Any, values: Mapping[str, Any]) -> None:
-    """Run a record's post-init method, so that it sets the attributes that are no fields.
+    """Run a record's post-init method, so that it sets the attributes that are not fields.
 
     Afterwards the fields are set to `values` again, in case the method has changed them.
     """
@@ -226,9 +226,9 @@ def _validate_items(items: Any, excuse: _Excuse | None) -> None:
 
 def _record_validator(cls: type) -> Callable[[Any, _Excuse | None], None]:
     fields = _fields(cls)
-    names = [one.name for one in fields]
-    has_converter = any(getattr(one, "converter", None) for one in fields)
-    arguments = {argument: one.name for one in fields if (argument := _argument(cls, one))}
+    names = [field.name for field in fields]
+    has_converter = any(getattr(field, "converter", None) for field in fields)
+    arguments = {argument: field.name for field in fields if (argument := _argument(cls, field))}
     may_change = post_init_of(cls) or hasattr(cls, "__pydantic_fields__")
     is_of_pydantic = is_pydantic(cls)
 
@@ -241,7 +241,7 @@ def _record_validator(cls: type) -> Callable[[Any, _Excuse | None], None]:
             # The constructor is not called, because converters need not accept their own results.
             attrs.validate(record)
         elif is_of_pydantic:
-            given = {one.name: values[one.name] for one in fields if one.init}
+            given = {field.name: values[field.name] for field in fields if field.init}
             pydantic_support.check_fields(cls, _copied(given))
         else:
             given = {argument: values[name] for argument, name in arguments.items()}
@@ -251,11 +251,14 @@ def _record_validator(cls: type) -> Callable[[Any, _Excuse | None], None]:
 
 
 def _validate_model(fields: Set[str] | None, model: Any, excuse: _Excuse | None) -> None:
-    own = model.__dict__
-    is_complete = own.keys() == fields == model.__pydantic_fields_set__
-    if is_complete and _LEAVES.issuperset(map(type, own.values())):  # no field to omit or to copy
-        pydantic_support.check_fields(type(model), {**own})
+    attributes = model.__dict__
+    is_complete = attributes.keys() == fields == model.__pydantic_fields_set__
+    if is_complete and _LEAVES.issuperset(
+        map(type, attributes.values())
+    ):  # no field to omit or to copy
+        pydantic_support.check_fields(type(model), {**attributes})
         return
+
     given = pydantic_support.attributes_of(model)
     if not _LEAVES.issuperset(map(type, given.values())):
         _validate_items(given.values(), excuse)
@@ -265,4 +268,6 @@ def _validate_model(fields: Set[str] | None, model: Any, excuse: _Excuse | None)
 
 def _copied(values: dict[str, Any]) -> dict[str, Any]:
     """Return deep copies of the values, because a validator may change them in place."""
-    return {name: one if type(one) in _LEAVES else deepcopy(one) for name, one in values.items()}
+    return {
+        name: value if type(value) in _LEAVES else deepcopy(value) for name, value in values.items()
+    }

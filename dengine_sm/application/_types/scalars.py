@@ -28,7 +28,7 @@ _INTEGER_LIMIT = 10**_INTEGER_DIGITS
 
 
 def with_class(value: Any) -> str:
-    """Show a refused value, and name its class unless the `repr` makes that plain."""
+    """Show a refused value, and name its class unless the `repr` already shows it."""
     text = f"{value!r:.80}"
     cls = type(value)
     if cls.__module__ == "builtins" or IS_REPLAYING.get():
@@ -91,7 +91,7 @@ class Codec:
 
 
 def checker(*classes: type) -> Callable[[Any], Any]:
-    """Return a function that returns a value of exactly these classes, or else raises TypeError."""
+    """Return a function that passes on a value of exactly these classes, or raises TypeError."""
     accepted, name = frozenset(classes), classes[0].__name__
 
     def check(value: Any) -> Any:
@@ -103,7 +103,7 @@ def checker(*classes: type) -> Callable[[Any], Any]:
 
 
 def converted(cls: type, encode: Callable[[Any], Any], decode: Callable[[Any], Any]) -> Codec:
-    """Return the codec of a class that CBOR lacks."""
+    """Return the codec of a class that CBOR lacks, given its conversions to data and back."""
     check = checker(cls)
 
     def decoded(data: Any) -> Any:
@@ -144,13 +144,13 @@ def _aware(value: datetime) -> str:
 
 def _zoned(text: str) -> datetime:
     value = EPOCH.fromisoformat(text)  # gives a plain `datetime`, also under freezegun
-    if len(text) > _LONGEST_PLAIN and (found := _ZONE.match(text, _ZONE_AT)) and value.tzinfo:
+    if len(text) > _LONGEST_PLAIN and (digits := _ZONE.match(text, _ZONE_AT)) and value.tzinfo:
         # If this host lacks the zone, or has other rules for it, the instant still holds.
         with suppress(LookupError, ValueError, OSError, OverflowError):
-            zone = ZoneInfo(bytes(map(int, re.findall("...", found[0]))).decode())
-            for same in in_zone(value, zone):
-                if same.utcoffset() == value.utcoffset():
-                    return same
+            zone = ZoneInfo(bytes(map(int, re.findall("...", digits[0]))).decode())
+            for candidate in in_zone(value, zone):
+                if candidate.utcoffset() == value.utcoffset():
+                    return candidate
             return value.astimezone(zone)
     return value
 
@@ -194,7 +194,9 @@ SCALARS: dict[type, Codec] = {
     plain_class(datetime): AWARE,
     plain_class(date): attrs.evolve(_DATE, identify=lambda value: {"D": _DATE.encode(value)}),
     time: attrs.evolve(_TIME, identify=_identify_time),
-    timedelta: converted(timedelta, lambda d: d // _MICROSECOND, lambda n: n * _MICROSECOND),
+    timedelta: converted(
+        timedelta, lambda value: value // _MICROSECOND, lambda data: data * _MICROSECOND
+    ),
     Decimal: converted(Decimal, str, _decimal),
     UUID: converted(UUID, lambda value: value.bytes, lambda data: UUID(bytes=data)),
 }

@@ -52,7 +52,9 @@ def secret_parts(hint: Any) -> list[str]:
     if getattr(concrete_origin(hint), "__name__", "") not in ("dict", "Table"):
         return ["", " key"] * has_secret(hint)
     return [
-        part for part, one in zip((" key", ""), get_args(hint), strict=False) if has_secret(one)
+        suffix
+        for suffix, part_hint in zip((" key", ""), get_args(hint), strict=False)
+        if has_secret(part_hint)
     ]
 
 

@@ -143,7 +143,7 @@ class CollectionShape(Shape):
     def children(self, data: Any) -> list[Child]:
         """Return the shape and data of each item; for a dict, each key is followed by its value."""
         if self.kind == "dict of any":
-            data = [one for key, value in data or () for one in (key, value)]
+            data = [part for key, value in data or () for part in (key, value)]
         shapes = cycle(self.parts) if self.is_open else self.parts
         return [*zip(repeat(None), shapes, () if data is None else data)]
 
@@ -220,18 +220,18 @@ class RecordShape(Shape):
     def children(self, data: Any) -> list[Child]:
         """Return the fields in alphabetical order; a missing field gets its stored default."""
         known = {} if data is None else {**self.fills, **data}
-        return [(key, one, known[key]) for key, one in self.fields.items() if key in known]
+        return [(key, field, known[key]) for key, field in self.fields.items() if key in known]
 
 
 def closure(start: Any, parts_of: Callable[[Any], Iterable[Any]]) -> list[Any]:
-    """Return a node and all that can be reached from it, each once, breadth first."""
-    found = [start]
+    """Return `start` and all nodes that can be reached from it, each once, breadth first."""
+    reached = [start]
     known = {start}
-    for one in found:
-        new = [part for part in dict.fromkeys(parts_of(one)) if part not in known]
-        found += new
+    for node in reached:
+        new = [part for part in dict.fromkeys(parts_of(node)) if part not in known]
+        reached += new
         known.update(new)
-    return found
+    return reached
 
 
 def member_in(data: Any, bare: str | None) -> tuple[str | None, Any]:

@@ -129,8 +129,8 @@ def parse(keys: bytes, at: int = 0) -> tuple[Parsed, int]:
 
     if at < len(keys) and keys[at] in _WRAPPERS:
         end = parse(keys, at + 1)[1]
-    elif found := _LEAF.match(keys, at):
-        end = found.end()
+    elif leaf := _LEAF.match(keys, at):
+        end = leaf.end()
     else:
         raise ValueError("not a sort key")
 
@@ -140,8 +140,8 @@ def parse(keys: bytes, at: int = 0) -> tuple[Parsed, int]:
 @lru_cache(256)
 def first_bytes(cls: type) -> bytes:
     """Return the bytes with which a sort key may begin if its value is comparable with `cls`."""
-    found = next((first for base, first in _FIRST_BYTES if issubclass(cls, base)), b"")
-    return found + b"\x40" * issubclass(cls, Enum)
+    starts = next((first for base, first in _FIRST_BYTES if issubclass(cls, base)), b"")
+    return starts + b"\x40" * issubclass(cls, Enum)
 
 
 def joined(parsed: Parsed) -> bytes:
@@ -151,7 +151,9 @@ def joined(parsed: Parsed) -> bytes:
 
 def _names_in(flags: Flag) -> tuple[Any, ...]:
     """Return a flag's unnamed bits as one number, followed by the names of its other bits."""
-    return flags.value & ~sum(one.value for one in flags), *sorted(str(one.name) for one in flags)
+    return flags.value & ~sum(flag.value for flag in flags), *sorted(
+        str(flag.name) for flag in flags
+    )
 
 
 def _ended(data: bytes) -> bytes:

@@ -61,13 +61,13 @@ def sortable_at(shape: Shape, data: Any, path: Sequence[str] = ()) -> Any:
         return None if data is None else _sortable(shape, data)
 
     if isinstance(shape, RecordShape) and path[0] in shape.fields:
-        found = data[path[0]] if path[0] in data else shape.fills.get(path[0])
-        return None if found is None else sortable_at(shape.fields[path[0]], found, path[1:])
+        inner = data[path[0]] if path[0] in data else shape.fills.get(path[0])
+        return None if inner is None else sortable_at(shape.fields[path[0]], inner, path[1:])
 
     if isinstance(shape, CollectionShape) and shape.kind == "dict of any":
-        for key, found in data:
+        for key, inner in data:
             if key == path[0]:
-                return sortable_at(shape.parts[1], found, path[1:])
+                return sortable_at(shape.parts[1], inner, path[1:])
 
     return None
 
@@ -80,7 +80,7 @@ def _sortable(shape: Shape, data: Any) -> Any:
         return Member(data, shape.name)
 
     if kind == "flag":
-        names = [one for one in data if type(one) is str]
+        names = [bit for bit in data if type(bit) is str]
         return Member((sum(data[len(names) :]), *names), shape.name)
 
     if kind == "literal":
@@ -131,7 +131,7 @@ class Tuples:
 
     @classmethod
     def _among(cls, shapes: Sequence[Shape], values: SortValues, depth: int = 0) -> Tuples | None:
-        found = []
+        candidates = []
         for shape in shapes if depth < _DEEPEST else ():
             names, fills, inner = tuple[str, ...](), {}, [*shape.inner()]
             if isinstance(shape, RecordShape):
@@ -139,12 +139,18 @@ class Tuples:
                 inner = [shape.fields[name] for name in shape.order]
                 fills = _fills_of(shape, values) if names else {}
             if inner:
-                parts = tuple(cls._among([*shapes_at(one, ())], values, depth + 1) for one in inner)
-                found.append(cls(parts, names, shape.kind == "tuple of any", fills, shape.name))
+                parts = tuple(
+                    cls._among([*shapes_at(part, ())], values, depth + 1) for part in inner
+                )
+                candidates.append(
+                    cls(parts, names, shape.kind == "tuple of any", fills, shape.name)
+                )
 
-        if not any(one.names or any(one.parts) for one in found):
+        if not any(tuples.names or any(tuples.parts) for tuples in candidates):
             return None
-        return found[0] if len({*found}) == 1 else cls(tuple(found), is_ambiguous=True)
+        return (
+            candidates[0] if len({*candidates}) == 1 else cls(tuple(candidates), is_ambiguous=True)
+        )
 
     def refit(self, key: Parsed, source: Tuples | None) -> Parsed:
         """Convert a sort key from another version of its named tuples to the version in `self`.
@@ -161,12 +167,12 @@ class Tuples:
 
         names = self.names[: len(key)] if source is None else source.names
         if not self.names or len(key) != len(names):  # a bound may have only the first items
-            return [self._part(at, at, item, source) for at, item in enumerate(key)]
+            return [self._part(index, index, item, source) for index, item in enumerate(key)]
 
         items = {**self.fills}
-        for at, (name, item) in enumerate(zip(names, key, strict=True)):
+        for index, (name, item) in enumerate(zip(names, key, strict=True)):
             if name in self.names:
-                items[name] = self._part(self.names.index(name), at, item, source)
+                items[name] = self._part(self.names.index(name), index, item, source)
             # The field is not deployed yet, so this value must match no stored key.
             elif source and item != source.fills.get(name):
                 items[name] = item
@@ -175,9 +181,9 @@ class Tuples:
         return [*ordered, *items.values()]
 
     def _part(self, at: int, source_at: int, item: Parsed, source: Tuples | None) -> Parsed:
-        own = self._item(at)
+        target = self._item(at)
         other = source and source._item(source_at)
-        return own.refit(item, other) if own and (other or source is None) else item
+        return target.refit(item, other) if target and (other or source is None) else item
 
     def _item(self, at: int) -> Tuples | None:
         return self.parts[0] if self.is_open else self.parts[at] if at < len(self.parts) else None
@@ -193,7 +199,7 @@ class Tuples:
 
         Sort keys that were stored before then lack these fields.
         """
-        return any(one.fills for one in self.all())
+        return any(tuples.fills for tuples in self.all())
 
 
 def _fills_of(shape: RecordShape, values: SortValues) -> dict[str, Parsed]:

@@ -1,4 +1,8 @@
-"""Marks the migrated fields in an answer, so that a caller with old code gets no default."""
+"""Marks the migrated fields in an answer, so that a caller with old code gets no default.
+
+The mark is a *tombstone*: a value in place of a removed field, which the field's old type refuses.
+A caller that still has the field fails to decode the answer.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +18,17 @@ from dengine_sm.application._types.shapes import member_in
 from dengine_sm.application._types.structures import Structure
 
 _Path: TypeAlias = tuple[int, ...]
-"""Leads to a part of a type, by its position in `Type.parts` at each level."""
+"""The path to a part of a type: the part's position in `Type.parts` at each level."""
 
 
 @lru_cache(4096)
 def migrated_records(type_: Type) -> frozenset[Structure]:
-    """Return the records within a type that have lost a field; a new migration clears the cache."""
-    records = [one for one in type_.reachable() if isinstance(one, Structure)]
-    return frozenset(one for one in records if moved_in(one.cls).removed)
+    """Return the records within a type from which a migration has removed a field.
+
+    A new migration clears this function's cache.
+    """
+    records = [part for part in type_.reachable() if isinstance(part, Structure)]
+    return frozenset(record for record in records if moved_in(record.cls).removed)
 
 
 def add(type_: Type, data: object) -> None:
@@ -49,7 +56,7 @@ class _FirstRecords:
         self._search(type_, data, ())
 
     def _search(self, type_: Type, data: object, path: _Path) -> bool:
-        """Note the records in a value, and tell whether its path is complete."""
+        """Note the records in a value, and tell whether nothing is left to find below `path`."""
         if isinstance(type_, Structure):
             if type(data) is not dict:
                 return False
@@ -60,14 +67,14 @@ class _FirstRecords:
         for number, part in enumerate(type_.parts):
             if migrated_records(part) and (inner := (*path, number)) not in self._complete:
                 values = _values_of_part(type_, number, data)
-                is_complete &= any(self._search(part, one, inner) for one in values)
+                is_complete &= any(self._search(part, value, inner) for value in values)
         if is_complete:
             self._complete.add(path)
         return is_complete
 
 
 def _values_of_part(type_: Type, number: int, data: Any) -> Iterable[object]:
-    """Return the data that a value has for one of its type's parts."""
+    """Return the values that encoded data has for the part `type_.parts[number]`."""
     if isinstance(type_, OneOf):
         name, inner = member_in(data, type_.only)
         return [inner] if type_.members.get(name or "") is type_.parts[number] else []

@@ -5,11 +5,14 @@ from typing import NoReturn, Self
 
 
 class UnfilledError(Exception):
-    """A migration has used a place that has no value for it."""
+    """A migration has used a place that it must not use, such as a field without a value."""
 
 
 class Unfilled:
-    """The value of a field that has none yet. It can only be copied to the same place."""
+    """Stands for the value of a field that has none yet; it can only be copied to the same place.
+
+    Any other use calls `on_use`, and raises `UnfilledError`.
+    """
 
     __slots__ = ("_on_use",)
 
@@ -37,5 +40,5 @@ _OTHERS = (
     "bool eq ne lt le gt ge hash repr str format bytes int float index round trunc neg pos abs "
     "invert len iter reversed contains getitem setitem delitem"
 )
-for _name in (*_OTHERS.split(), *_BINARY.split(), *(f"r{one}" for one in _BINARY.split())):
+for _name in (*_OTHERS.split(), *_BINARY.split(), *(f"r{name}" for name in _BINARY.split())):
     setattr(Unfilled, f"__{_name}__", Unfilled._refuse)

@@ -51,8 +51,10 @@ def kept(shape: Shape, new: Any, old: Any) -> Any:
 
     if shape.kind == "dict of any":
         before = {encode(key): value for key, value in old or ()}
-        values = [kept(shape.parts[1], one, before.get(encode(key))) for key, one in new]
-        keys = kept_items(shape.parts[0], [one[0] for one in new], [one[0] for one in old or ()])
+        values = [kept(shape.parts[1], value, before.get(encode(key))) for key, value in new]
+        keys = kept_items(
+            shape.parts[0], [pair[0] for pair in new], [pair[0] for pair in old or ()]
+        )
         return [*map(list, zip(keys, values, strict=True))]
 
     is_unchanged = old and "set" not in shape.kind and known_in(shape, new) == known_in(shape, old)
@@ -60,7 +62,9 @@ def kept(shape: Shape, new: Any, old: Any) -> Any:
         return kept_items(shape.parts[0], new, old or [], is_ordered="set" not in shape.kind)
 
     olds = old if old and len(old) == len(new) else [None] * len(new)
-    return [kept(part, one, olds[at]) for at, (_, part, one) in enumerate(shape.children(new))]
+    return [
+        kept(part, item, olds[index]) for index, (_, part, item) in enumerate(shape.children(new))
+    ]
 
 
 def _record(shape: RecordShape, new: dict[str, Any], old: dict[str, Any] | None) -> dict[str, Any]:
@@ -71,7 +75,7 @@ def _record(shape: RecordShape, new: dict[str, Any], old: dict[str, Any] | None)
 
     before = {} if old is None else {**shape.fills, **old}
     fields = shape.fields
-    new = {key: one for key, one in new.items() if key != ORIGIN}
+    new = {key: value for key, value in new.items() if key != ORIGIN}
     data = new | {key: kept(fields[key], new[key], before.get(key)) for key in fields if key in new}
     unknown = [key for key in shape.unknown if key not in fields]
     data |= {key: before[key] for key in unknown if key in (old or ())}
@@ -106,15 +110,17 @@ def kept_items(
     Items can move, so a position does not identify one. A new record replaces an old one only if
     their known fields are equal, and no other new or old item has the same known fields.
     """
-    new_keys, old_keys = ([repr(known_in(shape, one)) for one in items] for items in (new, old))
+    new_keys, old_keys = ([repr(known_in(shape, item)) for item in items] for items in (new, old))
     counts = Counter(new_keys + old_keys)
-    before = {key: one for key, one in zip(old_keys, old, strict=True) if counts[key] == 2}
+    before = {key: item for key, item in zip(old_keys, old, strict=True) if counts[key] == 2}
+
     if is_ordered and len(new) == len(old) and (origins := ORIGINS.get()):
         staying = {*new_keys}
-        for one, key, was in zip(new, old_keys, old, strict=True):
-            if key not in staying and _is_built(shape, one):
-                origins.copies.overwrite_item(shape, was)
-    return [kept(shape, one, before.get(key)) for key, one in zip(new_keys, new, strict=True)]
+        for item, key, old_item in zip(new, old_keys, old, strict=True):
+            if key not in staying and _is_built(shape, item):
+                origins.copies.overwrite_item(shape, old_item)
+
+    return [kept(shape, item, before.get(key)) for key, item in zip(new_keys, new, strict=True)]
 
 
 def note_replaced(shape: Shape, new: list[Any], old: list[Any]) -> None:
@@ -125,10 +131,10 @@ def note_replaced(shape: Shape, new: list[Any], old: list[Any]) -> None:
     command fails at its end.
     """
     if origins := ORIGINS.get():
-        moved = {repr(known_in(shape, one)) for one in new if not _is_built(shape, one)}
-        for one, was in zip(new, old, strict=True):
-            if _is_built(shape, one) and repr(known_in(shape, was)) not in moved:
-                origins.copies.overwrite_item(shape, was)
+        moved = {repr(known_in(shape, item)) for item in new if not _is_built(shape, item)}
+        for item, old_item in zip(new, old, strict=True):
+            if _is_built(shape, item) and repr(known_in(shape, old_item)) not in moved:
+                origins.copies.overwrite_item(shape, old_item)
 
 
 def _is_built(shape: Shape, data: Any) -> bool:

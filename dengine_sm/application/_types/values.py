@@ -1,8 +1,8 @@
 """The types that a machine can store, and how each may change.
 
-A `Type` is made from an annotation when its class is defined. Its shape describes it without
-code, and the schema stores that. Rows are encoded by the *stored* shape, which remembers what older
-rows lack: values for record fields that came later, and the union member that has no tag.
+A `Type` is made from an annotation when its class is defined. A shape describes the type without
+code, and the schema stores that shape. Rows are encoded by the *stored* shape, which remembers what
+older rows lack: values for record fields that came later, and the union member that has no tag.
 """
 
 from __future__ import annotations
@@ -130,9 +130,9 @@ def _require_hashable_keys(type_: Type) -> None:
     A key could be written with a tuple in that place, but would be read back with an unhashable
     list.
     """
-    for one in type_.reachable():
-        if isinstance(one, Collection) and one.cls in (dict, set, frozenset):
-            for part in one.parts[0].reachable():
+    for container in type_.reachable():
+        if isinstance(container, Collection) and container.cls in (dict, set, frozenset):
+            for part in container.parts[0].reachable():
                 if isinstance(part, Collection) and part.abstract:
                     raise TypeError(
                         f"{part.abstract.__name__} is read back as a {part.name}: expected a tuple "
@@ -155,7 +155,7 @@ class _Reader:
         self.problems: list[str] = []
         self._model: Any = None
         """The pydantic model whose field is being read, if any."""
-        self._known: list[tuple[Any, Type]] = []  # no dict, since a hint may be unhashable
+        self._known: list[tuple[Any, Type]] = []  # not a dict, since a hint may be unhashable
         self._variants = Counter[Any]()
 
     @contextmanager
@@ -190,8 +190,8 @@ class _Reader:
             return self._collection(origin, parts or ([Any] if cls is list else [str, Any]))
         if cls in (set, frozenset) and parts:
             return self._collection(origin, parts)
-        if isinstance(origin, type) and (found := self._of_class(origin, hint)):
-            return found
+        if isinstance(origin, type) and (type_ := self._of_class(origin, hint)):
+            return type_
         if isinstance(hint, TypeVar):
             raise TypeError(f"{hint} cannot be stored: expected arguments for its generic class")
 
@@ -207,10 +207,12 @@ class _Reader:
             return Scalar(cls, SCALARS[cls])
 
         if issubclass(cls, Enum):
-            members = {name: one for name, one in cls.__members__.items() if one.name == name}
+            members = {
+                name: member for name, member in cls.__members__.items() if member.name == name
+            }
             if self._model and self._model.model_config.get("use_enum_values"):
                 # Pydantic replaces members by their values, but leaves a default as a member.
-                return _literal([*(one.value for one in members.values()), *members.values()])
+                return _literal([*(member.value for member in members.values()), *members.values()])
             return Choice("flag" if issubclass(cls, Flag) else "enum", cls.__name__, members, cls)
 
         if kind := structure_for(cls):
@@ -271,10 +273,12 @@ class _Reader:
         members: list[tuple[Any, Type]] = []
         for hint in (unqualified(hint)[0] for hint in hints):
             part, is_new_type = self.read(hint), hasattr(hint, "__supertype__")
-            found = [(hint, part)]
+            candidates = [(hint, part)]
             if isinstance(part, OneOf) and not is_new_type:  # an alias of a union
-                found = [*zip(part.annotations, part.parts, strict=True)]
-            members += [one for one in found if all(one[0] != known for known, _ in members)]
+                candidates = [*zip(part.annotations, part.parts, strict=True)]
+            members += [
+                pair for pair in candidates if all(pair[0] != known for known, _ in members)
+            ]
 
         if any(isinstance(part, Document) for _, part in members):  # JSON includes None
             members = [(hint, part) for hint, part in members if hint is not NoneType]
@@ -284,7 +288,7 @@ class _Reader:
 
 
 def _literal(choices: Sequence[Any]) -> Choice:
-    members = {_literal_name(one): one for one in choices}
+    members = {_literal_name(choice): choice for choice in choices}
     return Choice("literal", "Literal", members, *map(type, choices))
 
 

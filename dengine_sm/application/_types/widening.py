@@ -27,7 +27,7 @@ def is_narrower(shape: Shape, kind: str) -> bool:
     """Tell whether each value of `shape` equals some value of the scalar kind `kind`."""
     if not isinstance(shape, ChoiceShape) or shape.kind != "literal":
         return kind in _WIDER.get(shape.value_kind, ())
-    names = {type(one).__name__ for one in _choices(shape)}
+    names = {type(choice).__name__ for choice in _choices(shape)}
     return all(kind in (name, *_WIDER.get(name, ())) for name in names)
 
 
@@ -60,9 +60,9 @@ def narrowed(shape: Shape, value: Any) -> Any:
     with suppress(ValueError, ArithmeticError, TypeError):  # NaN, or no number
         if kind == "int" and (type(value) is not Decimal or value.adjusted() < _LONGEST_DIGITS):
             candidates = [int(value)]
-        for one in candidates:
-            if one == value:
-                return one
+        for candidate in candidates:
+            if candidate == value:
+                return candidate
 
     raise TypeError(f"expected {shape.name}, observed {with_class(value)}")
 
@@ -88,7 +88,7 @@ def adapted(codec: Codec, shape: ScalarShape, refuse: Callable[[str], Exception]
         codec.encode(value)
         with suppress(TypeError):
             data = narrowed(shape.narrow, value)
-            # 5.00 would lose its zeros
+            # A `Decimal` such as 5.00 is refused, because it would lose its zeros.
             if type(value) is not Decimal or str(value) == str(int(data)):
                 return data
         raise refuse(f"a {shape.name} where the stored type is {shape.narrow.name}")

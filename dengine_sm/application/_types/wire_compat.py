@@ -27,7 +27,9 @@ def _mapped(type_: Type, data: Any, change: Callable[[Type, Any], Any]) -> Any:
 
     if isinstance(type_, Structure) and type(data) is dict:
         parts = _parts_of(type_)
-        return {key: change(parts[key], one) if key in parts else one for key, one in data.items()}
+        return {
+            key: change(parts[key], value) if key in parts else value for key, value in data.items()
+        }
 
     if not isinstance(type_, Collection) or type(data) is not list:
         return data
@@ -40,11 +42,11 @@ def _mapped(type_: Type, data: Any, change: Callable[[Type, Any], Any]) -> Any:
 
 @lru_cache(4096)
 def _parts_of(type_: Structure) -> dict[str, Type]:
-    return {type_.keys[name]: one for name, one in type_.attributes.items()}
+    return {type_.keys[name]: field for name, field in type_.attributes.items()}
 
 
 def fitted(type_: Type, data: Any) -> Any:
-    """Reduce an answer from newer code to the parts that a type can hold."""
+    """Reduce an answer from newer code to the parts that `type_` can hold."""
     name, inner = member_in(data, None)
     only = type_.members.get(type_.only or "") if isinstance(type_, OneOf) else type_
     if only is not None and name == only.name:  # the type has become a union, or a larger one
@@ -79,7 +81,9 @@ def without_defaults(type_: Type, data: Any) -> Any:
         defaults = _defaults_of(type_)
         keys = type_.keys.values()
         data = {
-            key: one for key, one in data.items() if key in keys and one != defaults.get(key, data)
+            key: value
+            for key, value in data.items()
+            if key in keys and value != defaults.get(key, data)
         }
     return _mapped(type_, data, without_defaults)
 
@@ -101,6 +105,6 @@ def canonical(type_: Type, data: Any, tags: list[str]) -> Any:
     if isinstance(type_, Scalar):
         is_number = type_.kind in ("bool", "int", "float", "Decimal")
         return identity(call_codec(type_).decode(data)) if is_number else data
-    data = _mapped(type_, data, lambda part, one: canonical(part, one, tags))
+    data = _mapped(type_, data, lambda part, inner: canonical(part, inner, tags))
     is_set = type_.kind in ("set of any", "frozenset of any")
     return sorted(data, key=repr) if is_set else data

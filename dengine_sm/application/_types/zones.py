@@ -41,7 +41,7 @@ def name_of(value: datetime, offset: timedelta) -> str:
         return ""
 
     named = _zone_named(_claimed_name(zone, library))
-    if named and any(same.utcoffset() == offset for same in in_zone(value, named)):
+    if named and any(candidate.utcoffset() == offset for candidate in in_zone(value, named)):
         return named.key
     # A pytz zone is bound to one offset, so only the `ZoneInfo` of its name shows summer time.
     if len({*_offsets_in(value.year, named or zone)}) > 1:
@@ -56,8 +56,8 @@ def in_zone(value: datetime, zone: tzinfo) -> Iterator[datetime]:
 
 def _claimed_name(zone: tzinfo, library: str) -> str:
     if isinstance(zone, ZoneInfo):  # made by `from_file`; only its `repr` names the file
-        found = _FILE_IN_REPR.search(repr(zone))
-        return _name_in(found[1]) if found else ""
+        file_name = _FILE_IN_REPR.search(repr(zone))
+        return _name_in(file_name[1]) if file_name else ""
     if library == "pytz":
         return getattr(zone, "zone", None) or ""
     if library == "dateutil":  # older versions have no key
