@@ -27,9 +27,11 @@ def _place_of(call: Operation[Any, Any, Any]) -> tuple[str, str]:
 def check(cls: type) -> None:
     """Warn of each hidden periodic command of a new class, and refuse a hidden `on_failure`."""
     members = [(base, *item) for base in cls.__mro__ for item in vars(base).items()]
-    for _, _, one in members:
-        if isinstance(one, Operation) and ("schedule" in vars(one) or one._failed_tasks):
-            _expected.pop(_place_of(one), None)
+    for _, _, attribute in members:
+        if isinstance(attribute, Operation) and (
+            "schedule" in vars(attribute) or attribute._failed_tasks
+        ):
+            _expected.pop(_place_of(attribute), None)
 
     for base, name, member in members:
         hidden = _expected.pop((base.__module__, f"{base.__qualname__}.{name}"), None)

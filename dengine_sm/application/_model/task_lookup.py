@@ -24,8 +24,8 @@ def defined_tasks() -> int:
 
 def code_in(stored: StoredTask) -> int:
     """Return a digest of the code of a stored task's function; 0 if it is not imported."""
-    found = Task._known.get(stored.name, {}).get(stored.module)
-    return found._code if found else 0
+    task = Task._known.get(stored.name, {}).get(stored.module)
+    return task._code if task else 0
 
 
 def is_edited(stored: StoredTask, code: int) -> bool:
@@ -47,14 +47,15 @@ def stored_call(
         MissingTaskError: this program cannot run the task, but other code may be able to.
     """
     arguments = stored.arguments
-    found, earlier = function_of(stored, signatures, machine)
+    task, earlier = function_of(stored, signatures, machine)
     # The types are read outside the `try`, so a wrong annotation is a failure, not a missing task.
-    types = found._types
+    types = task._types
     try:
         if arguments.keys() != types.keys():
-            found._signature.bind(**arguments)
-        return found, {
-            k: found._decode(k, data, stored.id, earlier)[0] for k, data in arguments.items()
+            task._signature.bind(**arguments)
+        return task, {
+            name: task._decode(name, data, stored.id, earlier)[0]
+            for name, data in arguments.items()
         }
     except TypeError as exc:
         raise MissingTaskError(f"{stored.name}: {exc}") from None
@@ -63,26 +64,35 @@ def stored_call(
 def function_of(
     stored: StoredTask, signatures: Sequence[TaskSignature], machine: Any = None
 ) -> tuple[Task[Any, Any], list[dict[str, Any]]]:
-    """Return the function as `stored_call` does, and the shapes that it was ever scheduled with."""
+    """Return a stored task's function, and all parameter shapes that it was ever scheduled with.
+
+    `machine` and the errors are as in `stored_call`.
+    """
     module = stored.module
     name = stored.name
-    own = [one for one in signatures if one.module == module and one.name == name]
+    own_signatures = [
+        signature
+        for signature in signatures
+        if signature.module == module and signature.name == name
+    ]
     if machine is not None and module not in Task._known.get(name, ()):
         _import_if_present(module)
         for other in () if module in Task._known.get(name, ()) else _imported_for(name, machine):
             _import_if_present(other)
 
     known = Task._known.get(name, {})
-    if (found := known.get(module)) is None:
+    if (task := known.get(module)) is None:
         # A function of the same name that already existed beside the stored task is another task,
         # and not this task after a move.
-        moved = known.keys() - {other for one in own for other in one.namesakes}
+        moved = known.keys() - {
+            other for signature in own_signatures for other in signature.namesakes
+        }
         if len(moved) != 1:
             text = f"this program has no task {name}; it was in the module {module}"
             raise MissingTaskError(text)
-        found = known[moved.pop()]
+        task = known[moved.pop()]
 
-    return found, [one.shapes for one in own]
+    return task, [signature.shapes for signature in own_signatures]
 
 
 def _import_if_present(module: str) -> None:
@@ -96,7 +106,7 @@ def _import_if_present(module: str) -> None:
 
 def _imported_for(name: str, machine: Any) -> Iterator[str]:
     """Yield the modules that a machine's methods import in their bodies, if they use `name`."""
-    for member in (one for base in machine.__mro__ for one in vars(base).values()):
+    for member in (attribute for base in machine.__mro__ for attribute in vars(base).values()):
         function = inspect.unwrap(getattr(member, "function", member))
         if inspect.isfunction(function) and name in function.__code__.co_names:
             steps = [*dis.get_instructions(function)]
@@ -104,4 +114,7 @@ def _imported_for(name: str, machine: Any) -> Iterator[str]:
                 if step.opname == "IMPORT_NAME":
                     relative = "." * (level.argval or 0) + step.argval
                     module = resolve_name(relative, function.__globals__.get("__package__"))
-                    yield from (module, *(f"{module}.{one}" for one in names.argval or ()))
+                    yield from (
+                        module,
+                        *(f"{module}.{imported}" for imported in names.argval or ()),
+                    )

@@ -50,7 +50,7 @@ class StoredTask(NamedTuple):
 
 
 class TaskSignature(NamedTuple):
-    """One form of a function that was scheduled.
+    """The parameters that a task function had when a call of it was scheduled.
 
     If the arguments carry fields that the scheduling code did not have, the task's id ends with the
     first digits of the digest of these shapes.
@@ -105,7 +105,7 @@ class ReportedOutcome(NamedTuple):
 
     @classmethod
     def decoded(cls, key: Any, *rest: Any) -> ReportedOutcome:
-        """Return the outcome with the items of a decoded array."""
+        """Build an outcome from the items of a decoded array."""
         return cls(task_key(key), *rest[:3])
 
 
@@ -124,7 +124,7 @@ class LeaseReport(NamedTuple):
 
     @classmethod
     def decoded(cls, *items: Any) -> LeaseReport:
-        """Return the report with the items of a decoded array."""
+        """Build a report from the items of a decoded array."""
         report = cls(*items)
         return report._replace(
             deaths=deaths_in(report.deaths),
@@ -134,7 +134,7 @@ class LeaseReport(NamedTuple):
 
 
 class ReportResult(NamedTuple):
-    """What applying a task runner's report has done."""
+    """The result of applying a task runner's report."""
 
     failed: dict[Any, StoredTask]
     """The tasks that have failed for good, by their new keys."""
@@ -151,7 +151,7 @@ def due_ms(key: Any) -> int:
 
 
 def retry_key(key: Any, time_ms: int) -> tuple[int, int]:
-    """Return the key that a task gets if its next attempt is at an elapsed time."""
+    """Return the key that a task gets if its next attempt is at the elapsed time `time_ms`."""
     if type(key) is int:
         return time_ms, key
     _, number = key
@@ -167,15 +167,15 @@ def state_of(key: Any) -> str:
 
 
 def task_key(decoded: Any) -> Any:
-    """Return the key of a task, given that key as it is decoded from a report or a note."""
+    """Return the key of a task, given that key as it is decoded from a report or a `TaskNote`."""
     return decoded if type(decoded) is int else tuple(decoded)
 
 
 def deaths_in(decoded: Iterable[Sequence[Any]]) -> list[TaskDeaths]:
-    """Return the records in a decoded row `TASK_DEATHS`, or in a note."""
+    """Return the records in a decoded row `TASK_DEATHS`, or in the file of a `TaskNote`."""
     return [TaskDeaths(task_key(key), int(times), int(code)) for key, times, code in decoded]
 
 
 def death_counts(noted: Iterable[TaskDeaths]) -> Counter[Any]:
     """Return the counts in a row `TASK_DEATHS`, by task key."""
-    return Counter({one.key: one.times for one in noted})
+    return Counter({deaths.key: deaths.times for deaths in noted})

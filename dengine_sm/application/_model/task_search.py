@@ -14,7 +14,7 @@ class TaskSearch:
     def __init__(self, *tables: Table[Any, StoredTask]) -> None:
         self.keys: dict[str, Any] = {}
         """The key of each task that the scan has passed or the command has added, by its id."""
-        self._unread: list[tuple[Table[Any, StoredTask], Any]] = [(one, None) for one in tables]
+        self._unread: list[tuple[Table[Any, StoredTask], Any]] = [(table, None) for table in tables]
         """Each unfinished table, with the key at which to resume. An iterator would not survive the
         rollback of an inner command.
         """

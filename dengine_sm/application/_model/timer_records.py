@@ -72,4 +72,4 @@ class StoredSchedule(NamedTuple):
 def schedules_in(rows: Rows) -> dict[str, StoredSchedule]:
     """Return the row `SCHEDULES`, which has the schedules by the names of their commands."""
     stored = layout.read(rows, layout.SCHEDULES, {})
-    return {name: StoredSchedule(*one[:4]) for name, one in stored.items()}
+    return {name: StoredSchedule(*row[:4]) for name, row in stored.items()}

@@ -44,18 +44,21 @@ def judge(code: Code, record: object, error: Exception, *, was_sent: bool) -> No
         raise ValueError(f"{cls.__name__}: {type(error).__name__}: {error}") from error
 
     frames = [*walk_tb(error.__traceback__)]
-    own = [f"{one.f_code.co_filename}:{line}" for one, line in frames if _is_users(one, cls)]
+    user_lines = [
+        f"{frame.f_code.co_filename}:{line}" for frame, line in frames if _is_users(frame, cls)
+    ]
     name = type(error).__name__
     warn(
         WarningKind.CRASHED_VALIDATOR,
         cls.__qualname__,
         name,
         code=code,
-        line=own[-1] if own else "",
+        line=user_lines[-1] if user_lines else "",
     )
 
 
 def _may_be_of_own_result(record: object, error: Exception) -> bool:
+    """Tell whether an error may only mean that a validator cannot handle its own output."""
     cls = type(record)
     if isinstance(error, (*_WRONG_KIND, LookupError)) and _is_immutable(record):
         return True  # An immutable record still has the values that its validators have left.
@@ -102,7 +105,9 @@ def _after_validators(cls: Any) -> set[CodeType | None]:
     """Return the validators of a pydantic class that always get values of the annotated types."""
     decorators = cls.__pydantic_decorators__
     declared = [*decorators.field_validators.values(), *decorators.model_validators.values()]
-    functions = [one.func for one in declared if one.info.mode == "after"]
+    functions = [decorator.func for decorator in declared if decorator.info.mode == "after"]
     for field in cls.__pydantic_fields__.values():
-        functions += [one.func for one in field.metadata if type(one).__name__ == "AfterValidator"]
-    return {getattr(one, "__code__", None) for one in functions}
+        functions += [
+            item.func for item in field.metadata if type(item).__name__ == "AfterValidator"
+        ]
+    return {getattr(function, "__code__", None) for function in functions}

@@ -35,6 +35,7 @@ class WaitingJobs:
         checked = {*[*names][start : start + _CHECKS]}
         gone = (self._gone - checked) | {key for key in checked if not still_waits(key)}
         self._gone, self._next = gone & names.keys(), start + _CHECKS
+
         left = [name for key, name in names.items() if key not in gone]
         if not (count := min(len(left), total)):
             return {}

@@ -49,10 +49,10 @@ class Attempt:
     """Whether the reports of a cluster name the attempt as running."""
     began_s: float = math.inf
     clock_lead_s: float | None = None
-    """The lead of a test's clock when the node's event loop first saw the attempt."""
+    """How far a test's clock was ahead when the node's event loop first saw the attempt."""
     timeout_s: float = math.inf
     is_past_grace: bool = False
-    """Whether it has outlasted the grace of all running attempts, in a stop or the exit."""
+    """Whether the attempt has outlasted the grace of all running attempts, in a stop or exit."""
     pending: PendingTask | None = None
     """What `current_task` returns, once the task's row is read."""
     signatures: Sequence[TaskSignature] = ()
@@ -80,5 +80,5 @@ class Attempt:
 
 def code_of_lane(lane: Lane) -> int:
     """Return the digest of the code of a lane's function; 0 if that is not imported."""
-    found = Task._known.get(lane.name, {}).get(lane.module)
-    return found._code if found else 0
+    task = Task._known.get(lane.name, {}).get(lane.module)
+    return task._code if task else 0

@@ -1,4 +1,8 @@
-"""Decides how tasks run after a process has died; `crash_loop.py` counts the deaths."""
+"""Decides how tasks run after a process has died; `crash_loop.py` counts the deaths.
+
+A *suspect* is a task during which the process has died at least `ALONE_AFTER` times. To *park* a
+task is to quarantine it.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ logger = logging.getLogger("dengine_sm.application")
 
 
 class Quarantine:
-    """Lets the suspects of a crash run alone, parks the guilty task, and retries it.
+    """Runs the suspects of a crash one at a time, parks the task that causes it, and retries that.
 
     The lock of `Slots` guards this object and its note.
     """
@@ -54,7 +58,7 @@ class Quarantine:
         self._inherited.clear()
 
     def review(self, tasks: Tasks, taken: Collection[Any]) -> dict[Any, Outcome]:
-        """Choose the suspect that runs next; return the outcomes that park the guilty tasks.
+        """Choose the suspect that runs next; return the outcomes that park the crashing tasks.
 
         `taken` has the keys of the tasks that run, or whose outcomes are not committed yet.
         """
@@ -69,29 +73,29 @@ class Quarantine:
 
         self.has_suspects = bool(suspects)
         self.front = (
-            {} if taken or parked else {lane_of(key, one): key for key, one in suspects[:1]}
+            {} if taken or parked else {lane_of(key, stored): key for key, stored in suspects[:1]}
         )
         return parked
 
     def _suspects(self, tasks: Tasks) -> list[tuple[Any, StoredTask]]:
-        note, found = self.note, []
+        note, suspects = self.note, []
         for key, (deaths, code) in [*note.deaths.items()]:
             if (stored := tasks.table_of(key).get(key)) is None or is_edited(stored, code):
                 note.forget(key)
                 note.flush()
             elif deaths >= ALONE_AFTER:
-                found.append((key, stored))
+                suspects.append((key, stored))
 
-        if len(found) > SHARED_SLOTS:
+        if len(suspects) > SHARED_SLOTS:
             # So many would take too long one by one. Their last crash is not counted, and they run
             # in a group that is small enough for the next crash to leave few suspects.
-            note.load(TaskDeaths(key, 1, one.code) for key, one in note.deaths.items())
+            note.load(TaskDeaths(key, 1, record.code) for key, record in note.deaths.items())
             self.most_running = SHARED_SLOTS
             return []
 
         if not note.deaths:
             self.most_running = math.inf
-        return found
+        return suspects
 
     def plan_retry(self, tasks: Tasks, taken: Collection[Any], now_ms: int) -> None:
         """Let a parked task run next if its back-off has ended; call this after `review`."""
@@ -118,7 +122,11 @@ class Quarantine:
         if self._takeover is None or (left := _MOST_INHERITED - self._inherited[lane]) <= 0:
             return []
         number, time_ms = self._takeover
-        return [k for k in keys[:left] if (k <= number if type(k) is int else due_ms(k) <= time_ms)]
+        return [
+            key
+            for key in keys[:left]
+            if (key <= number if type(key) is int else due_ms(key) <= time_ms)
+        ]
 
 
 def review_parked(tasks: Tasks, now_ms: int) -> None:

@@ -10,7 +10,9 @@ from dengine_sm.application._model.task_tables import Tasks
 from dengine_sm.application._runtime.state import ApplicationState
 
 _MOST_STEPS = 40
-"""How many steps one request counts on, if the node has not counted all tasks since its start."""
+"""How many steps of the backlog one status request reads, if the node has not counted all tasks
+since its start.
+"""
 
 
 def describe_tasks(state: ApplicationState, tasks: Tasks) -> dict[str, Any]:

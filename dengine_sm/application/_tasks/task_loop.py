@@ -19,8 +19,8 @@ _POLL_S = 0.005
 class TaskLoop:
     """Starts and cancels the coroutines of tasks from any thread; it is made on the node's loop.
 
-    Under `connect`, the tasks get a loop of their own, so that they cannot block the node, or the
-    loop that has called `serve(share_loop=True)`. Otherwise they use the node's loop.
+    Under `connect`, the tasks get a loop of their own, so that they cannot block the node; after
+    `serve(share_loop=True)` they run on the caller's loop. Otherwise they use the node's loop.
     """
 
     def __init__(self) -> None:
@@ -32,7 +32,9 @@ class TaskLoop:
         self._running: set[asyncio.Task[None]] = set()
         """The asyncio tasks that have not ended; their loop has only weak references to them."""
         self._sentinel: asyncio.Task[object] | None = None
-        """Idles on a shared loop while tasks run. The end of `asyncio.run` cancels it with them."""
+        """An asyncio task that idles on a shared loop while tasks run. The end of `asyncio.run`
+        cancels it together with them, which `is_ending` detects.
+        """
 
     def open(self) -> None:
         """Start the tasks' own loop if they need one; call this on the node's loop."""

@@ -30,31 +30,39 @@ class Demand(NamedTuple):
 def choose(demands: Sequence[Demand], now_ms: int) -> int | None:
     """Return the position of the demand that gets the next slot; None if no task may begin.
 
-    The function with the fewest running tasks wins, and equals take turns. Functions that share a
-    rate limit always take turns, or the quickest would get all its starts.
+    The function with the fewest running tasks wins, and those that tie take turns. Functions that
+    share a rate limit always take turns, or the quickest would get all its starts.
     """
-    of_function: dict[Hashable, int] = {}
+    running_by_function: dict[Hashable, int] = {}
     shared = retries = 0
-    for one in demands:
-        of_function[one.function] = of_function.get(one.function, 0) + one.running
-        if one.concurrency is None:
-            shared += one.running
-            retries += one.running * one.is_retry
+    for demand in demands:
+        running_by_function[demand.function] = (
+            running_by_function.get(demand.function, 0) + demand.running
+        )
+        if demand.concurrency is None:
+            shared += demand.running
+            retries += demand.running * demand.is_retry
 
     candidates = []
-    for at, one in enumerate(demands):
-        if one.concurrency is None:
-            has_slot = shared < SHARED_SLOTS and (not one.is_retry or retries < SHARED_SLOTS // 2)
+    for position, demand in enumerate(demands):
+        if demand.concurrency is None:
+            has_slot = shared < SHARED_SLOTS and (
+                not demand.is_retry or retries < SHARED_SLOTS // 2
+            )
         else:
-            has_slot = of_function[one.function] < one.concurrency
-        if has_slot and one.ready_ms <= now_ms:
-            candidates.append((of_function[one.function], one.last_turn, at))
+            has_slot = running_by_function[demand.function] < demand.concurrency
+        if has_slot and demand.ready_ms <= now_ms:
+            candidates.append((running_by_function[demand.function], demand.last_turn, position))
 
     if not candidates:
         return None
     if (limit := demands[best := min(candidates)[-1]].rate_limit) is None:
         return best
-    return min((turn, at) for _, turn, at in candidates if demands[at].rate_limit is limit)[-1]
+    return min(
+        (turn, position)
+        for _, turn, position in candidates
+        if demands[position].rate_limit is limit
+    )[-1]
 
 
 def next_start_ms(limit: RateLimit, allowed_ms: float, now_ms: int) -> float:
