@@ -35,47 +35,58 @@ def verify_replay(
 
     with progress_bar("replaying") as advance:
         where = target.config() if data.kind is Kind.LOG else data.path
-        found = replay_answers(where, source, since, advance)
+        outcome = replay_answers(where, source, since, advance)
+
     code = _exit_codes.OK
     problem = ""
-    told = found.difference
-    if told or found.failure:
+    difference = outcome.difference
+    if difference or outcome.failure:
         code = _exit_codes.NEGATIVE
-        problem = "\n".join(filter(None, _failures(found)))
-    elif not found.compared or (found.compared < found.replayed and not found.has_compared_value):
+        problem = "\n".join(filter(None, _failures(outcome)))
+    elif not outcome.compared or (
+        outcome.compared < outcome.replayed and not outcome.has_compared_value
+    ):
         code = _exit_codes.NOT_COMPARED
-        problem = _why_nothing(found, since)
+        problem = _why_nothing(outcome, since)
+
     facts = {
         "path": str(data),
-        "replayed": found.replayed,
-        "compared": found.compared,
-        "without_answer": found.without_value,
-        "difference": told
-        and {"first": told.first, "last": told.last, "host": readable(told.node) or None},
+        "replayed": outcome.replayed,
+        "compared": outcome.compared,
+        "without_answer": outcome.without_value,
+        "difference": difference
+        and {
+            "first": difference.first,
+            "last": difference.last,
+            "host": readable(difference.node) or None,
+        },
         "problem": problem or None,
     }
-    commands = f"{found.replayed} command{'s' * (found.replayed != 1)}"
-    text = f"{source.name!r} has replayed {commands}, and compared the answers of {found.compared}"
-    if found.without_value:
-        text += f"; {found.without_value} return no answer"
+
+    commands = f"{outcome.replayed} command{'s' * (outcome.replayed != 1)}"
+    text = (
+        f"{source.name!r} has replayed {commands}, and compared the answers of {outcome.compared}"
+    )
+    if outcome.without_value:
+        text += f"; {outcome.without_value} return no answer"
     text += f"\n{problem or 'they are the same as the recorded ones'}"
     # After a failure, the counts are left out, because they end before the failed command.
-    print_result(as_json, facts, problem if found.failure else text)
+    print_result(as_json, facts, problem if outcome.failure else text)
     if code:
         raise click.exceptions.Exit(code)
 
 
 def _failures(found: Replayed) -> list[str]:
-    if (told := found.difference) is None:
+    if (diff := found.difference) is None:
         return [found.failure]
 
-    host = f"the host {printable(readable(told.node))}" if told.node else "the service"
+    host = f"the host {printable(readable(diff.node))}" if diff.node else "the service"
     skip = f"--since {found.next_snapshot}"
     if not found.next_snapshot:
         skip = "--since with the log index of the next snapshot"
     return [
-        f"this code answers a command at {told.place} differently than {host} did; "
-        f"'dengine-sm history --since {told.first} --until {told.last}' shows it. If you have "
+        f"this code answers a command at {diff.place} differently than {host} did; "
+        f"'dengine-sm history --since {diff.first} --until {diff.last}' shows it. If you have "
         "changed a rule, raise the number in snapshot_format. Otherwise apply is not "
         f"deterministic, or this is an earlier incident, which you can skip: add {skip}",
         found.failure,

@@ -1,4 +1,4 @@
-"""The progress file of `load --resume-file`, in the format of d706cf8."""
+"""The progress file of `load --resume-file`, in the format of release d706cf8."""
 
 from __future__ import annotations
 
@@ -43,27 +43,29 @@ class ResumeFile:
             ConfigError: the record is damaged, or about another file or server.
         """
         try:
-            known = structure(_Progress, json.loads(self.path.read_bytes()), where="")
+            progress = structure(_Progress, json.loads(self.path.read_bytes()), where="")
         except FileNotFoundError:
             return 0, 0, 0
         except (OSError, ValueError, ConfigError) as exc:
             raise self._refusal(f"is not a progress record: {exc}") from exc
-        if self._head(known.head_bytes)[1] != known.head_sha256:
+        if self._head(progress.head_bytes)[1] != progress.head_sha256:
             raise self._refusal(f"is about another file than {self.file}")
-        if known.target != self.target or known.log_index > last_applied:
-            raise self._refusal(f"is about another server: {known.target}, entry {known.log_index}")
-        return known.lines, known.sent, known.refused
+        if progress.target != self.target or progress.log_index > last_applied:
+            raise self._refusal(
+                f"is about another server: {progress.target}, entry {progress.log_index}"
+            )
+        return progress.lines, progress.sent, progress.refused
 
     def write(self, lines: int, sent: int, refused: int, log_index: int) -> None:
         """Replace the resume file atomically, with the given counts of lines and log index."""
         about = str(self.file.resolve()), self.target, *self._head(_HEAD_BYTES)
         progress = _Progress(*about, lines, sent, refused, log_index)
-        aside = Path(f"{self.path}.tmp")
+        temporary = Path(f"{self.path}.tmp")
         with storage_errors(self.path, "write"):
-            aside.parent.mkdir(parents=True, exist_ok=True)
-            aside.write_text(json.dumps(attrs.asdict(progress)))
-            sync_path(aside)
-            aside.replace(self.path)
+            temporary.parent.mkdir(parents=True, exist_ok=True)
+            temporary.write_text(json.dumps(attrs.asdict(progress)))
+            sync_path(temporary)
+            temporary.replace(self.path)
 
     def _head(self, size_bytes: int) -> tuple[int, str]:
         with storage_errors(self.file, "read"), self.file.open("rb") as stream:

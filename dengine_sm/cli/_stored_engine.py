@@ -63,7 +63,7 @@ def kept_engine(config: NodeConfig, machine: type | None) -> KeptEngine | None:
 
 
 def _with_stored_engine(config: NodeConfig, machine: type | None) -> StateMachineSection | None:
-    """Return `[state_machine]` with the stored engine; None if one is named, or none is stored."""
+    """Return the section with the stored engine; None if a backend is named, or none is stored."""
     section = config.state_machine
     if is_given(section.backend) or section.storage:
         return None
