@@ -16,7 +16,8 @@ from dengine_sm.application._types.values import Collection, Model, OneOf, Struc
 def refuse_removed_keys(type_: Type, given: object, read: object) -> None:
     """Raise TypeError if JSON has a key that a migration has removed.
 
-    `read` is the value that was made of the JSON, and tells which member of a union it is.
+    `given` is the JSON. `read` is the value that was made from it, and shows which member of a
+    union the JSON holds.
     """
     if isinstance(type_, Structure) and type(given) is dict:
         for removed in moved_in(type_.cls).removed.values():
@@ -36,16 +37,17 @@ def _is_current(record: Structure, key: str, given: dict[str, object]) -> bool:
     if any(key in input_keys_of(record, name) for name in record.fields):
         return True
 
-    # A caller may send a result back with its computed fields, but then has the filled ones too.
+    # A caller may send a result back with its computed fields, but then it also sends the fields
+    # that the migrations have filled.
     rules = rules_of(record.cls)
-    sent = {record.keys[name] for one, name in names_of(record).items() if one in given}
+    sent = {record.keys[name] for json_key, name in names_of(record).items() if json_key in given}
     return bool(rules and key in rules.computed and sent.issuperset(moved_in(record.cls).filled))
 
 
 def _parts(type_: Type, given: Any, read: Any) -> Iterable[tuple[Type, object, object]]:
     """Return the type, the JSON and the value of each direct part."""
     if isinstance(type_, OneOf):
-        return [(one, given, read) for one in type_.parts if type(read) in one.classes]
+        return [(member, given, read) for member in type_.parts if type(read) in member.classes]
     if isinstance(type_, Model) and type_.is_root:
         return [(type_.fields["root"], given, getattr(read, "root", None))]
     if isinstance(type_, Structure):
@@ -68,7 +70,9 @@ def _parts(type_: Type, given: Any, read: Any) -> Iterable[tuple[Type, object, o
 
 def _given_for(record: Structure, name: str, given: object) -> list[object]:
     """Return what the JSON of a record has under each name, alias and alias path of a field."""
-    paths: set[tuple[str | int, ...]] = {(k,) for k, one in names_of(record).items() if one == name}
+    paths: set[tuple[str | int, ...]] = {
+        (key,) for key, field in names_of(record).items() if field == name
+    }
     if (rules := rules_of(record.cls)) and name in rules.fields:
         paths.update(map(tuple, rules.fields[name].paths))
     return [found for path in paths if (found := _at(given, path)) is not None]
