@@ -253,9 +253,8 @@ def _record_validator(cls: type) -> Callable[[Any, _Excuse | None], None]:
 def _validate_model(fields: Set[str] | None, model: Any, excuse: _Excuse | None) -> None:
     attributes = model.__dict__
     is_complete = attributes.keys() == fields == model.__pydantic_fields_set__
-    if is_complete and _LEAVES.issuperset(
-        map(type, attributes.values())
-    ):  # no field to omit or to copy
+    if is_complete and _LEAVES.issuperset(map(type, attributes.values())):
+        # There is no field to omit or to copy.
         pydantic_support.check_fields(type(model), {**attributes})
         return
 
