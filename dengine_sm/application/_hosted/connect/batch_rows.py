@@ -19,12 +19,15 @@ def arguments_in(row: object, call: Command[Any, Any, Any]) -> Sequence[Any]:
     """Return the positional arguments that a row stands for, or raise `TypeError`."""
     if isinstance(row, tuple):
         return row
+
     if isinstance(row, _TEXT_AND_BYTES) or not isinstance(row, Sequence | Mapping):
         text = "expected a tuple of arguments as a row, or another sequence or a mapping"
         raise TypeError(f"{call.name}: {text}, observed {type(row).__name__}")
-    if not row:  # `csv.reader` yields this for a blank line, which must not run with the defaults
+    # `csv.reader` yields an empty row for a blank line, which must not run with the defaults.
+    if not row:
         text = f"expected arguments in a row, observed an empty {type(row).__name__}"
         raise TypeError(f"{call.name}: {text}; to pass no arguments, use ()")
+
     if isinstance(row, Mapping):
         return _by_name(dict(row), call)
     return tuple(row)

@@ -80,9 +80,10 @@ class CallServer(CommandServer):
     def _run(self, command: bytes) -> None:
         self._has_commands, prefix = True, MachineSender.socket_prefix
         if not command.startswith(prefix):
-            # A worker up to 0.7.0 sends no batches. It now repeats its command over gRPC.
+            # A worker up to 0.7.0 sends no batches. After this answer, it repeats over gRPC.
             self._write(Answer.NOT_RUN)
             return
+
         self._pending.submit(self._node, decode(command[len(prefix) :]))
         if self._pending:
             self._pending[0].add_done_callback(self._answer)
@@ -94,7 +95,7 @@ class CallServer(CommandServer):
 
 
 def _answer_for(result: ApplyResult | None) -> tuple[Answer, bytes | None]:
-    # The caller repeats a query without a result over gRPC, which has the errors' codes.
+    # If a query has no result here, the caller repeats it over gRPC, which carries error codes.
     if result is None or len(result.value or b"") >= MOST_BYTES:
         return Answer.NOT_RUN, None
     return Answer.APPLIED if result.succeeded else Answer.REJECTED, result.value

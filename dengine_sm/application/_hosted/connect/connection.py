@@ -86,14 +86,14 @@ class _Base(BaseConnection, Generic[M]):
         return MachineCall(fields, suffix, key, is_task=CURRENT.get(None) is not None)
 
     def _series_caller(self, call: Command[Any, Any, Any]) -> SeriesCaller:
-        """Check the command of `execute_many`, and return what runs it for each row."""
+        """Check the command of `execute_many`, and return the caller that runs it for each row."""
         if self._opener.is_readonly:
             raise _cannot_execute(call)
-        own = own_method(Command, call, self._machine)
+        method = own_method(Command, call, self._machine)
         from dengine_sm._connect.calls.series_caller import SeriesCaller  # it imports the node
 
         def encode(row: object) -> MachineCall:
-            return self._command(call, arguments_in(row, own), {}, "")
+            return self._command(call, arguments_in(row, method), {}, "")
 
         dispatcher = self._dispatcher()
         return SeriesCaller(dispatcher, encode, partial(self._answered, dispatcher, call))
@@ -128,7 +128,8 @@ class _Base(BaseConnection, Generic[M]):
         if call.versions.get(call.version) is self._machine.versions.get(call.version):
             run = methodcaller("call", call, args, kwargs)
             return partial(self._metrics.run_query, call.name, run)
-        # A notebook has defined the class again, and with it those of arguments and results.
+
+        # A notebook has defined the class again, and with it the classes of arguments and results.
         query = call.to_bytes(args, kwargs)  # with a read set, it gets no second span
         return partial(
             self._metrics.run_query,
@@ -267,9 +268,9 @@ class Connection(_Base[M], BlockingBase):
                             return local.run(self._local_query(call, args, kwargs))
                     except NotLocalError as exc:
                         schema_error = exc.schema_error
-                    call, asked = self._forwarded_query(call, args, kwargs, schema_error)
+                    call, query_arguments = self._forwarded_query(call, args, kwargs, schema_error)
                     dispatcher = self._dispatcher()
-                    return self._answered(dispatcher, call, dispatcher.query(*asked))
+                    return self._answered(dispatcher, call, dispatcher.query(*query_arguments))
                 except _MigrationPending:
                     if not (pause_s := next(pauses := pauses or self._deploy_pauses(), 0)):
                         raise
@@ -420,11 +421,12 @@ class AsyncConnection(_Base[M], AsyncBase):
             return await local.run_async(self._local_query(call, args, kwargs), self._timeout_s)
         except NotLocalError as exc:
             schema_error = exc.schema_error
-        call, asked = self._forwarded_query(call, args, kwargs, schema_error)
+
+        call, query_arguments = self._forwarded_query(call, args, kwargs, schema_error)
         dispatcher = self._dispatcher()
         if limit := LIMIT.get():
             limit.judge = dispatcher.load.parallel
-        work = dispatcher.router.query(*asked, is_spared())
+        work = dispatcher.router.query(*query_arguments, is_spared())
         return self._answered(dispatcher, call, await dispatcher.run_async(work, self._timeout_s))
 
     async def watch(

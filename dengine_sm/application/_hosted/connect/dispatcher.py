@@ -24,12 +24,11 @@ class MachineDispatcher(Dispatcher):
     def __init__(self, router: MachineRouter, local: LocalReader | None) -> None:
         self._is_closing = False
         self._blocked: set[Call] = set()
-        """The commands that blocking callers wait for. A close gives them a short time to finish.
-        """
+        """The commands that blocking callers wait for. A close gives them a short time to end."""
         self._takes_queries: tuple[CodeFingerprint | None, bool] = None, False
         """A cached pair: the primary worker that the last query found, and whether queries may be
-        sent to it over the command socket. They may not if it has other code, or has hung up on
-        one.
+        sent to it over the command socket. They may not if that worker has other code, or has hung
+        up on a query.
         """
         super().__init__(router, local)
 
@@ -50,8 +49,10 @@ class MachineDispatcher(Dispatcher):
         query, decode, schema_error = asked
         router = self.router
         began_s = time.monotonic() - waited_s
+
         if schema_error is None and (result := self._try_query(query, waited_s)) is not None:
             return result
+
         if (spent_s := time.monotonic() - began_s) >= router.timeout_s:
             raise self.for_caller(too_late(router.timeout_s, False))
         work = router.query(query, decode, schema_error, is_spared(), spent_s)
@@ -68,10 +69,10 @@ class MachineDispatcher(Dispatcher):
         if worker is None or not worker.forwards_queries or self._is_closing:
             return None
 
-        own = worker.own
-        (known, takes_queries) = self._takes_queries
-        if (primary := own.primary) is not known:
-            takes_queries = primary is not None and not own.has_other_code
+        own_state = worker.own
+        (known_primary, takes_queries) = self._takes_queries
+        if (primary := own_state.primary) is not known_primary:
+            takes_queries = primary is not None and not own_state.has_other_code
             self._takes_queries = primary, takes_queries
 
         if not takes_queries or (socket := self.query_sockets.take()) is None:
@@ -80,7 +81,7 @@ class MachineDispatcher(Dispatcher):
         try:
             result = socket.send(query, self.router.timeout_s - waited_s, is_query=True)
         except ProposalOutcomeUnknown as exc:
-            # Without a timeout, the primary worker has hung up: it has stopped, or is of 0.4.0.
+            # Without a timeout, the primary worker has hung up: it has stopped, or it runs 0.4.0.
             if not isinstance(exc.__cause__, TimeoutError):
                 self._takes_queries = primary, False
             return None

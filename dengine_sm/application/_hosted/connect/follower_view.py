@@ -73,8 +73,9 @@ class TailedState(ReadableState):
         self._tail: LogTail | None = None
         self._ahead: list[EntryBlock] = []
         self._patch: tuple[int, int, Changes] = (0, 0, {})
-        """A cache of the row changes in the log entries that the node has not stored yet, as `(log
-        index of the stored rows, last log index, changes)`.
+        """A cache of the row changes in the log entries that the node has not stored yet.
+
+        It has the form `(log index of the stored rows, last log index, changes)`.
         """
 
     def errors(self, action: str) -> AbstractContextManager[None]:
@@ -133,10 +134,11 @@ class TailedState(ReadableState):
         return tail
 
     def _changes(self, view: View, progress: effects.Progress, index: int) -> Changes:
+        """Return the row changes of the entries after the stored rows, up to the log `index`."""
         if self._patch[:2] != (progress.index, index):
             if not self._is_current():
                 raise NotRunningError("another state has taken the place of this one")
-            self._ahead = [one for one in self._ahead if one.last_id.index > progress.index]
+            self._ahead = [block for block in self._ahead if block.last_id.index > progress.index]
             if not self._ahead or self._ahead[0].first_index > progress.index + 1:
                 raise PurgedError("the state has gone back")
             self._patch = progress.index, index, effects.changes_after(view, progress, self._ahead)

@@ -65,14 +65,18 @@ class IdleWatches:
             self._has_news.clear()
             stay_in(pid)
             with self._lock:
-                due = {one: read for one, (read, commit) in self._waiting.items() if commit.done()}
+                due = {
+                    future: read
+                    for future, (read, commit) in self._waiting.items()
+                    if commit.done()
+                }
 
             kept = self._keep_unchanged(local, due)
             with self._lock:
                 self._waiting.update(kept)
-                for one in due.keys() - kept.keys():
-                    if self._waiting.pop(one, None) and one.set_running_or_notify_cancel():
-                        one.set_result(None)
+                for future in due.keys() - kept.keys():
+                    if self._waiting.pop(future, None) and future.set_running_or_notify_cancel():
+                        future.set_result(None)
                 if not self._waiting:
                     self._has_thread = False
                     return
@@ -88,10 +92,14 @@ class IdleWatches:
 
         def unchanged(state: ReadableState) -> list[Future[None]]:
             with closing(state.view()) as view, state.errors("read"):
-                return [one for one in due if not (one.cancelled() or has_changed(due[one], view))]
+                return [
+                    future
+                    for future in due
+                    if not (future.cancelled() or has_changed(due[future], view))
+                ]
 
         with suppress(Exception):  # each watch then meets the error itself
-            if not (local.is_closed or all(one.cancelled() for one in due)):
+            if not (local.is_closed or all(future.cancelled() for future in due)):
                 (commit := local.next_commit()).add_done_callback(self._wake)
-                return {one: (due[one], commit) for one in local.run(unchanged, -math.inf)}
+                return {future: (due[future], commit) for future in local.run(unchanged, -math.inf)}
         return {}

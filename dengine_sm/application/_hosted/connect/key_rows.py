@@ -36,9 +36,9 @@ class KeyRows:
 
         `keys` has the row key of each value, and must be sorted.
         """
-        at = bisect_left(keys, header := layout.IDEMPOTENCY_KEYS)
-        if keys[at : at + 1] == [header]:
-            self.has(header, values[at])
+        position = bisect_left(keys, header := layout.IDEMPOTENCY_KEYS)
+        if keys[position : position + 1] == [header]:
+            self.has(header, values[position])
         if not (prefix := self._prefix):
             return values
         first = bisect_left(keys, prefix)

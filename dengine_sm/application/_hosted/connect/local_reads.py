@@ -4,8 +4,8 @@
     on an engine with shared readers       the primary worker's files, and the log's later entries
     on the backend `file`, up to a size    a read cache in memory
 
-The log is read in its files if it is `embedded`. Any other log comes from the primary worker, after
-a read barrier; a read-only connection reads the servers of a shared log itself.
+An `embedded` log is read from its files. Any other log comes from the primary worker, after a read
+barrier; a read-only connection reads the servers of a shared log itself.
 
 In all other cases, and whenever a local read fails, the primary worker answers the query; a
 read-only connection loads a read cache of any size instead. Only the primary worker repairs the
@@ -128,6 +128,7 @@ class LocalReader:
         self._may_share = may_share
         self._timeout_s = timeout_s
         self._max_staleness_s = max_staleness_s
+
         self._link: PrimaryLink | None = None
         if worker and not directory.has_own_log:
             self._link = PrimaryLink(worker, timeout_s)
@@ -135,6 +136,7 @@ class LocalReader:
         if not (worker or directory.has_own_log or directory.at):
             self._follower = LogFollower(machine, directory.config, timeout_s)
         self._barriers = self._link or self._follower
+
         self._lock = threading.RLock()
         self._source: tuple[object, Callable[[], ReadableState]] | None = None
         """Where queries get the state, as a pair; None while no state is open.
@@ -146,6 +148,7 @@ class LocalReader:
         self.state: ReadableState | None = None
         """The state on which the last query has run, or None after `release`."""
         self._has_shared = False
+
         self.running: dict[object, None] = {}
         """The queries that are running now, as the keys of a dict. A blocking query is listed by
         its thread's id, and an async query by a unique object.
@@ -210,22 +213,27 @@ class LocalReader:
         try:
             self.running[thread] = None
             while True:
-                source, own = self._source, worker and worker.node and machine_of(worker.node)
+                source, own_machine = (
+                    self._source,
+                    worker and worker.node and machine_of(worker.node),
+                )
                 try:
                     if worker and worker.own.failure:
                         raise NotLocalError
 
                     if (barriers := self._barriers) is not None:
-                        if not own and time.monotonic() < self._retry_s:
+                        if not own_machine and time.monotonic() < self._retry_s:
                             # This is raised before the read barrier, because the primary worker
                             # makes its own for a forwarded query.
                             raise NotLocalError
                         barriers.refresh(since_s, began_s)
                         # The barrier may have waited until this process took over.
-                        own = own or (worker and worker.node and machine_of(worker.node))
+                        own_machine = own_machine or (
+                            worker and worker.node and machine_of(worker.node)
+                        )
 
-                    if source is None or (own and own is not source[0]):
-                        self._open(own)
+                    if source is None or (own_machine and own_machine is not source[0]):
+                        self._open(own_machine)
                         continue
 
                     self.state = state = source[1]()
@@ -312,6 +320,10 @@ class LocalReader:
                 self.release()
 
     def _open(self, own: Any) -> None:
+        """Open a source of the state, unless a suitable one is open already.
+
+        `own` is the application of this process's node, if the node runs here.
+        """
         with holding(self._lock):
             if (source := self._source) is not None and (not own or own is source[0]):
                 return
@@ -328,6 +340,7 @@ class LocalReader:
             self._source = own or self.shared, current
 
     def _choose(self, own: Any) -> Callable[[], ReadableState]:
+        """Open the nearest form of the state; return a function that returns the present state."""
         machine = self._machine
         path = self._directory.path
         if own:
@@ -451,9 +464,9 @@ class LocalReader:
             self.release()
             self._end_warning()
 
-            # A query is listed as running before it looks for the state. So one that is not listed
-            # after the release can no longer find these rows. A worker's rows may still be part
-            # of a deploy's dry run.
+            # A query is listed as running before it looks for the state. So a query that is not
+            # listed after the release can no longer find these rows. A worker's rows may still be
+            # part of a deploy's dry run.
             if self._worker is None and not self.running:
                 drop_rows(state)
 

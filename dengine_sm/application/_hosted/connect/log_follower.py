@@ -49,8 +49,8 @@ class LogFollower:
     """Applies a shared log to a state in memory, in a background thread; any thread may use it.
 
     It outlasts an outage of the servers, so that watches continue. After any other failure, the
-    next read barrier connects and loads the state again. That barrier raises `DataLossError` for as
-    long as the log has been replaced by another, or is missing records that were applied.
+    next read barrier connects and loads the state again. That barrier raises `DataLossError` as
+    long as another log has taken this one's place, or the log lacks records that were applied.
 
     Args:
         machine: this process's class.
@@ -225,15 +225,15 @@ class LogFollower:
 
         start = published[0].position.sequence if published else None
         tail = await retry.call("find the end of the log", partial(store.tail, Place()))
-        found = await _header.find_header(read, start, tail)
-        _header.refuse_empty(found, store)
-        if found.header is not None:
+        lookup = await _header.find_header(read, start, tail)
+        _header.refuse_empty(lookup, store)
+        if lookup.header is not None:
             name = self._machine.data_name
             is_strict = self._machine.__is_strict__
             machine = _header.MachineDescription([application_format(name)], name)
             format = published[0].metadata.format if published else ""
-            _header.check_name(found.header, machine, store, format)
-            _header.check_place(found.header, store, is_strict=is_strict)
+            _header.check_name(lookup.header, machine, store, format)
+            _header.check_place(lookup.header, store, is_strict=is_strict)
 
     async def _load(
         self, manifest: SnapshotManifest, published: list[Published]

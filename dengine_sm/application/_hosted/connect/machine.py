@@ -65,12 +65,13 @@ class TypedMachine:
         """Return a connection whose calls are typed."""
         if getattr(self.cls, "needs_serve", None) is True and not self.needs_serve:
             warn_once("dengine_sm.connect", _NO_KEYWORD, self.cls.__name__)
-        kind = AsyncConnection if is_async else Connection
+
+        connection_class = AsyncConnection if is_async else Connection
         if (directory := settings.directory) is None or directory.has_own_log:
             opener = Opener(self, settings)
         else:
             opener = SharedLogOpener(self, settings, directory, CURRENT)
-        return kind(self.cls, opener, settings.timeout_s)
+        return connection_class(self.cls, opener, settings.timeout_s)
 
     def reader(
         self, settings: Settings, directory: Directory, worker: WorkerState | None, may_share: bool

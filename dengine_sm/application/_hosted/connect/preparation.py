@@ -73,8 +73,7 @@ class Preparation:
         self._path = worker.directory.socket.parent / "preparing"
         self._lock: io.FileIO | None = None
         self._reader: LocalReader | None = None
-        """The reader that the check has opened for itself; None if it uses the connection's reader.
-        """
+        """The reader that the check has opened for itself; None if it uses the connection's."""
         self._task: asyncio.Task[None] | None = None
         self._head_start: HeadStart | None = None
         self._progress = CheckProgress()
@@ -109,6 +108,7 @@ class Preparation:
         return True
 
     def _keep_turn(self) -> None:
+        """Touch the lock file, to show the other processes that this one is not suspended."""
         if self._lock is not None:
             with suppress(OSError):
                 os.utime(self._lock.fileno())

@@ -33,7 +33,7 @@ class _Barrier:
         self.lock = threading.RLock()
 
     def wait(self, end_s: float) -> bool:
-        """Tell whether the barrier ends before a monotonic time."""
+        """Wait for the barrier until the monotonic time `end_s`; tell whether it has ended."""
         try:
             return self.lock.acquire(timeout=max(0.0, end_s - time.monotonic()))
         finally:
@@ -63,14 +63,13 @@ class PrimaryLink:
         self._barrier_sockets = SocketPool(str(worker.directory.feed_socket), timeout_s, 0)
         self._lock = threading.RLock()
         self._asker: int | None = None
-        """The thread that is within a request on `_client`."""
+        """The thread that is making a request on `_client`."""
         self.position: tuple[int, bytes] = (0, b"")
         """The log index of the node's state and the id of its last effect, in its latest answer."""
         self._barrier_s = -math.inf
         """The monotonic time at which the latest completed read barrier began."""
         self._wanted = self._reached = object()
-        """Two marker objects that tell whether `position` may be out of date: it may if they
-        differ.
+        """Two marker objects; if they differ, `position` may be out of date.
 
         `invalidate` replaces `_wanted`, as after a command. `refresh` copies it to `_reached` when
         it has asked the node for its position.
@@ -111,12 +110,13 @@ class PrimaryLink:
             self._barrier_s = -math.inf  # A test has set the clock back, as when a freeze ends.
 
         while self._barrier_s <= since_s:
-            with (own := _Barrier()).lock:
-                if (other := self._choose(own, since_s, began_s)) is own:
-                    self._make_barrier(own, began_s)
+            with (own_barrier := _Barrier()).lock:
+                if (chosen := self._choose(own_barrier, since_s, began_s)) is own_barrier:
+                    self._make_barrier(own_barrier, began_s)
                     return
-            if other is not None and other.wait(began_s + self._timeout_s):
-                self._barriers.pop(other, None)  # Ctrl-C may have kept its thread from that
+            if chosen is not None and chosen.wait(began_s + self._timeout_s):
+                self._barriers.pop(chosen, None)  # Ctrl-C may have kept its thread from removing it
+
         if self._wanted is not self._reached:
             with holding(self._lock):
                 if (wanted := self._wanted) is not self._reached:
@@ -126,16 +126,17 @@ class PrimaryLink:
     def _choose(self, own: _Barrier, since_s: float, began_s: float) -> _Barrier | None:
         """Return the barrier that a query waits for or makes; None if it needs none any more.
 
-        That is one which began after `since_s`, or the oldest if no more may begin, or else `own`.
+        It is another thread's barrier that began after `since_s`, or else the oldest one if no more
+        may begin, or else `own`.
         """
         with holding(self._choosing):
             # The query that a signal handler has interrupted may hold up any other barrier.
             barriers = () if NESTED.get() else self._barriers.copy()
-            others = [one for one in barriers if one.thread != own.thread]
+            others = [barrier for barrier in barriers if barrier.thread != own.thread]
             if self._barrier_s > since_s:
                 return None
 
-            recent = [one for one in others if one.began_s > since_s]
+            recent = [barrier for barrier in others if barrier.began_s > since_s]
             has_time = own.began_s < began_s + self._timeout_s  # otherwise `_send` raises at once
             if has_time and (recent or len(others) >= _MOST_BARRIERS):
                 return (recent or others)[0]
@@ -166,13 +167,14 @@ class PrimaryLink:
             self._reached = wanted
 
     def entries_after(self, index: int) -> list[EntryBlock]:
-        """Return the entries from after an index up to the node's state, or raise `PurgedError`."""
+        """Return the entries after `index` up to the node's state, or raise `PurgedError`."""
         with holding(self._lock):
             blocks = self._ask(Request.ENTRIES, index, time.monotonic())
         if blocks is None:
             raise PurgedError(f"the primary worker does not have the entries after {index}")
         return [
-            EntryBlock(at, term, [*map(tuple, times)], data) for at, term, times, data in blocks
+            EntryBlock(first_index, term, [*map(tuple, times)], data)
+            for first_index, term, times, data in blocks
         ]
 
     def rows(self, max_bytes: float) -> Iterator[dict[bytes, bytes]]:
@@ -207,7 +209,7 @@ class PrimaryLink:
         self.invalidate()
 
     def _ask(self, kind: Request, number: float, began_s: float) -> Any:
-        """Send a request, and note the node's position; the lock is held."""
+        """Send a request, and note the node's position. The caller holds the lock."""
         try:
             self._asker = threading.get_ident()
             index, base, value = self._send(self._client, kind, number, began_s)

@@ -43,8 +43,8 @@ class MachinePrimaryPart:
     def sockets(self, directory: Directory) -> Sockets:
         """Return the sockets on which the primary worker serves the other workers.
 
-        One takes their calls. If they cannot read the log from files, a second socket, the feed,
-        sends them the log entries for their local queries.
+        One socket takes their calls. If they cannot read the log from files, a second socket, the
+        feed, sends them the log entries for their local queries.
         """
         if directory.has_own_log:
             return Sockets({directory.command_socket: CallServer})

@@ -20,8 +20,7 @@ class LocalQueries:
         self.metrics = CallMetrics()
         self._client = client
         self._reporting = asyncio.Lock()
-        """This lock makes a scrape wait for a report under way, so that it includes those queries.
-        """
+        """Makes a scrape wait for a report under way, so that the scrape includes those queries."""
 
     async def run(self) -> None:
         """Send a report shortly after each newly counted query, until this task is cancelled."""

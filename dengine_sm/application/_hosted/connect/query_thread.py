@@ -55,8 +55,8 @@ class QueryThread:
             return
 
         try:
-            number = transport.get_extra_info("socket").fileno()
-            copy = uninherited(lambda: socket.fromfd(number, socket.AF_UNIX, socket.SOCK_STREAM))
+            fd = transport.get_extra_info("socket").fileno()
+            copy = uninherited(lambda: socket.fromfd(fd, socket.AF_UNIX, socket.SOCK_STREAM))
         except OSError:
             return
 

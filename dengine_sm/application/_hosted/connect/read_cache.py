@@ -134,7 +134,7 @@ def drop_rows(state: object) -> None:
     """Free the rows of a state that `replayed` has made, and that nothing will read again.
 
     The state is part of reference cycles. The garbage collector is not aware of its size, and would
-    let a process collect several copies. Any other state stays as it is.
+    let several copies pile up in a process. Any other state stays as it is.
     """
     if isinstance(state, ApplicationState) and isinstance(state.store, _LimitedEngine):
         state.store.close()
@@ -284,13 +284,15 @@ class PastReadCache(ReadCache):
         config = self._directory.config
         where = self._directory.read_backup or config
         with scratch_directory() as scratch, open_source(where, scratch) as source:
-            found = past.range_of(source, None, at)
-            position = found.last.shown(at.zone if at else None)
+            log_range = past.range_of(source, None, at)
+            position = log_range.last.shown(at.zone if at else None)
             logger.info("%s: %s is %s", path, at or "the end of the backup", position)
-            if found.warning:
-                logger.warning("%s: at %s, %s", path, at, found.warning)
-            blocks = found.blocks()
-            application = replayed(self._machine, path, found.snapshot, blocks, format=found.format)
+            if log_range.warning:
+                logger.warning("%s: at %s, %s", path, at, log_range.warning)
+            blocks = log_range.blocks()
+            application = replayed(
+                self._machine, path, log_range.snapshot, blocks, format=log_range.format
+            )
             application.state.is_past = True
             return application, None
 

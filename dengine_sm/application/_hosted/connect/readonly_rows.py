@@ -65,8 +65,8 @@ def open_readonly(
         require_readable(Application(machine, path), path)
         config = directory.config if directory.is_configured else None
         shared = open_shared_rows(path, config, is_readonly=True)
-    # This includes a plugin's failed import. If the error matters, loading the read cache raises it
-    # again.
+    # This also catches a plugin's failed import. If the error matters, loading the read cache
+    # raises it again.
     except Exception as exc:
         raise_interruption(exc)
         logger.debug("%s: the read-only connection loads a read cache: %s", path, exc)
@@ -88,14 +88,14 @@ def _watch(shared: SharedRows, views: ref[_Views]) -> None:
     This runs in a thread. Until then, it also closes any query's view if the files have grown too
     much while that view was open.
     """
-    while (present := views()) is not None:
-        present.limit_growth()
+    while (live_views := views()) is not None:
+        live_views.limit_growth()
         if not shared.is_current():
             shared.close()
-        if shared.closed.is_set() and not present.open:
+        if shared.closed.is_set() and not live_views.open:
             return
 
-        del present
+        del live_views
         if shared.closed.is_set():  # a query still runs
             time.sleep(_LOOK_S)
         else:
@@ -123,7 +123,7 @@ class _Views:
         return view
 
     def limit_growth(self) -> None:
-        views = [view for one in [*self.open] if (view := one())]
+        views = [view for reference in [*self.open] if (view := reference())]
         size_bytes = directory_bytes(self._shared.directory) if views else 0
         for view in views:
             if view.first_bytes is None:

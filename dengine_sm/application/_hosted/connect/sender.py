@@ -28,7 +28,7 @@ from dengine_sm.server._calls import InvalidRequestError
 
 
 class Pending(deque[asyncio.Future[ApplyResult]]):
-    """The submitted commands of one batch whose outcomes their sender has not got yet, in order."""
+    """The submitted commands of one batch, in order, until their sender has taken the outcomes."""
 
     def submit(self, node: Node, commands: Sequence[bytes]) -> None:
         """Hand commands to the node. An invalid command does not make the others fail."""
@@ -40,11 +40,12 @@ class Pending(deque[asyncio.Future[ApplyResult]]):
                 error = exc if isinstance(exc, Exception) else crashed(exc, is_known=True)
                 (caller := asyncio.Future[ApplyResult]()).set_exception(error)
             self.append(caller)
+
         if queued[1:] and (committer := core_of(node).committer) is not None:
             committer.keep_order(queued)
 
     async def next_outcomes(self) -> Outcomes:
-        """Wait until the first command has ended, and then do what `take_ended` does."""
+        """Wait until the first command has ended, and then return the result of `take_ended`."""
         with suppress(Exception):  # `take_ended` reads the error
             await self[0]
         return self.take_ended()
@@ -111,7 +112,7 @@ class MachineSender(Sender):
                     idle.append(socket)
             return outcomes or []
 
-        # The prefix is no valid command, so a primary worker, also of 0.8.0, refuses it at once.
+        # The prefix is not a valid command, so a primary worker, even of 0.8.0, refuses it at once.
         # That answer shows that the batch is queued, and that the next one cannot overtake it.
         first = await ask([self.socket_prefix, *commands])
         return Handed(first[1:], ask) if first else None
@@ -163,8 +164,10 @@ class MachineSender(Sender):
         while len(outcomes) < count and (further := await self.send(node, [])):
             outcomes += further
         return [
-            DEngineError(NOT_OPENED) if isinstance(one, ApplyResult) and not one.succeeded else one
-            for one in outcomes
+            DEngineError(NOT_OPENED)
+            if isinstance(outcome, ApplyResult) and not outcome.succeeded
+            else outcome
+            for outcome in outcomes
         ]
 
     async def commit_here(self, node: Node, commands: Sequence[bytes]) -> Outcomes:
@@ -176,7 +179,7 @@ class MachineSender(Sender):
         return send_keyed(self.client, command)
 
     async def _send_in_order(self, commands: Sequence[bytes]) -> Outcomes:
-        """Send commands in one request; one at a time if it is invalid or too large."""
+        """Send commands in one request, or one at a time if the request is invalid or too large."""
         try:
             return await send_all_keyed(self.client, commands)
         except ClientError as exc:

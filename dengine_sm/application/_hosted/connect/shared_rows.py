@@ -47,9 +47,10 @@ class SharedRows:
         self._record = os.fspath(data_dir / "STATE")
         self._is_in_use = is_in_use
         self._confirmed: tuple[int, int] | None = None
-        """The inode and change time of the file `STATE`, which names the storage folder that the
-        node uses. They are from the last time that it named this reader's folder. While they stay
-        the same, `is_current` need not read the file.
+        """The inode and change time of the file `STATE`, when it last named this reader's folder.
+
+        That file names the storage folder that the node uses. While these two values stay the same,
+        `is_current` need not read the file.
         """
 
     def close(self) -> None:
@@ -130,7 +131,7 @@ def _require_safe(state: Path, engine: Engine) -> None:
     with storage_errors(state, "read"):
         # A reader may create lock files, and the node could not use those of another user.
         # The file STATE belongs to the user who has last started a node.
-        owners = [one.stat().st_uid for one in (state, state.with_name("STATE"))]
+        owners = [path.stat().st_uid for path in (state, state.with_name("STATE"))]
         if os.geteuid() not in owners or not os.access(state, os.W_OK):
             raise StorageError(f"{state}: belongs to another user, or is not writable", path=state)
         if not may_read_unchecked(state, engine):
