@@ -2,6 +2,7 @@
 
 History is usually deleted after a new snapshot. A full store has no room for a snapshot, and may
 not even take a lower retention or a shorter manifest. So this module deletes first, and needs no
+not even accept a lower retention or a shorter manifest. So this module deletes first, and needs no
 write. It keeps the retained history, the two newest published snapshots, and the log after the
 older one; `StoreFullError.is_of_records` describes the one exception.
 """
@@ -90,6 +91,7 @@ class StoreSpace:
         """Whether the log is still being opened. Until it is open, no follower reads it, and its
         header may not have been checked.
         """
+
         self._freed_to = 0
         self._fetched_size: tuple[Published, int] | None = None
         self._is_refused = False
@@ -97,6 +99,7 @@ class StoreSpace:
         """Whether the manifest may still list deleted snapshots, because a full store has refused
         the write that would have removed them.
         """
+
         self._warned_s = -math.inf
         self._warned_of_share_s = -math.inf
         self.measured: Space | None = None
@@ -133,16 +136,20 @@ class StoreSpace:
         """Measure the store periodically; if it is nearly full, delete history or else warn."""
         follower = self._follower
         measured_s = -math.inf
-        seen = None
+        measured_at = None
         task = asyncio.current_task()
         while task and not task.cancelling():  # a store may swallow the cancellation
             await asyncio.sleep(until_tick(_POLL_S))
             step_bytes = self.measured.limit_bytes * _STEP_RATIO if self.measured else math.inf
-            now = follower.decoder.read_bytes // step_bytes, follower.published[:1]
-            is_short = self._is_refused or self.used_ratio >= _WARNING_RATIO
-            if is_short or now != seen or time.monotonic() > measured_s + _MEASURE_S:
+            progress = follower.decoder.read_bytes // step_bytes, follower.published[:1]
+            is_nearly_full = self._is_refused or self.used_ratio >= _WARNING_RATIO
+            if (
+                is_nearly_full
+                or progress != measured_at
+                or time.monotonic() > measured_s + _MEASURE_S
+            ):
                 measured_s = time.monotonic()
-                seen = now
+                measured_at = progress
                 self._is_refused = False
                 with suppress(DEngineError):  # an outage has its own warning
                     await self._look()
@@ -150,7 +157,7 @@ class StoreSpace:
             await self._warn_of_share()
 
     async def share_warning(self) -> str:
-        """Return the warning for a snapshot that is too large for the store; otherwise nothing."""
+        """Return the warning for a snapshot that is too large for the store; otherwise empty."""
         if not self._exceeds_share():
             return ""
 
@@ -175,12 +182,14 @@ class StoreSpace:
             logger.warning("%s: %s", self._client.store.name, warning)
 
     async def _look(self) -> None:
+        """Measure the store; if it is nearly full, delete history, or warn if that frees none."""
         self.measured = await measure(self._client.store) or self.measured
         if not (warning := _warning(self.measured)):
             self._warned_s = -math.inf
         elif not await self.free() and time.monotonic() > self._warned_s + _REPEAT_S:
             self._warned_s = time.monotonic()
             logger.warning("%s: %s", self._client.store.name, warning)
+
         if self._may_list_deleted and len(self._follower.published) > LEAST:
             self._follower.published = await self._client.manifest.forget_deleted()
         self._may_list_deleted = self.used_ratio >= 1
@@ -197,6 +206,11 @@ class StoreSpace:
         return self._freed_to > freed_to
 
     async def _free(self, of_record: StoreFullError | None) -> None:
+        """Do the work of `free`, under its lock.
+
+        `of_record` is the store's refusal of a record because the records have reached `max_bytes`,
+        or None. Only after such a refusal may retained history be deleted.
+        """
         if not (published := await self._client.manifest.published()):
             self._stuck_at = [] if of_record else None
             return
@@ -208,7 +222,7 @@ class StoreSpace:
         may_drop = would_snapshot_help = of_record is not None and not of_record.keeps_history
         if (wanted := await self._wanted(newest)) is not None:
             count_of = partial(published_count, *wanted[:3])
-            count = count_of(times_ms := [one.position.time_ms for one in published])
+            count = count_of(times_ms := [snapshot.position.time_ms for snapshot in published])
             if count <= len(published) and published[count - 1].position.sequence > self._freed_to:
                 await self._keep_only(published[:count])
                 if count < len(published):
@@ -236,7 +250,7 @@ class StoreSpace:
         Each call deletes the records before one more published snapshot, which may even be the
         newest snapshot. With `is_retained`, the loss of history is logged as a warning.
         """
-        kept = [one for one in published if one.position.sequence > self._freed_to]
+        kept = [snapshot for snapshot in published if snapshot.position.sequence > self._freed_to]
         oldest = kept[-1]
         if len(kept) >= LEAST:
             await self._keep_only(kept)
@@ -280,7 +294,7 @@ class StoreSpace:
         A full store may be unable to tell its end. Reading then stops after several empty reads.
         """
         client = self._client
-        found = Retention()
+        retention = Retention()
         tail = None
         empty_reads = 0
         with suppress(StoreFullError):
@@ -290,9 +304,9 @@ class StoreSpace:
             records = await client.read_retrying(place)
             empty_reads = 0 if records else empty_reads + 1
             place = Place(*records[-1][:2]) if records else place
-            found = max([found, *map(retention_in, records)])
+            retention = max([retention, *map(retention_in, records)])
 
-        return found
+        return retention
 
 
 async def measure(store: LogStore) -> Space | None:

@@ -75,7 +75,9 @@ class Batch:
             await asyncio.wait(futures)
 
     def _futures(self) -> list[asyncio.Future[Any]]:
-        callers: list[asyncio.Future[Any]] = [one for one in self.callers if one is not None]
+        callers: list[asyncio.Future[Any]] = [
+            caller for caller in self.callers if caller is not None
+        ]
         return callers + [future for *_, future in self._ranges]
 
 
@@ -93,7 +95,7 @@ class Committed:
     entries: EntryBlock
     """At most `MAX_BATCH_COMMANDS`; the same object as in `Coming`, if that came before."""
     batch: Batch | None = None
-    """What they were appended from, if this node appended them since it was opened."""
+    """The batch of these entries, if this node has appended them since the log was opened."""
 
 
 @attrs.frozen
@@ -169,7 +171,8 @@ class CommitLog(Protocol):
     def follow(self, first_index: int) -> AsyncGenerator[Coming | Committed | SnapshotMark]:
         """Yield committed entries from an index on, in order, until the log is closed.
 
-        A log may tell what is `Coming` next; it is committed only if it comes once more.
+        A log may announce the next entries as `Coming`. They are committed only if it then yields
+        them again as `Committed`.
 
         At most one follower at a time.
 
@@ -181,7 +184,7 @@ class CommitLog(Protocol):
         ...
 
     def bytes_since(self, index: int) -> int:
-        """Return about how many bytes the entries behind an index take."""
+        """Return about how many bytes the entries after an index take."""
         ...
 
     async def purge(self, up_to: int) -> None:
@@ -194,7 +197,7 @@ class SharedCommitLog(CommitLog, Protocol):
 
     @property
     def node_name(self) -> str:
-        """This node's name among them; the same after a restart."""
+        """This node's name among the nodes of the log; the same after a restart."""
         ...
 
     def announce(self, address: str) -> None:
@@ -216,7 +219,7 @@ class SharedCommitLog(CommitLog, Protocol):
         """Check that a state that this node kept belongs to this log.
 
         Raises:
-            CommitLogError: it belongs to another one.
+            CommitLogError: the state belongs to another log.
         """
         ...
 
