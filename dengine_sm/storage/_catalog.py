@@ -1,11 +1,13 @@
 """Proves that a key is absent, on an engine that does not notice damage itself.
 
-A row's checksum cannot tell that the row was lost. So all keys are stored a second time, in pages
+A row's checksum cannot tell that the row was lost. So all keys are stored a second time, in *pages*
 that cover the key space without a gap. A read that finds no row, and every scan, is compared with
-the pages. Rewriting a page for each new key would be slow, so new keys go to a journal, which is
+the pages. Rewriting a page for each new key would be slow, so new keys go to a *journal*, which is
 also kept in memory. A page is written when it has many new keys, when its new keys are the
-journal's oldest, or when it loses a key, so that scans never step over deleted keys. The pages and
-the journal together are the catalog. Format 2 stores it in these rows, which machines do not see:
+journal's oldest, or when it loses a key, so that scans never step over deleted keys.
+
+The pages and the journal together are the *catalog*. Format 2 stores it in these rows, which
+machines do not see:
 
     00 00 00 high       the page of the keys before `high`: its lower bound and its keys, packed
     00 00 02            the last page
@@ -74,6 +76,10 @@ def _lost(key: bytes) -> CorruptionError:
 
 
 def _longest_bound(engine: Engine) -> int | None:
+    """Return the most bytes that a boundary between pages may have; None if there is no limit.
+
+    The boundary becomes part of a row's key, whose length the engine may limit.
+    """
     limit = engine.max_key_bytes
     return None if limit is None else limit - len(PAGES) - 1
 
@@ -99,8 +105,8 @@ def build_catalog(engine: Engine) -> None:
     repeated.
     """
     with closing(engine.view()) as view:
-        if others := [key for key, _ in view.scan(PAGES, OTHER_ROWS)]:
-            engine.write(dict.fromkeys(others))
+        if old_catalog := [key for key, _ in view.scan(PAGES, OTHER_ROWS)]:
+            engine.write(dict.fromkeys(old_catalog))
 
     last = Page.of(b"", None, [])
     start = OTHER_ROWS
@@ -160,7 +166,13 @@ class CatalogView:
             expected = [*islice(listed, len(keys))]
             if expected != keys:
                 pairs = zip_longest(expected, keys)
-                raise _lost(next(wanted or found for wanted, found in pairs if wanted != found))
+                raise _lost(
+                    next(
+                        listed_key or observed
+                        for listed_key, observed in pairs
+                        if listed_key != observed
+                    )
+                )
             yield keys, values
 
         if (key := next(listed, None)) is not None:
@@ -257,11 +269,11 @@ class Cataloged:
         with self._pages() as (find, added):
             new, deleted = self._changes(rows, find, added)
             journaled = dict(zip(new, map(pack_all, new.values()), strict=True))
-            most = _ADDED_BYTES if len(new) <= _JOURNALED_PAGES else 0
+            max_added_bytes = _ADDED_BYTES if len(new) <= _JOURNALED_PAGES else 0
             due = [keys[0] for keys in deleted.values()]  # a key of each page to write
             due += [unpack_all(added_to(name, added))[0] for name in self._journal.overdue()]
             for name, packed in journaled.items():
-                if len(packed) + len(added_to(name, added)) > most:
+                if len(packed) + len(added_to(name, added)) > max_added_bytes:
                     due.append(new[name][0])
 
             def take_keys(page: Page) -> list[bytes]:
@@ -331,17 +343,16 @@ class Cataloged:
         `due` is sorted. `take_keys` returns the keys that a page has to list from now on. A page
         with too many keys is split, and one with too few is merged with the next page.
         """
-        done: bytes | None = b""
+        rewritten_to: bytes | None = b""
         for key in due:
-            if done is not None and key >= done:
+            if rewritten_to is not None and key >= rewritten_to:
                 first = page = find(key)
                 keys = take_keys(page)
                 while is_sparse(keys) and page.high is not None:
                     page = find(page.high)
                     keys += take_keys(page)
-
-                done = page.high
-                yield pages_of(first.low, done, keys, self._longest_bound)
+                rewritten_to = page.high
+                yield pages_of(first.low, rewritten_to, keys, self._longest_bound)
 
     @contextmanager
     def _pages(self) -> Iterator[tuple[_Find, Added]]:

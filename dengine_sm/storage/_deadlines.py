@@ -1,4 +1,8 @@
-"""An index of deadlines. Each deadline is a row whose key holds the time and the owner."""
+"""An index of deadlines, such as those of timers or leases.
+
+Each deadline is a row whose key holds the time and the *owner*: the id of the timer or lease. The
+*front* of an index is a range of its first rows that is kept in memory.
+"""
 
 from __future__ import annotations
 
@@ -39,12 +43,12 @@ class Deadlines:
         The scan begins at the time `due` and the id `owner`. Callers should pass the latest start
         that they know, because an engine may be slow to skip the deleted rows of past deadlines.
         """
-        found = rows.scan(self.key(due, owner), self.stop)
-        return ((int.from_bytes(key[2:10], "big"), key[10:]) for key, _ in found)
+        scanned = rows.scan(self.key(due, owner), self.stop)
+        return ((int.from_bytes(key[2:10], "big"), key[10:]) for key, _ in scanned)
 
 
 class DuePage:
-    """Finds the first deadline of an index again and again, while the due ones are being deleted.
+    """Finds the first deadline of an index repeatedly, while the due deadlines are being deleted.
 
     Opening a scan costs more than most timers do, so this reads a page of due deadlines at a time.
     """
@@ -62,11 +66,11 @@ class DuePage:
 
         if not keys:
             later = NEVER, b""
-            for one in islice(self._index.scan(self._rows, due, owner), _PAGE):
-                if one[0] > now:
-                    later = one
+            for deadline in islice(self._index.scan(self._rows, due, owner), _PAGE):
+                if deadline[0] > now:
+                    later = deadline
                     break
-                keys.append(self._index.key(*one))
+                keys.append(self._index.key(*deadline))
             if not keys:
                 return later
 
@@ -108,11 +112,11 @@ class _Front(NamedTuple):
 class Fronts:
     """Remembers the first rows of some indexes, so that scans pass each deleted row only once.
 
-    A lower bound of the deadlines is not enough for that. Cancelled deadlines lie in the future, so
-    the search for the next deadline would pass them again after each earlier one.
+    A lower bound of the deadlines is not enough for that. The deleted rows of cancelled deadlines
+    lie in the future, so each search for the next deadline would pass them again.
 
-    An object describes the rows between two writes, and `after` returns its successor. So a thread
-    may go on using it with a view of those rows, while another thread writes.
+    An instance describes the rows between two writes, and `after` returns its successor. So one
+    thread may go on using an instance with a view of those rows, while another thread writes.
     """
 
     def __init__(self, indexes: Sequence[Deadlines]) -> None:
@@ -121,7 +125,7 @@ class Fronts:
         """The front of each index that has been scanned, by the `stop` of that index."""
 
     def after(self, changes: Mapping[bytes, bytes | None]) -> Fronts:
-        """Return what is known after a write."""
+        """Return the fronts as they are after a write, and leave this instance unchanged."""
         successor = Fronts(self._indexes)
         for stop, front in self._fronts.copy().items():
             successor._fronts[stop] = front.after(changes)

@@ -61,9 +61,9 @@ class StateFiles:
         assert self._key is not None
         with self._process.lock:
             descriptors = self._process.directories[self._key].descriptors
-            if (file := _identity(path)) not in descriptors:
-                descriptors[file] = os.open(path, os.O_RDONLY)
-            return descriptors[file]
+            if (file_id := _identity(path)) not in descriptors:
+                descriptors[file_id] = os.open(path, os.O_RDONLY)
+            return descriptors[file_id]
 
     def close(self) -> None:
         """Release the directory; its last user in this process closes the descriptors."""

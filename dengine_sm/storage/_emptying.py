@@ -1,8 +1,9 @@
 """Empties a state's directory so that a kill leaves all of its files, or none.
 
-An engine may open a part of its files as an older or a partial state. So the directory gets another
-name before any file is deleted. Where that is refused, as by an overlay file system for a directory
-of an image, the directory gets a mark instead, and the next start deletes what a kill has left.
+An engine might take a subset of its files for an older or a partial state. So the directory is
+renamed before any file is deleted. Where that is refused, as by an overlay file system for a
+directory of an image, the directory gets a *mark* instead: the file `_MARK`, which makes the next
+start delete what a kill has left.
 """
 
 from __future__ import annotations
@@ -84,14 +85,14 @@ def finish_emptying(directory: Path) -> None:
         kept.append(directory / os.fsdecode(kept_name))
     _delete_contents(directory, kept)
 
-    # After a power failure, neither may old files be left without the mark, nor new ones with it.
+    # A power failure must leave neither old files without the mark, nor new files with the mark.
     sync_path(directory)
     mark.unlink()
     sync_path(directory)
 
 
 def _delete_contents(directory: Path, kept: list[Path]) -> None:
-    """Delete everything in a directory but some paths, which may lie in its subdirectories."""
+    """Delete everything in a directory except the paths `kept`, which may lie in subdirectories."""
     for path in sorted(directory.iterdir()):
         if path in kept:
             continue

@@ -1,4 +1,4 @@
-"""The keys that were added to the catalog, and are not in their pages yet."""
+"""The journal of the key catalog: the keys that were added, and are not in their pages yet."""
 
 from __future__ import annotations
 
@@ -32,6 +32,7 @@ def added_to(name: bytes, added: Added) -> bytes:
 
 
 def _add(changes: Iterable[tuple[bytes, bytes]], added: Added) -> None:
+    """Add each page's new keys to `added`; empty keys remove that page's entry."""
     for name, keys in changes:
         shard = added[hash(name) % _SHARDS]
         if keys:
@@ -137,11 +138,11 @@ class Journal:
         end = self.latest.end
         size = self._bytes
         first = end - len(self._sizes)
-        for oldest in self._sizes:
+        for row_size in self._sizes:
             if size <= _JOURNAL_BYTES and end - first < _JOURNAL_ROWS:
                 break
             first = first + 1
-            size = size - oldest
+            size = size - row_size
 
         for name, since in self._since.items():
             if since >= first:
@@ -160,6 +161,7 @@ class Journal:
         added = _copied(self.latest.added, changes)
         row = _row(_name(number), [[*changes], [*changes.values()]])
         self._apply(number, changes.items(), len(row), added)
+
         end = number + 1
         first = next(iter(self._since.values()), end)
         rows: dict[bytes, bytes | None] = {_name(number): row, HEAD: _row(HEAD, [first, end])}
@@ -214,6 +216,6 @@ class FollowedJournal:
         _add(changes, added)
         # The list is replaced in one assignment, so that neither another thread nor an interruption
         # sees half a version.
-        versions = sorted([Version(end, added), *versions], key=lambda one: -one.end)
+        versions = sorted([Version(end, added), *versions], key=lambda version: -version.end)
         self._versions = versions[:_FOLLOWED_VERSIONS]
         return added

@@ -75,6 +75,7 @@ class MachineOnEngine(BaseStateMachine):
         with self.__handover.lock:
             if self._storage.is_open:
                 return
+
         self._storage.failure = None
         incoming = self.__handover.take_incoming()
         if incoming is not None:
@@ -272,7 +273,7 @@ def take_hashed(machine: object) -> Hashed | None:
 
 
 def damage_in(machine: object) -> CorruptionError | None:
-    """Return the damage that the background check has found, or a server's lost write; or None.
+    """Return the damage that the background check has found, or a server's lost write, or None.
 
     The argument may be any state machine; one without a storage engine has no such check.
     """

@@ -1,4 +1,4 @@
-"""The engine in memory: a dict, and views that keep what is overwritten."""
+"""The in-memory engine: a dict, with views that keep the old values of overwritten rows."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ class _ViewInSteps(MemoryView):
 
 
 class MemoryEngine(Engine):
-    """Rows in a dict; key order is kept once a range was read."""
+    """Keeps rows in a dict, and keeps the keys sorted once a range has been scanned."""
 
     has_checksums = True
     skips_preflight = True
@@ -185,8 +185,8 @@ class MemoryEngine(Engine):
         live = self._rows
         with self._lock:
             absent = () if all(rows.values()) else [key for key in rows if rows[key] is None]
-            for weak in [*self._views]:
-                if (view := weak()) is None:
+            for view_ref in [*self._views]:
+                if (view := view_ref()) is None:
                     continue
                 overwritten = view.overwritten
                 for key in rows:
@@ -205,8 +205,8 @@ class MemoryEngine(Engine):
                     self._bookkeeping.add(key)
 
             # `map` is faster, and holds the interpreter lock until it ends.
-            old = map(live.get, rows) if len(rows) < RUN else (live.get(key) for key in rows)
-            self._value_bytes -= sum(map(len, filter(None, old)))
+            old_values = map(live.get, rows) if len(rows) < RUN else (live.get(key) for key in rows)
+            self._value_bytes -= sum(map(len, filter(None, old_values)))
             self._value_bytes += sum(map(len, filter(None, rows.values())))
             if self._unordered is not None:
                 self._unordered.update(rows)
@@ -309,7 +309,7 @@ class MemoryEngine(Engine):
         return order
 
     def _drop_outdated_order(self) -> None:
-        """Drop the sorted keys once more keys than those were written; the caller holds `_lock`.
+        """Drop `_order` once `_unordered` has more keys than it; the caller holds `_lock`.
 
         The next scan would sort all keys anew in any case. Until then, `_unordered` would grow with
         every key that comes and goes, as those of timers and tasks do.

@@ -40,32 +40,32 @@ class MismatchError(Exception):
 
 
 class WriteCall(str):
-    """The line in a history for a write of an engine. It keeps the keys of the write."""
+    """The line for a write in the history of an engine's calls. It keeps the keys of the write."""
 
     keys: Sequence[bytes]
 
 
 def expect_rows(read: str, expected: Iterable[Any], rows: Iterable[Any], view: View) -> None:
     """Raise `MismatchError` unless a view's scan gave the expected rows, and only `bytes`."""
-    for one, row in zip_longest(expected, rows):
-        if _differs(one, row, is_strict=True):
-            raise _mismatch(read, one, row, view, "scan")
+    for expected_row, row in zip_longest(expected, rows):
+        if _differs(expected_row, row, is_strict=True):
+            raise _mismatch(read, expected_row, row, view, "scan")
 
 
 def _differs(expected: Any, row: Any, is_strict: bool) -> bool:
-    """Tell whether a row or a value differs; with `is_strict`, other buffers than `bytes` do."""
+    """Tell whether a row or a value differs; `is_strict` also refuses buffers other than bytes."""
     if isinstance(expected, tuple) and row:  # a database driver may have its own class for rows
         row = tuple(row)
     parts = row if isinstance(row, tuple) else (row,)
-    return expected != row or (is_strict and not all(isinstance(one, _PART) for one in parts))
+    return expected != row or (is_strict and not all(isinstance(part, _PART) for part in parts))
 
 
 def _mismatch(read: str, expected: Any, row: Any, owner: object, method: str) -> MismatchError:
-    one, other = (
+    expected_text, observed_text = (
         "no more rows" if value is None and method == "scan" else brief(value)
         for value in (expected, row)
     )
-    error = MismatchError(read, one, other + defined_at(owner, method))
+    error = MismatchError(read, expected_text, observed_text + defined_at(owner, method))
     error.owner = owner
     keys = [pair[0] for pair in (expected, row) if isinstance(pair, tuple) and pair]
     error.key = min((key for key in keys if isinstance(key, bytes)), default=None)
@@ -116,8 +116,8 @@ class ModelledEngine:
         """The size of the keys and values in all writes that have succeeded, across restarts."""
         self.note = note
         self.rows_compared = 0
-        """The number of rows compared so far; by it, a watchdog tells a slow engine from a hung
-        one.
+        """The number of rows compared so far. A watchdog reads it to tell a slow engine from a hung
+        engine.
         """
         self.called: tuple[object, str] = self.engine, ""
         """The owner and the name of the method that was called last."""
@@ -125,7 +125,7 @@ class ModelledEngine:
         """The line that `note` got for the method that was called last."""
         self.restarts = 0
         self.suspects: Sequence[bytes] = ()
-        """If there are any, `reopen` compares these keys and all rows before and afterwards."""
+        """Unless this is empty, `reopen` compares these keys and all rows before and afterwards."""
         self._create = create
         self._is_strict = is_strict
         self._unclosed: dict[object, Any] = {}
@@ -155,10 +155,10 @@ class ModelledEngine:
 
     def expect(self, read: str, expected: Iterable[Any], rows: Iterable[Any]) -> None:
         """Raise `MismatchError` unless a read has returned the expected rows or values."""
-        for one, row in zip_longest(expected, rows):
+        for expected_row, row in zip_longest(expected, rows):
             self.rows_compared += 1
-            if _differs(one, row, self._is_strict):
-                raise _mismatch(read, one, row, *self.called)
+            if _differs(expected_row, row, self._is_strict):
+                raise _mismatch(read, expected_row, row, *self.called)
 
     def expect_values(
         self, read: str, owner: object, rows: Mapping[bytes, bytes], keys: Iterable[bytes]
@@ -217,6 +217,7 @@ class ModelledEngine:
         if self._is_strict and given != rows:  # a state machine uses the rows after the write
             observed = f"changed{defined_at(*self.called)}"
             raise MismatchError("the argument of Engine.write()", "unchanged", observed)
+
         self.written_bytes += sum(len(key) + len(value or b"") for key, value in rows.items())
         self.rows.update(rows)  # type: ignore[arg-type]  # None is removed below
         for key in deleted:
@@ -238,9 +239,9 @@ class ModelledEngine:
         return view
 
     def opening_of(self, view: object) -> str | None:
-        """Return the very line that `note` got when a view was opened; None if no open view."""
-        models = (model for model, one in self._unclosed.items() if one is view)
-        return next((one.opening for one in models if isinstance(one, ModelledView)), None)
+        """Return the line object that `note` got when a view was opened; None if it is not open."""
+        models = (model for model, unclosed in self._unclosed.items() if unclosed is view)
+        return next((model.opening for model in models if isinstance(model, ModelledView)), None)
 
     def get(self, keys: Sequence[bytes]) -> None:
         """Read keys with the engine's `get`, and compare the values with the expected ones."""

@@ -1,4 +1,4 @@
-"""Changes on top of stored rows, before they are written."""
+"""Holds changes on top of stored rows, until the changes are written."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Patched:
             self._order = SortedList()
 
         order = self._order
-        # A dict keeps its order: what was added since the last scan is at its end.
+        # A dict keeps insertion order, so the keys added since the last scan are at its end.
         order.update(islice(reversed(changes), len(changes) - len(order)))
         changed = list(order.irange(start, stop, (True, False)))
         rows = self._rows.scan(start, stop)
@@ -133,8 +133,8 @@ class Overlay(Patched):
     def update(self, rows: Mapping[bytes, bytes | None]) -> None:
         """Set rows, or delete those with None. If a `RecursionError` occurs, no row changes."""
         if self._pins:
-            for kept in [*self._pins.values()]:
-                kept.update({key: self.get(key) for key in rows if key not in kept})
+            for overwritten in [*self._pins.values()]:
+                overwritten.update({key: self.get(key) for key in rows if key not in overwritten})
         changes = self._changes
         undo = self._undo[-1]
         for key in rows:
@@ -173,9 +173,9 @@ class Overlay(Patched):
         while len(self._undo) > savepoint:
             for key, old in self._undo.pop().items():
                 self._order = None
-                for kept in [*self._pins.values()] if self._pins else ():
-                    if key not in kept:
-                        kept[key] = self.get(key)
+                for overwritten in [*self._pins.values()] if self._pins else ():
+                    if key not in overwritten:
+                        overwritten[key] = self.get(key)
                 if old is _ABSENT:
                     self._changes.pop(key, None)  # an `update` may have failed
                 else:
@@ -204,7 +204,7 @@ class Overlay(Patched):
         return taken
 
     def pin(self) -> Pinned:
-        """Return the rows as they are now, in constant time."""
+        """Return a view of the rows as they are now, in constant time."""
         pinned = Pinned(self)
         # The callback is a built-in method. A Python function there would swallow the exception of
         # a signal handler that interrupts it.

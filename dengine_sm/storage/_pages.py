@@ -106,7 +106,7 @@ def read_page(view: View, longest_bound: int | None, key: bytes) -> Page:
 
 def _separator(before: bytes, key: bytes) -> bytes:
     """Return the shortest prefix of `key` that sorts after `before`."""
-    differences = (n for n, byte in enumerate(before) if byte != key[n])
+    differences = (offset for offset, byte in enumerate(before) if byte != key[offset])
     return key[: next(differences, len(before)) + 1]
 
 

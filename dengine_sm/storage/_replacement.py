@@ -1,6 +1,6 @@
 """Installs a snapshot over a machine that has rows: verifies it, resets the machine, and fills it.
 
-Only direct callers get here, because a node installs into a new machine.
+This is needed only when a program calls the machine directly; a node installs into a new machine.
 """
 
 from __future__ import annotations
@@ -151,7 +151,7 @@ class Replacement:
     def _overwrite(self, snapshot: Snapshot) -> None:
         """Replace the rows in memory by one write.
 
-        A reset would empty the engine under the reads that have begun, which nothing waits for.
+        A reset would empty the engine during reads that have begun, since nothing waits for those.
         """
         machine = self._machine
         storage = self._storage

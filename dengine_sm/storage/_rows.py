@@ -1,4 +1,4 @@
-"""The key space that machines share, and passes over all rows in blocks.
+"""The key space that machines share, and functions that pass over all rows in blocks.
 
 The keys before `DATA` are bookkeeping. Applying a chunk may scan them, so the memory engine always
 keeps them sorted.
@@ -107,10 +107,10 @@ def look_up_all(
     Damage can hide a row from lookups alone, and a later read would take that row for absent.
     """
     progress = ProgressLog(logger)
-    done = 0
+    row_count = 0
     for keys, _ in blocks:
-        done += len(keys)
-        progress.info("%s: checking the state, %d rows so far", directory, done)
+        row_count += len(keys)
+        progress.info("%s: checking the state, %d rows so far", directory, row_count)
         first = bisect_left(keys, DATA)
         if keys[first:] and not has_all(keys[first:]):
             raise CorruptionError(f"{directory}: a key near {keys[first]!r:.80} is not found")

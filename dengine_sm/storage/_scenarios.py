@@ -82,8 +82,8 @@ def _scan_ranges(engine: ModelledEngine) -> None:
     bounds = [b"", b"a", b"b", b"c", b"f", b"g"]
     engine.compare(bounds[1:])
     view = engine.view()
-    for at, start in enumerate(bounds):
-        for stop in (None, *reversed(bounds[at:])):
+    for position, start in enumerate(bounds):
+        for stop in (None, *reversed(bounds[position:])):
             view.scan(start, stop)
 
 
@@ -106,5 +106,5 @@ def _hold_views(engine: ModelledEngine) -> None:
 
 def _use_another_thread(engine: ModelledEngine) -> None:
     engine.note("then, in another thread:")
-    with ThreadPoolExecutor(1) as other:
-        other.submit(copy_context().run, _write_and_read, [_ROWS], False, engine).result()
+    with ThreadPoolExecutor(1) as executor:
+        executor.submit(copy_context().run, _write_and_read, [_ROWS], False, engine).result()

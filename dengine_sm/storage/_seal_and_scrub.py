@@ -1,6 +1,6 @@
-"""Checks an engine that does not notice damage itself: all rows, or a seal over its files.
+"""Checks an engine that does not notice damage itself, by its rows or by a seal over its files.
 
-A clean stop writes the seal: the file `SEAL`, with the size and CRC-32 of every other file. While
+A clean stop writes the *seal*: the file `SEAL`, with the size and CRC-32 of every other file. While
 the seal matches, the files are as the engine left them, and comparing it takes a fraction of the
 time of reading all rows.
 
@@ -8,9 +8,9 @@ A node that has accepted the files keeps the empty file `SEAL.open` locked. A ki
 behind, and then only the engine can tell whether its files are as it left them.
 
 A start compares the seal only for a state of 16 MiB or more; after a kill, `sqlite` compares the
-database's inode and times at its last checkpoint. The scrub then counts all rows and looks up every
-key in the background, and on `sqlite` it also checks every page. No snapshot is published until the
-scrub has passed, and each snapshot counts all rows.
+database's inode and times at its last checkpoint. A background check, the *scrub*, then counts all
+rows and looks up every key, and on `sqlite` it also checks every page. No snapshot is published
+until the scrub has passed, and each snapshot counts all rows.
 
 Any other start makes all these checks before the state is used. That includes `sqlite` if it was
 killed during a checkpoint, an engine without `is_as_written` and `check_pages`, and `lmdb` after a
@@ -135,9 +135,9 @@ class SealAndScrub:
         store = self._store
         try:
             with engine_errors(self._directory, "check the state"):
-                if (late := offered(self._engine, SupportsLateCheck)) is not None:
+                if (late_check := offered(self._engine, SupportsLateCheck)) is not None:
                     with store.kept_open():
-                        late.check_pages(store.is_closing)
+                        late_check.check_pages(store.is_closing)
                 scrub(store.view, self._complete_rows, self._directory)
         except NotRunningError:
             return
@@ -248,8 +248,8 @@ def may_read_unchecked(directory: Path, engine: Engine) -> bool:
 
 
 def _is_as_written(engine: Engine) -> bool:
-    late = offered(engine, SupportsLateCheck)
-    return late is not None and late.is_as_written()
+    late_check = offered(engine, SupportsLateCheck)
+    return late_check is not None and late_check.is_as_written()
 
 
 def _are_large(files: list[Path]) -> bool:

@@ -1,11 +1,12 @@
-"""An engine on a server as machines use it: no row counts before the server has confirmed it.
+"""Wraps an engine on a server, so that no row is used before the server has confirmed it.
 
-The server can go back in time at any instant; see `_write_numbers.py`. One confirmation serves all
-reads before it. So a single read confirms at once, a view when it is closed, and a batch at its end
-or by its write. The cache of recent rows holds only what this process wrote, and needs none.
+The server can go back in time at any instant. To *confirm* reads is to check afterwards that it has
+lost no write; see `_write_numbers.py`. One confirmation covers all reads before it. A single read
+is confirmed at once, a view when it is closed, and a batch of reads at its end or by the write that
+follows. The cache of recent rows holds only what this process wrote, and needs no confirmation.
 
-A view and a batch wait for a write that is under way, because they may have seen a part of it. A
-single read does not.
+To be confirmed, a view and a batch wait for a write that is under way, because they may have seen a
+part of it. A single read does not wait.
 """
 
 from __future__ import annotations
@@ -94,7 +95,7 @@ class ServerStore(StoredEngine):
         try:
             super().write(rows)
         except CorruptionError:
-            # The catalog takes older rows for damaged ones; this names the cause.
+            # The catalog mistakes outdated rows for damage. A confirmation raises the real cause.
             self._confirm(self._numbered.confirm)
             raise
 

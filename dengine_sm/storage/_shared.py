@@ -1,4 +1,4 @@
-"""The rows of a state that another process writes, with checksums and catalog verified."""
+"""Reads the rows of a state that another process writes, and verifies checksums and catalog."""
 
 from __future__ import annotations
 
@@ -61,7 +61,9 @@ class CheckedReader:
         if (opened := self._open) is None:
             raise StorageError(f"{self._directory}: the reader is closed", path=self._directory)
 
-        seen = self._seen_write  # read first, as another thread may open a newer view meanwhile
+        seen_write = (
+            self._seen_write
+        )  # read first, as another thread may open a newer view meanwhile
         try:
             view = opened[0].view()
         except BaseException as exc:
@@ -72,7 +74,7 @@ class CheckedReader:
         else:
             checked = _SharedView(self._with_catalog(view), True, opened[1])
 
-        return self._confirmed(checked, view, seen) if self._is_on_server else checked
+        return self._confirmed(checked, view, seen_write) if self._is_on_server else checked
 
     def _confirmed(self, checked: View, stored: View, seen: int) -> View:
         """Refuse a view of a server that has gone back, and repeat the check when it is closed.

@@ -127,20 +127,20 @@ def write_in_order(
     expected: LogId,
 ) -> None:
     """Do what `install_rows` does, with blocks of keys and values that come from `path`."""
-    last: dict[bytes, bytes | None] = {}
+    state_row: dict[bytes, bytes | None] = {}
     progress = ProgressLog(logger)
-    done = 0
+    row_count = 0
     for keys, values in blocks:
         rows = dict(zip(keys, values, strict=True))
         # `STATE` is written last, so that a partly filled state reports that it is empty.
         if STATE in rows:
-            last[STATE] = rows.pop(STATE)
+            state_row[STATE] = rows.pop(STATE)
         write(rows)
-        done += len(keys)
-        progress.info("%s: installing the snapshot, %d rows so far", path.parent, done)
+        row_count += len(keys)
+        progress.info("%s: installing the snapshot, %d rows so far", path.parent, row_count)
 
     try:
-        observed = applied_in(last.get(STATE))
+        observed = applied_in(state_row.get(STATE))
     except ValueError as exc:
         raise SnapshotCorruptionError(f"{path}: {exc}", path=path) from exc
 
@@ -148,4 +148,4 @@ def write_in_order(
         text = f"{path}: holds the state at {observed}, expected {expected}"
         raise SnapshotCorruptionError(text, path=path)
 
-    write(last)
+    write(state_row)

@@ -53,7 +53,7 @@ class Storage:
         """The checksum and CRC of the snapshot that was just written, for `take_hashed`."""
 
     def renew_store(self) -> None:
-        """Wrap the closed engine anew; the previous wrapper refuses its readers for good."""
+        """Put the closed engine into a new store; the previous store refuses reads for good."""
         self.store = self._new_store()
 
     def _new_store(self) -> Store:
@@ -120,8 +120,8 @@ class Storage:
             try:
                 yield
             except BaseException as exc:
-                is_of_engine = is_error(exc) and not isinstance(exc, DEngineError)
-                if is_of_engine and not is_shortage(exc) and (error := self.blame(rows)):
+                is_engine_error = is_error(exc) and not isinstance(exc, DEngineError)
+                if is_engine_error and not is_shortage(exc) and (error := self.blame(rows)):
                     raise error from exc
                 raise
 

@@ -1,4 +1,4 @@
-"""An engine as machines use it: with checksums, a cache of recent rows, and our own errors."""
+"""Wraps an engine for machines, with checksums, a cache of recent rows, and translated errors."""
 
 from __future__ import annotations
 
@@ -185,7 +185,7 @@ class StoredEngine:
         self._readable = None
         for waited_ms in count():
             for dead in [key for key in [*self._views] if key() is None] if waited_ms else ():
-                # a signal has interrupted the weak reference's callback
+                # A signal has interrupted the weak reference's callback, which releases the view.
                 _release(self._views, dead)
             if not (self._users or self._views):
                 break
@@ -214,6 +214,7 @@ class StoredEngine:
             raise CorruptionError(str(self.damage), path=self.damage.path)
 
     def _enter(self) -> None:
+        """Count a call of the engine, so that `close` waits; the caller then pops `_users`."""
         self.require_sound()
         self._users.append(None)
         if self._get is refuse:
@@ -257,7 +258,9 @@ class StoredEngine:
         """Return the values of several data keys; called by the thread that writes."""
         rows = self._recent.get_many(keys)
         if not (self._recent.is_complete or all(rows)):
-            self._read_into(rows, keys, [at for at, row in enumerate(rows) if row is None])
+            self._read_into(
+                rows, keys, [position for position, row in enumerate(rows) if row is None]
+            )
         return rows
 
     def get_leading(self, keys: Sequence[bytes]) -> list[bytes | None]:
@@ -266,7 +269,7 @@ class StoredEngine:
         if self._recent.is_complete or all(rows):
             return rows
 
-        missing = [at for at, row in enumerate(rows) if row is None]
+        missing = [position for position, row in enumerate(rows) if row is None]
         size = 0
         for first in range(0, len(missing), self.step_keys):
             if size > _LEADING_BYTES:
@@ -276,18 +279,20 @@ class StoredEngine:
         return rows
 
     def _read_into(self, rows: list[bytes | None], keys: Sequence[bytes], places: list[int]) -> int:
-        """Set some places of `rows` to the engine's values of those keys; return their size."""
+        """Fill `rows` at the positions `places` from the engine, and return the bytes read."""
         self._enter()
         try:
-            found = self._rows.get_many([keys[at] for at in places])
+            values = self._rows.get_many([keys[position] for position in places])
         except BaseException as exc:
             raise_catchable(exc)
         finally:
             self._users.pop()
-        for at, stored in zip(places, found, strict=True):
+        for position, stored in zip(places, values, strict=True):
             if stored is not None:
-                rows[at] = _checked(keys[at], stored) if self._adds_checksums else stored
-        return sum(map(len, filter(None, found)))
+                rows[position] = (
+                    _checked(keys[position], stored) if self._adds_checksums else stored
+                )
+        return sum(map(len, filter(None, values)))
 
     def has_all(self, keys: Sequence[bytes]) -> bool:
         """Tell whether the engine has all these keys, bypassing the cache and the catalog.
@@ -406,7 +411,7 @@ class CheckedView:
 
 
 class _StoredView(CheckedView):
-    """A view of a `StoredEngine`, whose `close` waits until the view is closed or dropped."""
+    """A view of a `StoredEngine`; closing the engine waits until the view is closed or dropped."""
 
     def __init__(self, has_added_checksums: bool, views: _OpenViews) -> None:
         self._has_added_checksums = has_added_checksums
@@ -485,8 +490,9 @@ def engine_errors(directory: Path, action: str) -> Iterator[None]:
             raise_if_shortage(exc, directory)
         if isinstance(exc, DEngineError):
             raise
+
         advice = missing_feature_in(str(exc))
-        error = StorageError if refused or advice else CorruptionError
-        kind = "" if isinstance(exc, LibraryError) else f"{type(exc).__name__}: "
-        text = f"{directory}: cannot {action}: {kind}{exc}{advice}"
-        raise error(text, path=directory) from exc
+        error_class = StorageError if refused or advice else CorruptionError
+        type_name = "" if isinstance(exc, LibraryError) else f"{type(exc).__name__}: "
+        text = f"{directory}: cannot {action}: {type_name}{exc}{advice}"
+        raise error_class(text, path=directory) from exc

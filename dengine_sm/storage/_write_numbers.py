@@ -13,8 +13,9 @@ A write leaves the row of its predecessor alone. If that predecessor is lost, th
 therefore not consecutive, and nothing is written after that. Every check comes after the calls that
 it covers, because the server may restart within a call, which its client library then repeats.
 
-Each `open` skips forward, usually to the system clock's microseconds. So a copy that an earlier run
-has left has lower numbers, even if it has had more writes, as a former primary that returns may.
+Each `open` makes the numbers skip forward, usually to the system clock's microseconds. So a copy of
+the data that an earlier run has left has lower numbers, even if that copy has had more writes. A
+former primary server that returns may have such a copy.
 """
 
 from __future__ import annotations
@@ -117,8 +118,8 @@ class NumberedEngine(Engine):
 
         self._engine.open()
         try:
-            # An earlier release changes rows without a number. This write tells the present rows
-            # from all of its older ones.
+            # An earlier release changes rows without numbering its writes. This write distinguishes
+            # the present rows from all older states that such a release has written.
             self.write({})
             self._skip_forward()
         except BaseException:
@@ -199,7 +200,8 @@ class NumberedEngine(Engine):
         try:
             self._expect(get, written_before)
         except CorruptionError:
-            self.confirm()  # a catalog takes an empty table for a damaged one; this names the cause
+            # A catalog mistakes an empty table for damage. A confirmation raises the real cause.
+            self.confirm()
             raise
 
         # After a write, a view may take the number from the old values that it keeps in this
@@ -214,6 +216,7 @@ class NumberedEngine(Engine):
             return self.written
 
     def _expect(self, get: Get, number: int) -> None:
+        """Raise `CorruptionError` if the rows of `get` lack write `number`, or after any loss."""
         if number and _number_in(get(_ROWS[number % 2])) < number:
             self.loss = self.loss or gone_back(f"write {number} is missing")
         self._require_no_loss()
