@@ -64,14 +64,17 @@ class Change(NamedTuple):
 def escape(commands: list[bytes]) -> list[bytes]:
     """Return commands in their stored form, escaping those that begin like a version entry."""
     return [
-        _ESCAPE + one if type(one) is bytes and one.startswith(_PREFIX) else one for one in commands
+        _ESCAPE + command if type(command) is bytes and command.startswith(_PREFIX) else command
+        for command in commands
     ]
 
 
 def reserved_in(stored: Sequence[bytes]) -> list[int]:
     """Return the positions of the version entries and the escaped commands."""
     return [
-        at for at, one in enumerate(stored) if one.startswith(_PREFIX) and type(one) is not Envelope
+        position
+        for position, command in enumerate(stored)
+        if command.startswith(_PREFIX) and type(command) is not Envelope
     ]
 
 
@@ -92,10 +95,14 @@ def split_by_version(stored: EntryBlock) -> list[tuple[EntryBlock, EntryBlock, C
     """
     if not (reserved := reserved_in(stored.payloads)):
         return [(stored, stored, None)]
+
     unescaped = EntryBlock.of(stored[:])
-    for at in reserved:
-        unescaped.payloads[at] = unescape(stored.payloads[at])
-    changes = {0: None} | {at: one for at in reserved if (one := change_in(stored.payloads[at]))}
+    for position in reserved:
+        unescaped.payloads[position] = unescape(stored.payloads[position])
+
+    changes = {0: None} | {
+        position: one for position in reserved if (one := change_in(stored.payloads[position]))
+    }
     return [
         (EntryBlock.of(stored[start:stop]), EntryBlock.of(unescaped[start:stop]), changes[start])
         for start, stop in pairwise([*changes, len(stored)])
