@@ -1,4 +1,4 @@
-"""What a watched query has read, so that it runs again only when that has changed."""
+"""Records what a watched query has read, so that it runs again only when that has changed."""
 
 from __future__ import annotations
 
@@ -37,5 +37,6 @@ def has_changed(read: ReadSet, rows: Rows) -> bool:
     """Tell whether a query that has filled a read set could return something else on some rows."""
     get = rows.get
     return not read or any(
-        hash((row := get(key)) and row[start:]) != known for (key, start), known in read.items()
+        hash((row := get(key)) and row[start:]) != row_hash
+        for (key, start), row_hash in read.items()
     )

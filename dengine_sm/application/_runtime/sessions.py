@@ -36,6 +36,7 @@ class Sessions:
         used = self.table.get(session)
         if used is None:
             return False, SESSION_UNKNOWN
+
         if self.must_move(used[0], elapsed_ms, most):
             del self.table[session]
         if sequence >= used[1]:
@@ -50,7 +51,7 @@ class Sessions:
         """Tell whether a session that is used now has to move to the end of the order of use.
 
         A move writes several rows more than an update. So until half of the allowed sessions exist,
-        their order is kept right only to the second.
+        their order is accurate only to the second.
         """
         return 2 * len(self.table) > most or used_ms // 1000 != elapsed_ms // 1000
 

@@ -33,7 +33,7 @@ class Watchdog:
         by which the watching thread tells two calls apart.
         """
         self.is_asleep = False
-        """Whether the watching thread sleeps. Whoever sets `running` has to read this afterwards,
+        """Whether the watching thread sleeps. Code that sets `running` has to read this afterwards,
         and call `wake` if it is true.
         """
         self._closed = threading.Event()
@@ -137,9 +137,10 @@ class TimerNote:
         self._began_s = 0.0
         self._unfinished = 0
         self._attempts = 0
+
         with suppress(OSError, struct.error):
-            unfinished, attempts, tried = _NOTE.unpack(path.read_bytes())
-            if tried == code:
+            unfinished, attempts, noted_code = _NOTE.unpack(path.read_bytes())
+            if noted_code == code:
                 self._unfinished = unfinished
                 self._attempts = attempts
 

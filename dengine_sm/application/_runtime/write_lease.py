@@ -1,6 +1,6 @@
-"""The write lease of a cluster: queueing for it, renewing it, and ending that of a silent node.
+"""The write lease of a cluster: queueing for it, renewing it, and revoking it from a silent node.
 
-`effects.py` applies the entries that this module appends. Two kinds are sent in advance:
+`effects.py` applies the entries that this module appends. Two kinds of entry are sent in advance:
 
 - A busy node queues for the lease again in the append of its effect, which saves a round trip.
 - A node that lost the lease because it could not renew in time reserves a longer time to renew.
@@ -147,7 +147,7 @@ class WriteLease:
 
     @property
     def round_trip_s(self) -> float:
-        """The shortest time of the lease's latest appends, which one outage does not raise."""
+        """The shortest time of the lease's latest appends, so that one outage does not raise it."""
         return min(self._round_trips_s)
 
     async def _append(self, entry: bytes) -> ApplyResult:
@@ -201,6 +201,7 @@ class WriteLease:
         if self._node not in progress.turns:
             await self._append(effects.wait_entry(self._node))
             return
+
         # The timeout applies to one lease number, and a renewal starts it again. The entry that
         # ends the lease names that number, so it is void if the renewal reaches the log first.
         try:
@@ -224,10 +225,10 @@ class WriteLease:
 
     async def append_and_queue(self, entry: bytes) -> ApplyResult:
         """Append an effect and, in the same log record, queue for the write lease again."""
-        effect, place = map(self._context.append, (entry, effects.wait_entry(self._node)))
+        appending, queueing = map(self._context.append, (entry, effects.wait_entry(self._node)))
         # The entry that queues is awaited too, or else the node might get a turn that it does not
         # know of.
-        result, _ = await asyncio.gather(effect, place, return_exceptions=True)
+        result, _ = await asyncio.gather(appending, queueing, return_exceptions=True)
         if isinstance(result, BaseException):
             raise result
         return result

@@ -1,6 +1,6 @@
 """Warns where the migrations of several releases may not fit together in one deploy.
 
-Only the author knows which field a method was written for, so none of this is an error.
+Only the author knows which field a method was written for, so these cases are not errors.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ def bypassed(
     old: Binding,
     before: Rows,
 ) -> Iterator[str]:
-    """Warn of the later migrations that the values of a method bypass.
+    """Yield a warning for each later migration that the values of `method` may bypass.
 
     Args:
         method: the migration that has run.
-        uncalled: the later migrations that it has not called.
-        used: the names of the containers that it has used.
+        uncalled: the later migrations that `method` has not called.
+        used: the names of the containers that `method` has used.
         old: binds the new class to the schema before the deploy.
         before: the rows before the deploy.
     """
@@ -58,7 +58,7 @@ def _may_feed(method: Migration, skipped: Migration, old: Binding) -> bool:
 
 
 def stale_fields(method: Migration, old: Binding) -> Iterator[str]:
-    """Warn of the fields of the parameter `old` that an earlier migration has changed since."""
+    """Yield a warning for each field of the parameter `old` that an earlier migration fills."""
     for earlier in old.migrations[: old.migrations.index(method)]:
         for place in earlier.fills or ():
             name, *path = place.split(".")
