@@ -20,9 +20,9 @@ def covering(*retentions: HistorySection) -> HistorySection:
     given = {*retentions} - {HistorySection()}
     if len(given) < 2:
         return next(iter(given), HistorySection())
-    sizes = [
-        retention.max_bytes for retention in given
-    ]  # in both limits, 0 means that there is none
+
+    # In both limits, 0 means that there is no limit.
+    sizes = [retention.max_bytes for retention in given]
     age_s = max(retention.max_age_s or math.inf for retention in given)
     return HistorySection(age_s, max(sizes) if all(sizes) else 0)
 

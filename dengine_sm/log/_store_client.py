@@ -54,7 +54,8 @@ class StoreClient:
         self.identity = Identity("", 0)
         self.outage = Outage()
         self.send_files = send_files
-        """Yields and verifies a snapshot's archive; a node sets it to its snapshot store's method.
+        """Yields the archive of a snapshot, and verifies it. A node replaces this default by the
+        method of its snapshot store.
         """
 
     async def begin(

@@ -113,7 +113,8 @@ class Fronts:
     """Remembers the first rows of some indexes, so that scans pass each deleted row only once.
 
     A lower bound of the deadlines is not enough for that. The deleted rows of cancelled deadlines
-    lie in the future, so each search for the next deadline would pass them again.
+    lie in the future, so the search for the next deadline would pass them again after each earlier
+    deadline.
 
     An instance describes the rows between two writes, and `after` returns its successor. So one
     thread may go on using an instance with a view of those rows, while another thread writes.

@@ -61,9 +61,8 @@ class CheckedReader:
         if (opened := self._open) is None:
             raise StorageError(f"{self._directory}: the reader is closed", path=self._directory)
 
-        seen_write = (
-            self._seen_write
-        )  # read first, as another thread may open a newer view meanwhile
+        # This is read before the view is opened, as another thread may open a newer view meanwhile.
+        seen_write = self._seen_write
         try:
             view = opened[0].view()
         except BaseException as exc:
