@@ -1,5 +1,10 @@
 """`dengine-sm mirror`, which follows the log of a `Machine` into SQL without the machine's code.
 
+The *source* is a data directory or a shared log, and the *destination* is an SQLite file or a
+schema of PostgreSQL. The *replica* is the mirror's private set of the source's stored rows, and
+the *copy* is the set of tables in the destination. A *claim* makes a process the destination's only
+mirror.
+
 service.py       opens both sides, and retries after failures
 follower.py      decides when to resume, to copy again, and to erase
 replica.py       reads the source into a private replica of its rows

@@ -1,4 +1,4 @@
-"""The changes that the replica has, and the copy does not have yet."""
+"""The changes that the replica has applied, but that the SQL copy does not have yet."""
 
 from collections.abc import Iterable
 from functools import partial
@@ -13,7 +13,7 @@ from dengine_sm.application._hosted.mirror.writer import Writer
 
 _MOST_BYTES = 32 << 20
 _BYTES_PER_ROW = 300
-"""About what Python needs for a row beyond its bytes."""
+"""The approximate memory that Python needs for a row in addition to its bytes."""
 
 
 @attrs.define
@@ -26,7 +26,11 @@ class _Changes:
 
 
 class Backlog:
-    """Keeps only the latest value of each row, so a refused value goes when it is corrected."""
+    """The changed rows that have yet to be written to the copy.
+
+    Only the latest value of each row is kept, so a correction replaces a value that the database
+    has refused.
+    """
 
     def __init__(self, fields: Iterable[MirroredField] = ()) -> None:
         self._tables = {field: _Changes() for field in fields}

@@ -1,4 +1,4 @@
-"""The types of a mirror's columns in each database, and the values that those cannot hold."""
+"""The types of a mirror's columns in each database, and how values are adapted to fit them."""
 
 import json
 import re
@@ -11,7 +11,7 @@ from dengine_sm.application._json.reading import duration
 
 Warn = Callable[[str], None]
 Types = Mapping[str, tuple[str, Callable[[Any, Warn], Any] | None]]
-"""The type of a column by `tabular.kind_of`; that of `str` serves all kinds that are not listed.
+"""Maps each `tabular.kind_of` to a column type and a function; `str` serves all unlisted kinds.
 
 The function turns a value of `export` into a value of that type, and warns if the two differ.
 """
@@ -47,7 +47,7 @@ def _number(value: Any, warn: Warn) -> Any:
     if type(value) is not str:
         return value
     if (number := Decimal(value)).is_nan():
-        return "NaN"  # PostgreSQL has no signalling or negative one.
+        return "NaN"  # PostgreSQL has no signalling or negative NaN.
     decimals = -int(number.as_tuple().exponent) if number.is_finite() else 0
     if number.adjusted() >= _MOST_DIGITS or decimals > _MOST_DECIMALS:
         warn("a number that does not fit the type numeric is NULL")
@@ -91,7 +91,7 @@ SQLITE: Types = {
 }
 POSTGRES: Types = {
     "str": ("text", _text),
-    # An `int` has no limit, and a view keeps a column from changing its type for a large one.
+    # An `int` has no limit, and a view would keep a column from changing its type for a large int.
     **dict.fromkeys(["int", "Decimal", "number"], ("numeric", _number)),
     "bool": ("boolean", None),
     "float": ("float8", _float),

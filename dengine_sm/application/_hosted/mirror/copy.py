@@ -3,7 +3,7 @@
 `docs/reference/sql-tables.md` describes what users' SQL may rely on. The one row of `_mirror` also
 has the columns `effect`, with the id of the last effect in hexadecimal, and `details`, with
 `Details` as JSON. An index or constraint of the mirror is named `_mirror_KIND_HASH`.
-0.10.0 refuses other keys in `details`, and ignores the column `warning`.
+Release 0.10.0 refuses other keys in `details`, and ignores the column `warning`.
 """
 
 import json
@@ -48,7 +48,7 @@ class Details:
     orders: dict[str, list[str]] = attrs.Factory(dict)
     """The `MirroredField.order` of each field, which decides between names that collide."""
     marks: list[str] = attrs.Factory(list)
-    """Every place that `Secret` has ever marked; the marks flip during a rolling deploy."""
+    """Every place that `Secret` has ever marked. Marks come and go during a rolling deploy."""
     records: dict[str, list[str]] = attrs.Factory(dict)
     """The names of the classes of records in each field, when its marks were last read."""
     must_copy: str = "this is the first copy"
@@ -57,7 +57,7 @@ class Details:
 
 
 class Copy:
-    """Claims a destination that is empty or a mirror, and commits to it."""
+    """The tables in a destination that is empty or a mirror; claims it, and commits to it."""
 
     def __init__(self, database: Database) -> None:
         self.database = database
@@ -81,19 +81,28 @@ class Copy:
                 database.run(f"INSERT INTO {self._about} {_FIRST_ROW}", FORMAT, time_text(0))
 
     def _exists(self) -> bool:
+        """Tell whether the destination has a copy.
+
+        Raise if it has tables but is not a mirror, or if the copy has another format.
+        """
         name = self.database.name
         tables = self.database.tables()
         if tables and ABOUT not in tables:
             advice = "choose a new file, or another schema with --schema"
             raise ConfigError(f"{name}: is no mirror, and has the table {min(tables)!r}; {advice}")
         if tables:
-            found = [one for (one,) in self.database.run(f"SELECT format FROM {self._about}")]
-            if found != [FORMAT]:
-                raise StorageFormatError(f"{name}: expected the format {FORMAT}, observed {found}")
+            formats = [
+                format_name
+                for (format_name,) in self.database.run(f"SELECT format FROM {self._about}")
+            ]
+            if formats != [FORMAT]:
+                raise StorageFormatError(
+                    f"{name}: expected the format {FORMAT}, observed {formats}"
+                )
         return bool(tables)
 
     def _is_being_written(self) -> bool:
-        """Wait for the heartbeat of another mirror, which holds no lock through a pooler."""
+        """Tell whether another mirror's heartbeat advances; through a pooler, no lock shows it."""
         query = f"SELECT position, CAST(heartbeat AS text) FROM {self._about}"
         before = self.database.run(query)
         time.sleep(_WATCH_S)
@@ -102,7 +111,7 @@ class Copy:
     def load(self) -> Details:
         """Read the position, the details and the warning that were last committed."""
         self.has_warning_column = "warning" in self.database.columns(ABOUT)
-        """A copy that only 0.10.0 has written has none."""
+        """Whether `_mirror` has that column; it does not if only 0.10.0 has written the copy."""
         warning = "warning" if self.has_warning_column else "NULL"
         query = f"SELECT position, effect, machine, details, {warning} FROM {self._about}"
         [row] = self.database.run(query)
@@ -115,7 +124,7 @@ class Copy:
         return self.details
 
     def add_warning_column(self) -> None:
-        """Add the column to a copy of 0.10.0, or log what prevents that for now."""
+        """Add `_mirror.warning` to a copy that 0.10.0 wrote, or log what prevents that for now."""
         database = self.database
         statement = f"ALTER TABLE {self._about} ADD COLUMN warning text"
         try:
@@ -131,7 +140,9 @@ class Copy:
     def dropped_tables(self) -> list[str]:
         """Name each table that the user has dropped, and perhaps replaced with their own."""
         present = self.database.tables()
-        return [one for one in self.details.tables if tag_of(one) not in present.get(one, "")]
+        return [
+            table for table in self.details.tables if tag_of(table) not in present.get(table, "")
+        ]
 
     def forget_dropped(self) -> None:
         """Let the next copy create the dropped tables again."""
@@ -167,7 +178,10 @@ class Copy:
 
     @contextmanager
     def undoing_on_error(self) -> Iterator[None]:
-        """Forget what the block notes about the tables if its transaction is rolled back."""
+        """If the block raises, undo its changes to the details of the tables and to the warning.
+
+        They then match the destination again, where the block's transaction is rolled back.
+        """
         before = deepcopy(self.details)
         warning = self.warnings.column
         try:

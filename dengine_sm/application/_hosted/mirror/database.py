@@ -43,7 +43,7 @@ class Database(Protocol):
     types: Types
     most_columns: int
     widens_ints: bool
-    """Whether the 2 of `int | float` is written as the equal 2.0, as in the copies of 0.10.0."""
+    """Whether an int in an `int | float` is written as an equal float, as in copies of 0.10.0."""
     altering_blocks_readers: bool
     is_pooled: bool
     """Whether a claim holds only during each transaction."""
@@ -97,10 +97,10 @@ class Database(Protocol):
         """Insert any number of rows."""
 
     def erase(self, tables: Sequence[str], warnings: Warnings) -> Iterator[str]:
-        """Erase the deleted values from the files, and yield the reason for each wait."""
+        """Erase deleted values from the database's files; yield the reason for each wait."""
 
     def check_files(self, warnings: Warnings) -> None:
-        """Warn of what others have to allow or do for the database's files, or end that warning."""
+        """Set or clear the warnings about what others must allow or do for the database's files."""
 
 
 def mentions(sql: str, name: str) -> bool:

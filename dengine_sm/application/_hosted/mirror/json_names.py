@@ -23,7 +23,7 @@ def removed_names(rows: Rows, field: str, part: str | None, shape: Shape) -> set
     Args:
         rows: the state.
         field: the stored name of the machine's field.
-        part: the field of its records that the column has; None if that has whole values.
+        part: the record field that the column holds; None if the column holds whole values.
         shape: the present shape of the column.
     """
     earlier: set[str] = set()
@@ -37,27 +37,30 @@ def removed_names(rows: Rows, field: str, part: str | None, shape: Shape) -> set
 
 
 def _names_in(shape: Shape) -> set[str]:
-    records = [one for one in shape.reachable() if isinstance(one, RecordShape)]
-    return {name for one in records for name in one.fields}
+    records = [nested for nested in shape.reachable() if isinstance(nested, RecordShape)]
+    return {name for record in records for name in record.fields}
 
 
 def readers(database: Database, table: str, names: Mapping[str, set[str]]) -> dict[str, str]:
-    """Name the objects that read each `table.column.name`, given the names of each column."""
+    """Map each `table.column.name` to the objects that read it, given the names of each column."""
     definitions = database.definitions(table) if any(names.values()) else {}
     users: dict[str, set[str]] = defaultdict(set)
     for user, sql in definitions.items():
         for column, path in _paths_in(sql, names):
             for name in filter(partial(mentions, path), names[column]):
                 users[f"{table}.{column}.{name}"].add(user)
-    return {place: ", ".join(sorted(found)) for place, found in users.items()}
+    return {place: ", ".join(sorted(objects)) for place, objects in users.items()}
 
 
 def _paths_in(sql: str, columns: Iterable[str]) -> Iterator[tuple[str, str]]:
-    """Yield each possible path into JSON, with the column just before it, or else with each one."""
-    used = {one.lower(): one for one in columns if mentions(sql, one)}
-    last = ""
+    """Yield each text in `sql` that may be a path into JSON, with the column that it may read.
+
+    That is the column just before the text, or else each of the `columns` that `sql` mentions.
+    """
+    used = {column.lower(): column for column in columns if mentions(sql, column)}
+    last_word = ""
     for word, operator, text in _TOKEN.findall(sql):
-        last = word.lower() or last
+        last_word = word.lower() or last_word
         if operator or text.startswith(("$", "{")):
-            for column in [used[last]] if last in used else used.values():
+            for column in [used[last_word]] if last_word in used else used.values():
                 yield column, text

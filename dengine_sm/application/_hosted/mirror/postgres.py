@@ -68,11 +68,11 @@ class Postgres:
 
     Args:
         url: the URL of the database, which may name the schema as that of a log does.
-        schema: the schema, if it is not the URL's, or else `mirror`.
+        schema: the schema. If it is None, the URL's schema is used, or else `mirror`.
     """
 
-    # A row has to fit a page of 8 KiB, in which each value can take up to 24 bytes.
     types = POSTGRES
+    # A row has to fit a page of 8 KiB, in which each value can take up to 24 bytes.
     most_columns = 300
     altering_blocks_readers = True
     widens_ints = True
@@ -101,7 +101,7 @@ class Postgres:
         if (encoding := self.run("SHOW server_encoding")[0][0]) not in ("UTF8", "SQL_ASCII"):
             raise ConfigError(f"{self.name}: expected a database in UTF8, observed {encoding}")
 
-        # At the login, a pooler tells a process id of its own.
+        # At the login, a pooler reports a process id of its own.
         [(pid,)] = self.run("SELECT pg_backend_pid()")
         self.is_pooled |= pid != self._connection.info.backend_pid
         scope = "LOCAL" if self.is_pooled else "SESSION"
@@ -109,7 +109,7 @@ class Postgres:
         key = int.from_bytes(sha256(f"mirror {self._schema}".encode()).digest()[:7])
 
         settings = [*(f"{name} = 0" for (name,) in self.run(_TIMEOUTS)), *_KEEPALIVES]
-        statements = [f"SET {scope} {one}" for one in settings]
+        statements = [f"SET {scope} {setting}" for setting in settings]
         statements.append("SET LOCAL lock_timeout = '2s'")  # A killed mirror's session ends soon.
         self._beginning = "; ".join([*statements, f"SELECT {function}({key})", _SETTINGS])
         with self.transaction():
@@ -133,8 +133,8 @@ class Postgres:
         return [name for (name,) in self.run(_COLUMNS, self.qualified(table))]
 
     def dependents(self, table: str, column: str = "") -> list[str]:
-        found = self.run(_DEPENDENTS, self.qualified(table), column)
-        return [name.removeprefix("rule _RETURN on ") for (name,) in found]
+        rows = self.run(_DEPENDENTS, self.qualified(table), column)
+        return [name.removeprefix("rule _RETURN on ") for (name,) in rows]
 
     def definitions(self, table: str) -> dict[str, str]:
         with self._errors(), self._connection.transaction(force_rollback=True):
@@ -154,7 +154,7 @@ class Postgres:
         with self._errors(), self._connection.transaction():
             self.run(self._beginning)
             yield
-            # A changed row is deleted and inserted, which such a key takes for a deletion.
+            # A changed row is deleted and inserted, which a foreign key takes for a deletion.
             for (name,) in self.run(_CASCADES):
                 text = f"your foreign key {name!r} would delete or change your own rows; drop it"
                 raise ConfigError(f"{self.name}: {text}")

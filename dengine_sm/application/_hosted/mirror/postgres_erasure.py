@@ -1,7 +1,8 @@
 """Erases deleted values from the files of PostgreSQL: those of tables, and then of statistics.
 
-The statistics can wait for days, for a slot or a superuser. Their warning has the transaction or
-file in question, so that a restarted mirror goes on from there, and rewrites no table again.
+The statistics can wait for days, for a replication slot or a superuser. Their warning names the
+transaction or file in question, so that a restarted mirror goes on from there, and rewrites no
+table again.
 """
 
 import re
@@ -44,11 +45,11 @@ def erase(database: Database, tables: Sequence[str], warnings: Warnings) -> Iter
     while older := database.run(_OLDER_TRANSACTIONS, newest):
         yield ", ".join(sorted(name for (name,) in older))
 
-    left = [*tables]
-    while left:
+    remaining = [*tables]
+    while remaining:
         try:
-            _rewrite_table(database, left[-1])
-            left.pop()
+            _rewrite_table(database, remaining[-1])
+            remaining.pop()
         except BusyError as exc:
             yield str(exc)
 
@@ -61,7 +62,7 @@ def _analyze(database: Database, table: str) -> str:
     if table not in database.tables():  # The user has dropped it meanwhile.
         return ""
 
-    # ANALYZE keeps the old statistics if it finds no row, so an empty table gets a blank one.
+    # ANALYZE keeps the old statistics if it finds no row, so an empty table gets a blank row.
     try:
         with database.transaction():
             database.run(f"ANALYZE {name}")
@@ -91,7 +92,7 @@ def continue_with_statistics(database: Database, warnings: Warnings) -> None:
 
 
 def _await_slots(database: Database, warnings: Warnings, transaction: str) -> None:
-    """Rewrite the statistics unless a slot keeps their old rows, as a logical one does."""
+    """Rewrite the statistics, or warn if a slot keeps their old rows, as a logical slot does."""
     if slots := ", ".join(name for (name,) in database.run(_OLDER_SLOTS, transaction)):
         text = f"erasing old statistics waits for {slots} to pass transaction {transaction}"
         warnings.set(Topic.SLOT, f"{text}; run its consumer, or drop it")

@@ -1,4 +1,4 @@
-"""Connects to a destination in PostgreSQL, whose URL is read as that of the log `postgres` is."""
+"""Connects to a destination in PostgreSQL. Its URL is read like the URL of a `postgres` log."""
 
 import os
 import re
@@ -21,11 +21,11 @@ _EMPTIED = re.compile("[?&](options|passfile|sslcert|sslkey|sslrootcert|sslcrl)=
 """Matches an empty parameter, which the log ignores. In 0.10.0, it overrides a `PG*` variable."""
 _WRONG_SETTING = re.compile("unrecognized configuration parameter|cannot be changed")
 _REFUSED_LOGIN = re.compile("password|authentication|pg_hba|does not exist|denied|invalid")
-"""Matches the failures of a login that waiting does not end. libpq gives them no code."""
+"""Matches the login failures that waiting does not cure. libpq gives them no error code."""
 
 
 class Url(NamedTuple):
-    """What the URL of a destination says."""
+    """The parsed URL of a destination."""
 
     text: str
     schema: str
@@ -38,17 +38,19 @@ def parse(url: str) -> Url:
     """Read a URL, or raise `ConfigError`."""
     try:
         options = postgres_dsn.options_of(url)
-        found = postgres_dsn.servers_of(options["dsn"]).values()
+        log_servers = postgres_dsn.servers_of(options["dsn"]).values()
     except ConfigError as exc:
         return _parse_with_libpq(url, str(exc).removeprefix("log.options.dsn: "))
 
-    own = dict.fromkeys(_EMPTIED.findall(url), "") | {"target_session_attrs": "read-write"}
-    servers = [one | own | {"host": postgres_dsn.host_of(one)} for one in found]
+    overrides = dict.fromkeys(_EMPTIED.findall(url), "") | {"target_session_attrs": "read-write"}
+    servers = [
+        server | overrides | {"host": postgres_dsn.host_of(server)} for server in log_servers
+    ]
     return Url(url, options.get("schema", "mirror"), options.get("pgbouncer", False), servers)
 
 
 def _parse_with_libpq(url: str, refusal: str) -> Url:
-    """Read a URL that the log refuses and 0.10.0 took, as with a raw `?` in its password."""
+    """Read a URL that the log refuses but 0.10.0 accepted, as with a raw `?` in its password."""
     address = _SCHEMA.sub("", url).partition("://")[2]
     try:
         given = conninfo_to_dict(f"postgresql://{address}", client_encoding="UTF8")
@@ -56,7 +58,9 @@ def _parse_with_libpq(url: str, refusal: str) -> Url:
         raise ConfigError(_failure(refusal, url)) from None
 
     schemas = _SCHEMA.findall(url) or ["mirror"]
-    return Url(url, unquote(schemas[-1]), False, [{key: str(one) for key, one in given.items()}])
+    return Url(
+        url, unquote(schemas[-1]), False, [{key: str(value) for key, value in given.items()}]
+    )
 
 
 def connect(url: Url) -> psycopg.Connection:

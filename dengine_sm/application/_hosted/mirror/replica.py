@@ -1,4 +1,7 @@
-"""Reads the source of a mirror. Its rows have unmasked secrets, so no file here has a name."""
+"""Reads the source of a mirror into a replica of its rows.
+
+The rows hold unmasked secrets, so this module writes only to unnamed temporary files.
+"""
 
 import sqlite3
 import tempfile
@@ -38,7 +41,7 @@ def replica_at(source: Source, start: LogId) -> Iterator[PastRows]:
 
 def _install(source: Source, start: LogId, rows: PastRows) -> None:
     progress = ProgressLog(logger)
-    done = 0
+    row_count = 0
     path = Path(SNAPSHOT_FILE)
     with storage_errors(path, "read the snapshot"), ExitStack() as stack:
         if isinstance(source, OnServers):
@@ -48,7 +51,9 @@ def _install(source: Source, start: LogId, rows: PastRows) -> None:
             blocks = read_rows(snapshot.directory)
         for keys, values in blocks:
             rows.write(dict(zip(keys, values, strict=True)))
-            progress.info("reading the snapshot: %d stored rows so far", done := done + len(keys))
+            progress.info(
+                "reading the snapshot: %d stored rows so far", row_count := row_count + len(keys)
+            )
 
 
 def batches(source: Source, start: LogId) -> Iterator[tuple[list[Entry], float]]:
@@ -57,20 +62,20 @@ def batches(source: Source, start: LogId) -> Iterator[tuple[list[Entry], float]]
     Each batch comes with a Unix time at which the log had no later entry; 0 if more entries wait.
     """
     entries = list[Entry]()
-    size = 0
+    size_bytes = 0
     asked_s = time.time()
     progress = ProgressLog(logger)
     for block in source.follow(start):
         if block is None:
             yield entries, asked_s
             entries = []
-            size = 0
+            size_bytes = 0
             asked_s = time.time()
             progress = ProgressLog(logger)
         else:
             entries += block
-            if (size := size + sum(map(len, block.payloads))) >= _BATCH_BYTES:
+            if (size_bytes := size_bytes + sum(map(len, block.payloads))) >= _BATCH_BYTES:
                 progress.info("reading the log: at position %d", block.last_id.index)
                 yield entries, 0
                 entries = []
-                size = 0
+                size_bytes = 0

@@ -51,6 +51,7 @@ def mirror(
                                 raise report.failure
                             failures = 0
                             yield report
+
             except DEngineError as exc:
                 if is_outage(exc) or (has_started and isinstance(exc, NoHistoryError)):
                     if not has_started and (exc.is_lasting or once):
@@ -59,6 +60,7 @@ def mirror(
                     if copy and has_started and not isinstance(exc, RefusedError):
                         _warn_of_stop(copy)
                     raise
+
                 failed_write = exc if copy and isinstance(exc, UnavailableError) else None
                 if copy is None or failed_write:
                     destination.close()
@@ -68,7 +70,10 @@ def mirror(
 
 
 def _warn_of_stop(copy: Copy) -> None:
-    """Let the alert fire at once; if the destination refuses that, the heartbeat will do so."""
+    """Store a warning, so that an alert fires at once.
+
+    If the destination refuses the warning, the stopped heartbeat fires the alert instead.
+    """
     with suppress(DEngineError):
         copy.load()
         with copy.commit():
@@ -79,7 +84,7 @@ def _warn_of_stop(copy: Copy) -> None:
 
 @contextmanager
 def _opened(where: Path | NodeConfig) -> Iterator[tuple[Source, str]]:
-    """Yield the source, and the text by which a mirror knows it."""
+    """Yield the source, and the text by which a mirror identifies it."""
     if isinstance(where, Path):
         yield InDirectory(where), f"the directory {where.resolve()}"
     else:
@@ -94,15 +99,23 @@ def _machine_of(source: Source) -> str:
         raise CommitLogError("the source has no data yet; start the service")
     if name := data_name_in(format):
         return name
+
     if kind_of(format) is MachineKind.KEY_VALUE:
-        found = "a key-value store; copy it with 'dengine-sm export', or follow it with 'watch'"
+        description = (
+            "a key-value store; copy it with 'dengine-sm export', or follow it with 'watch'"
+        )
     else:
-        found = "a custom state machine; give it a query, and run that with 'dengine-sm query'"
-    raise ConfigError(f"a mirror needs a Machine, but the source has {found}")
+        description = (
+            "a custom state machine; give it a query, and run that with 'dengine-sm query'"
+        )
+    raise ConfigError(f"a mirror needs a Machine, but the source has {description}")
 
 
 def _match(copy: Copy, identity: str, machine: str, replace: bool) -> None:
-    """Load the copy's position, and check that it is of this source, or make it so."""
+    """Load the copy's position, and check that the copy is of this source.
+
+    A new copy, or one that is to be replaced, is bound to this source instead.
+    """
     details = copy.load()
     # A first copy that was interrupted has left values in the files, which a purge may concern.
     details.must_erase |= bool(details.source) and not copy.effect

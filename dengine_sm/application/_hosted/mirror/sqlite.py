@@ -31,7 +31,7 @@ _BUSY_S = 0.1
 _ATTEMPTS = 20
 """How often a checkpoint waits that long for readers, before the mirror writes again."""
 _AGAIN_S = 15.0
-"""How often it does so while a warning says that the WAL grows."""
+"""The seconds between attempts to empty the WAL, while a warning says that the WAL grows."""
 _WAL_BYTES = 16 << 20
 _SIZES = f"journal_size_limit={_WAL_BYTES}", "wal_autocheckpoint=4000", "cache_size=2000"
 """A checkpoint is due after 4,000 pages, which is about `_WAL_BYTES`, and 2,000 pages are cached.
@@ -40,9 +40,9 @@ A busy mirror exceeds SQLite's defaults in almost every transaction, and the ext
 then slow a service on the same disk.
 """
 _CAN_DROP_COLUMNS = sqlite3.sqlite_version_info >= (3, 35, 5)
-"""The statement came with 3.35.0, and could damage a database until this version."""
+"""`DROP COLUMN` came with 3.35.0, and could damage a database before 3.35.5."""
 _MISSING = re.compile("no such |unknown function|has no column")
-"""Matches the errors of a statement that no correction of a row ends."""
+"""Matches the errors of a wrong statement, which no correction of a row can cure."""
 
 
 class Sqlite:
@@ -85,8 +85,8 @@ class Sqlite:
             except BlockingIOError:
                 raise BusyError("the file is locked") from None
 
-        for one in ("journal_mode=WAL", "synchronous=NORMAL", *_SIZES):
-            self.run(f"PRAGMA {one}")
+        for pragma in ("journal_mode=WAL", "synchronous=NORMAL", *_SIZES):
+            self.run(f"PRAGMA {pragma}")
 
         self.tables()  # The first read creates the files beside the database.
         self._share_side_files()
@@ -128,8 +128,8 @@ class Sqlite:
         return distinct(wanted, reserved="sqlite_") if of_tables else distinct(wanted)
 
     def tables(self) -> dict[str, str]:
-        found = self.run("SELECT name, sql FROM sqlite_master WHERE type IN ('table', 'view')")
-        return {name: sql for name, sql in found if not name.startswith("sqlite_")}
+        rows = self.run("SELECT name, sql FROM sqlite_master WHERE type IN ('table', 'view')")
+        return {name: sql for name, sql in rows if not name.startswith("sqlite_")}
 
     def columns(self, table: str) -> list[str]:
         return [name for (name,) in self.run("SELECT name FROM pragma_table_info($1)", table)]
@@ -142,8 +142,8 @@ class Sqlite:
             self._undo("probe")
 
     def definitions(self, table: str) -> dict[str, str]:
-        own = {"a generated column": self.tables().get(table, "")}
-        return sqlite_objects.definitions(self, table) | own
+        table_sql = {"a generated column": self.tables().get(table, "")}
+        return sqlite_objects.definitions(self, table) | table_sql
 
     def is_published(self, table: str) -> bool:
         return False
@@ -154,7 +154,7 @@ class Sqlite:
             self.run(f"RELEASE {savepoint}")
 
     def run(self, statement: str, *values: object) -> list[Any]:
-        named = {str(n): one for n, one in enumerate(values, 1)}
+        named = {str(number): value for number, value in enumerate(values, 1)}
         progress = ProgressLog(logger)
         with self._errors():
             while True:
@@ -198,7 +198,7 @@ class Sqlite:
 
         # The user's full-text index may refer to the rowids.
         kept = ", ".join(
-            ["_rowid_", *(quoted(one) for one in self.columns(table) if one != column)]
+            ["_rowid_", *(quoted(other) for other in self.columns(table) if other != column)]
         )
         self.run(f"CREATE TABLE _mirror_rows AS SELECT {kept} FROM {name}")
         with self._created_again(table, _declaration(column, type), ""):
@@ -207,13 +207,16 @@ class Sqlite:
 
     @contextmanager
     def _created_again(self, table: str, before: str, after: str) -> Iterator[None]:
-        """Create a table with an edited definition; its indexes and triggers follow the block."""
+        """Create a table anew, with `before` replaced by `after` in its definition.
+
+        Its indexes and triggers are created again after the block.
+        """
         query = "SELECT sql FROM sqlite_master WHERE tbl_name = $1 COLLATE NOCASE AND sql NOT NULL"
         (created,), *others = self.run(f"{query} ORDER BY type != 'table'", table)
         self.run(f"DROP TABLE {quoted(table)}")
         self.run(created.replace(before, after))
-
         yield
+
         for (definition,) in others:
             self.run(definition)
 

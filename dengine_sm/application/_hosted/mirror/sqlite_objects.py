@@ -15,23 +15,26 @@ _VIEWS = "SELECT name FROM sqlite_master WHERE type = 'view'"
 
 
 def dependents(database: Database, table: str, column: str = "") -> list[str]:
-    """Rename a table or column, and name the objects that change; the caller undoes that."""
+    """Name the objects that need a table or column, by renaming it and seeing which ones change.
+
+    The caller must undo the renaming.
+    """
     views = [name for (name,) in database.run(_VIEWS)] if column else []
     before = {view: _texts_in(database, view) for view in views}
 
     try:
         database.run(f"ALTER TABLE {quoted(table)} RENAME {column and quoted(column)} TO {_PROBE}")
-        found = {name for name, sql in database.run(_OBJECTS) if _PROBE in sql}
+        names = {name for name, sql in database.run(_OBJECTS) if _PROBE in sql}
         # A quoted name that comes through `SELECT *` is not renamed, and turns into a text.
-        found |= {f"view {one}" for one in views if _texts_in(database, one) - before[one]}
+        names |= {f"view {view}" for view in views if _texts_in(database, view) - before[view]}
         if column and database.tables()[table].count(_PROBE) > 1:
-            found.add("a generated column")
-        return [*found]
+            names.add("a generated column")
+        return [*names]
     except ConfigError as exc:
-        # A view is broken, or the new name has broken it. Then the words decide.
+        # A view is broken, or the new name has broken it. Search the SQL for the name instead.
         reached = definitions(database, table)
         suspects = {name for name, sql in reached.items() if mentions(sql, column or table)}
-        broken = {f"view {one}" for one in views if f"error in view {one}:" in str(exc)}
+        broken = {f"view {view}" for view in views if f"error in view {view}:" in str(exc)}
         return [*suspects | broken] if suspects else []
 
 
@@ -45,12 +48,12 @@ def _texts_in(database: Database, view: str) -> Counter[str]:
 
 
 def definitions(database: Database, table: str) -> dict[str, str]:
-    """Return the SQL of the objects that mention a table, or mention one of those."""
+    """Return the SQL of the objects that mention a table, directly or through other objects."""
     others = dict(database.run(_OBJECTS))
-    found = {}
+    sql_by_name = {}
     reached = [table]
     for used in reached:
         for name in [name for name, sql in others.items() if mentions(sql, used)]:
-            found[name] = others.pop(name)
+            sql_by_name[name] = others.pop(name)
             reached.append(name.partition(" ")[2])
-    return found
+    return sql_by_name

@@ -30,7 +30,7 @@ class MirroredField:
         rows: the rows that `field` reads.
         table: the name of the table.
         database: the destination.
-        order: the fields of the record, in the order in which they have got their columns.
+        order: the fields of the record, in the order in which they got their columns.
     """
 
     def __init__(
@@ -43,39 +43,44 @@ class MirroredField:
             field, most=database.most_columns, order=order, widens_ints=database.widens_ints
         )
         self.order = self._mapping.fields
+
         warn = partial(warn_once, logger.name, "%s: %s", source=database.name)
         if table != field.name:
             warn(field.name, f"the table is named {table!r}")
         if self._mapping.is_too_wide:
             warn(table, "the record has too many fields; 'value' has them as JSON")
+
         shapes, types = self._mapping.shapes, database.types
         names = database.names(["_id", *(name for name, _ in shapes)], of_tables=False)
         self.columns = {"_id": types["bytes"][0]}
         """The type of each column, by its name."""
         self.kinds: dict[str, set[str]] = {}
         """The `tabular.member_kinds` of each column but `_id`."""
+
         self._adapters = []
-        for at, (name, (wanted, shape)) in enumerate(zip(names[1:], shapes, strict=True)):
+        for position, (name, (wanted, shape)) in enumerate(zip(names[1:], shapes, strict=True)):
             if name != wanted:
                 warn(table, f"the field {wanted!r} is the column {name!r}")
             self.columns[name], adapt = types.get(tabular.kind_of(shape), types["str"])
             self.kinds[name] = tabular.member_kinds(shape)
             if adapt:
-                self._adapters.append((at, adapt, partial(warn, f"{table}.{name}")))
+                self._adapters.append((position, adapt, partial(warn, f"{table}.{name}")))
 
         parts: Sequence[str | None] = self.order or [None]
-        of_values = zip(names[-len(parts) :], shapes[-len(parts) :], parts, strict=True)
+        value_columns = zip(names[-len(parts) :], shapes[-len(parts) :], parts, strict=True)
         self.removed_names = {
             name: removed_names(rows, field.name, part, shape)
-            for name, (_, shape), part in of_values
+            for name, (_, shape), part in value_columns
             if "json" in self.kinds[name]
         }
-        """The names that each column of JSON has lost."""
+        """For each JSON column, the names of the nested fields that were removed from it."""
 
         sort_key = field.kind == "Table" and field.key_shape
         self.salt = os.urandom(32) if sort_key and may_be_masked(sort_key) else b""
-        """The place of an item in a `Table` is its key, so a secret one is hashed with this salt.
-        The salt is never stored, because guesses of a key could then be tested.
+        """The salt for hashing the `_id` of a `Table` with secret keys; otherwise empty.
+
+        The place of an item in a `Table` is its key, so it must not be shown. The salt is never
+        stored, because guesses of a key could then be tested.
         """
         self._prefix, self._start = self._origin()
 
@@ -85,9 +90,9 @@ class MirroredField:
         return self.field.item_prefix(), self.field.positions().start if is_list else 0
 
     def own_keys(self, keys: Iterable[bytes]) -> list[bytes]:
-        """Return those of some rows' keys that belong to the items of this field."""
+        """Return the row keys among `keys` that belong to the items of this field."""
         if self.field.kind is None:
-            return [own] if (own := field_key(self.field.name)) in keys else []
+            return [own_key] if (own_key := field_key(self.field.name)) in keys else []
         return [key for key in keys if key.startswith(self._prefix)] if self._prefix else []
 
     def has_moved(self) -> bool:
@@ -109,9 +114,9 @@ class MirroredField:
         for_ids, for_items = tee(starmap(self._item, stored))
         rows = self._mapping.rows(map(self.field.decoded, for_items))
         for id, row in zip(map(self._id, for_ids), rows, strict=True):
-            for at, adapt, warn in self._adapters:
-                if row[at] is not None:
-                    row[at] = adapt(row[at], warn)
+            for position, adapt, warn in self._adapters:
+                if row[position] is not None:
+                    row[position] = adapt(row[position], warn)
             yield [id, *row]
 
     def describe(self, row: Row) -> str:

@@ -20,7 +20,7 @@ class Topic(StrEnum):
 class Warnings:
     """The lines of the warning. A stored line stays until its cause has been checked again.
 
-    No line has a value of a row, because a reader of `_mirror` may not be allowed to see it.
+    No line quotes a row's values, because a reader of `_mirror` may not be allowed to see them.
     """
 
     def __init__(self) -> None:
@@ -29,13 +29,15 @@ class Warnings:
 
     def load(self, column: str | None) -> None:
         """Replace the lines with those of the column."""
-        lines = (one.partition(": ") for one in (column or "").splitlines())
+        lines = (line.partition(": ") for line in (column or "").splitlines())
         self._texts = {topic: text for topic, _, text in lines}
 
     @property
     def column(self) -> str | None:
         """The value to store."""
-        return "\n".join(f"{one}: {self.get(one)}" for one in Topic if self.get(one)) or None
+        return (
+            "\n".join(f"{topic}: {self.get(topic)}" for topic in Topic if self.get(topic)) or None
+        )
 
     def get(self, topic: Topic) -> str:
         """Return the text of a line; empty if there is none."""

@@ -37,7 +37,7 @@ class Writer:
     # Rows
 
     def write(self, commit: Callable[[], None]) -> None:
-        """Call a function that commits rows, and again if their keys have needed another index.
+        """Call `commit`, which writes rows; retry with a hash index if a key is too long.
 
         Raises:
             RefusedError: it names the row, and the user's objects on its table.
@@ -55,7 +55,7 @@ class Writer:
             self.write(commit)
 
     def insert(self, field: MirroredField, rows: Callable[[], Iterator[Row]]) -> None:
-        """Add rows to a table, within `write`; `rows` is called again to find a refused one."""
+        """Add rows to a table, within `write`; `rows` is called again to find a refused row."""
         try:
             self._database.insert(field.table, field.columns, rows())
         except RefusedError as exc:
@@ -76,7 +76,7 @@ class Writer:
         self.insert(field, rows)
 
     def _empty(self, table: str) -> None:
-        """Delete all rows in the one way that the user's triggers on rows see."""
+        """Delete all rows with `DELETE`, the only way that the user's row triggers see."""
         self._database.run(f"DELETE FROM {self._database.qualified(table)}")
 
     # The index on the keys. A B-tree also sorts, but PostgreSQL limits its entries to 2,704 bytes.
@@ -102,12 +102,14 @@ class Writer:
         if not refused.cause.is_too_long or refused.cause.constraint not in (index, ""):
             return False
 
-        exists = any(index in one for one in self._database.dependents(refused.field.table))
+        exists = any(
+            index in dependent for dependent in self._database.dependents(refused.field.table)
+        )
         return exists and refused.row is not None and len(str(refused.row[1])) > _SHORT_KEY
 
     def _replace_key_index(self, table: str) -> None:
         with self._database.transaction(), self._database.altering(table):
-            pass  # A reader in the way is found before the index is built in vain.
+            pass  # This finds a reader that is in the way, before the index is built in vain.
 
         with self._database.transaction():
             self._hash_keys(table)
@@ -122,11 +124,13 @@ class Writer:
         database = self._database
         details = self._copy.details
         self._copy.forget_dropped()
-        for table in {one.table for one in fields} & (database.tables().keys() - details.tables):
+        for table in {field.table for field in fields} & (
+            database.tables().keys() - details.tables
+        ):
             text = f"a field needs the table {table!r}, which the mirror has not created"
             raise ConfigError(f"{database.name}: {text}; rename yours")
 
-        retyped = [one for one in fields if self._new_types(one)]
+        retyped = [field for field in fields if self._new_types(field)]
         if database.altering_blocks_readers:
             # Readers wait until an alteration commits, so new columns get a short transaction. A
             # rehearsal finds what is in the way of a new type, before the long transaction does.
@@ -138,9 +142,11 @@ class Writer:
                 with self._copy.undoing_on_error(), self._copy.commit():
                     self._add_columns(field)
 
-        logger.info("copying %d rows: %s", sum(one.field.size for one in fields), details.must_copy)
+        logger.info(
+            "copying %d rows: %s", sum(field.field.size for field in fields), details.must_copy
+        )
         with self._copy.undoing_on_error(), self._copy.commit(**columns):
-            for table in details.tables.keys() - {one.table for one in fields}:
+            for table in details.tables.keys() - {field.table for field in fields}:
                 self._empty(table)
             if not database.altering_blocks_readers:
                 self.drop_unused(fields)  # SQLite refuses a new name that differs only in case.
@@ -148,7 +154,7 @@ class Writer:
             self._fill(fields, retyped)
             if database.altering_blocks_readers:
                 self.drop_unused(fields)
-            details.orders = {one.field.name: one.order for one in fields}
+            details.orders = {field.field.name: field.order for field in fields}
             details.must_copy = ""
 
     def _fill(self, fields: Sequence[MirroredField], retyped: Sequence[MirroredField]) -> None:
@@ -192,7 +198,11 @@ class Writer:
         """Return the name, the old type and the new type of each column whose type changes."""
         old = self._copy.details.tables.get(field.table, {})
         new = field.columns
-        return [(one, old[one], new[one]) for one in old if new.get(one, old[one]) != old[one]]
+        return [
+            (column, old[column], new[column])
+            for column in old
+            if new.get(column, old[column]) != old[column]
+        ]
 
     def _retype(self, fields: Sequence[MirroredField]) -> None:
         for field in fields:
@@ -208,7 +218,7 @@ class Writer:
 
     def drop_unused(self, fields: Sequence[MirroredField]) -> None:
         """Drop the tables and columns of removed fields in a commit; warn of those that stay."""
-        wanted = {one.table: one.columns for one in fields}
+        wanted = {field.table: field.columns for field in fields}
         tables = self._copy.details.tables
         dropped = self._copy.dropped_tables()
         kept: dict[str, str] = {}
@@ -229,7 +239,10 @@ class Writer:
         self._warn_of(kept, fields)
 
     def _warn_of(self, kept: dict[str, str], fields: Sequence[MirroredField]) -> None:
-        """Warn of some emptied places with their users, and of the emptied names within JSON."""
+        """Warn of removed fields that the user's objects still use, also of those within JSON.
+
+        `kept` maps each emptied table or column to the objects or the error that kept it in place.
+        """
         try:
             for field in fields:
                 kept |= json_names.readers(self._database, field.table, field.removed_names)
@@ -239,7 +252,9 @@ class Writer:
             if not kept:
                 return  # An earlier warning stays until the next look.
 
-        texts = [f"{one} is no longer a field, but stays empty for {kept[one]}" for one in kept]
+        texts = [
+            f"{place} is no longer a field, but stays empty for {kept[place]}" for place in kept
+        ]
         advice = ". Reports on it are wrong, so change or drop what uses it"
         self._copy.warnings.set(Topic.EMPTIED, "; ".join(sorted(texts)) + advice if kept else "")
 
@@ -261,8 +276,8 @@ class Writer:
 
     def _users(self, table: str, column: str = "") -> str:
         """Name the user's objects that need a table or one of its columns."""
-        found = self._database.dependents(table, column)
-        return ", ".join(sorted(one for one in found if tag_of(table) not in one))
+        dependents = self._database.dependents(table, column)
+        return ", ".join(sorted(name for name in dependents if tag_of(table) not in name))
 
 
 def _key_index(table: str) -> str:

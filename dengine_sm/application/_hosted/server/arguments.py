@@ -55,7 +55,7 @@ def _parameter(type_: Type, text: str) -> Any:
     argument on the command line.
     """
     if not type_.classes <= {str, bytes, type(None)}:
-        # This only enforces the limits on JSON. Text that is no JSON, such as a date, is fine.
+        # This only enforces the limits on JSON. Text that is not JSON, such as a date, is fine.
         with suppress(ValueError):
             _parse(text.encode())
 
@@ -75,8 +75,8 @@ def _bound(
 ) -> list[Any]:
     problems = [
         f"{name} is missing"
-        for name, one in call.signature.parameters.items()
-        if name not in sent and one.default is one.empty
+        for name, parameter in call.signature.parameters.items()
+        if name not in sent and parameter.default is parameter.empty
     ]
     if unknown := [name for name in sent if name not in call.arguments]:
         expected = ", ".join(call.arguments) or "none"

@@ -20,12 +20,12 @@ def count_queries(node: Node, request: node_pb.ReportQueriesRequest) -> None:
     """Count the queries that another process has run."""
     state = machine_of(node).state
     state.metrics.merge(
-        Series("query", one.name, one.outcome, one.counts[:], one.sum_s)
-        for one in request.queries
+        Series("query", query.name, query.outcome, query.counts[:], query.sum_s)
+        for query in request.queries
         # The sender may have other code, and the labels must stay bounded.
-        if isinstance(state.newest.operations.get(one.name), Query)
-        and one.outcome in OUTCOMES
-        and len(one.counts) == len(BOUNDS_S) + 1
+        if isinstance(state.newest.operations.get(query.name), Query)
+        and query.outcome in OUTCOMES
+        and len(query.counts) == len(BOUNDS_S) + 1
     )
 
 
@@ -37,24 +37,29 @@ def metrics(node: Node) -> Iterator[Metric]:
     series = application.state.metrics.series()
     totals = {
         (kind, name): dict.fromkeys(["failed", "rejected"] if kind == "timer" else OUTCOMES, 0)
-        for name, one in application.state.newest.operations.items()
-        for kind in (["query"] if one.is_read_only else ["command", "timer"])
+        for name, operation in application.state.newest.operations.items()
+        for kind in (["query"] if operation.is_read_only else ["command", "timer"])
     }  # counters begin at 0, because `increase` would miss a first failure otherwise
-    for one in series:
-        totals.setdefault(one[:2], dict.fromkeys(OUTCOMES, 0))[one.outcome] = sum(one.counts)
+    for counted in series:
+        totals.setdefault(counted[:2], dict.fromkeys(OUTCOMES, 0))[counted.outcome] = sum(
+            counted.counts
+        )
 
     text = "Commands, queries, timers and attempts at tasks that have ended."
     calls = CounterMetricFamily("dengine_sm_calls", text, labels=["kind", "name", "outcome"])
     for labels, counts in totals.items():
         for outcome, count in counts.items():
             calls.add_metric([*labels, outcome], count)
-
     yield calls
+
     text = "How long these calls took."
     by_name = CallMetrics()
-    by_name.merge(one._replace(outcome="") for one in series)
-    took = HistogramMetricFamily("dengine_sm_call_duration_seconds", text, labels=["kind", "name"])
-    for one in by_name.series():
-        took.add_metric([one.kind, one.name], buckets_of(one.counts), one.sum_s)
-
-    yield took
+    by_name.merge(counted._replace(outcome="") for counted in series)
+    durations = HistogramMetricFamily(
+        "dengine_sm_call_duration_seconds", text, labels=["kind", "name"]
+    )
+    for counted in by_name.series():
+        durations.add_metric(
+            [counted.kind, counted.name], buckets_of(counted.counts), counted.sum_s
+        )
+    yield durations

@@ -54,8 +54,9 @@ def document(machine: type[Machine], *, needs_login: bool) -> Json:
     """Return the OpenAPI document for the commands and queries of a class."""
     schemas: Json = {_ERROR: _ERROR_SCHEMA}
     paths = {}
-    # Arguments come first, so that their schemas get the plain names of classes, rather than those
-    # of results.
+
+    # The arguments' types come first, so that their schemas, and not those of the results, get the
+    # plain names of the classes.
     for call in machine.operations.values():
         for type_ in call.types:
             json_schema(type_, schemas)
@@ -82,15 +83,15 @@ def document(machine: type[Machine], *, needs_login: bool) -> Json:
 def _methods(call: Operation[Any, Any, Any], schemas: Json) -> Json:
     arguments = {}
     required = []
-    for one, type_ in zip(call.signature.parameters.values(), call.types, strict=True):
-        arguments[one.name] = schema = {**json_schema(type_, schemas)}
-        if one.default is one.empty:
-            required.append(one.name)
+    for parameter, type_ in zip(call.signature.parameters.values(), call.types, strict=True):
+        arguments[parameter.name] = schema = {**json_schema(type_, schemas)}
+        if parameter.default is parameter.empty:
+            required.append(parameter.name)
         else:
             with suppress(TypeError):
-                # Any other default would be no valid input in JSON, or would reveal too much.
-                if is_shown_as_stored(one.default):
-                    schema["default"] = json_of(one.default)
+                # Any other default would not be valid input in JSON, or would reveal too much.
+                if is_shown_as_stored(parameter.default):
+                    schema["default"] = json_of(parameter.default)
 
     common = _common(call, schemas)
     body = {"required": True, "content": _content(_object(arguments, required))}

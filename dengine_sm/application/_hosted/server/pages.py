@@ -72,7 +72,7 @@ async def _answer(node: Node, request: PageRequest, limits: Limits) -> Answer:
             return 200, JSON, await _call(node, call, request, limits)
 
     if kind not in (*VIEWS, OPENAPI) or (name and kind != "fields"):
-        known = " ".join([*(f"{one}/NAME" for one in CALLS), OPENAPI, *VIEWS])
+        known = " ".join([*(f"{call_kind}/NAME" for call_kind in CALLS), OPENAPI, *VIEWS])
         raise HttpError(404, "NotFound", f"no such page; {PREFIX} has {known}")
 
     require_method(request.method, "GET", "HEAD")
@@ -187,14 +187,16 @@ def _rejection(error: Rejected) -> HttpError:
         503 if isinstance(error, DeployPending) else 422 if kind is IdempotencyKeyReused else 409
     )
     try:
-        found = HttpError(status, kind.__name__, message_of(error))
+        http_error = HttpError(status, kind.__name__, message_of(error))
         fields = shown_fields(error).items()
-        found.body["fields"] = {name: json_of(one) for name, one in fields if name != "message"}
+        http_error.body["fields"] = {
+            name: json_of(value) for name, value in fields if name != "message"
+        }
         if isinstance(error, IdempotencyKeyReused) and not error.outcome_known:
-            found.body["fields"] = {"outcome_known": False}
-        response_of(found.body)
+            http_error.body["fields"] = {"outcome_known": False}
+        response_of(http_error.body)
     # The rejection's fields have values that do not fit their declared types.
     except Exception as exc:
         return HttpError(500, "CommandFailed", f"{kind.__name__}: {exc}")
 
-    return found
+    return http_error
