@@ -32,7 +32,7 @@ def _create_command() -> Any:
 
 @hookimpl
 def dengine_sm_commit_logs() -> list[LogBackend]:
-    """Return the log."""
+    """Register the commit log `nats`."""
     summary = "replicated by NATS JetStream on three or five servers"
     return [
         LogBackend(

@@ -1,4 +1,4 @@
-"""Reads a `.creds` file. The library's reader hangs or crashes on a half-written one."""
+"""Reads a `.creds` file; the client library's reader hangs or crashes on a half-written file."""
 
 from __future__ import annotations
 

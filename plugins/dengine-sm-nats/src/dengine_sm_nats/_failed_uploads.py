@@ -1,8 +1,9 @@
 """Deletes the chunks of a node's failed uploads, where that breaks no other snapshot.
 
-Readers of every release take a gap between the first and the last message of a blob for damage. So
-chunks that lie inside another upload stay, unless that one has failed too. An upload ends with an
-empty message, which has a key if the upload has failed; one without an end may still be under way.
+Readers of every release treat a gap between the first and the last message of a blob as damage. So
+chunks that lie inside another upload stay, unless that upload has failed too. An upload ends with
+an empty message, which has a key (`Nats-Msg-Id`) if the upload has failed. An upload without such
+an end may still be under way.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from dengine_sm_nats.servers import Servers, translated
 
 
 class FailedUploads:
-    """The subjects of the uploads whose references `write_blob` has never returned."""
+    """The failed uploads of a node: those for which `write_blob` has never returned a reference."""
 
     def __init__(self, servers: Servers, stream: str) -> None:
         self._servers = servers
@@ -50,7 +51,10 @@ class FailedUploads:
             await self._servers.publish(subject, b"", after=last.seq, key=last.seq)
 
     async def _is_apart(self, subject: str, last: int) -> bool:
-        """Tell whether none of its messages up to `last` is inside an upload that may be read."""
+        """Tell whether an upload lies outside all other uploads that may be read.
+
+        Only its messages up to the sequence `last` are checked.
+        """
         js = self._servers.js
         state = (await js.stream_info(self._stream, f"{self._stream}.chunk.*")).state
         if state.last_seq < last:  # a deposed leader has answered
@@ -68,7 +72,7 @@ class FailedUploads:
         return True
 
     async def _next(self, subject: str, start: int) -> int:
-        """Return the sequence of the first message on a subject, from a sequence on."""
+        """Return the sequence of the first message on a subject, at or after `start`."""
         request = {"seq": start, "next_by_subj": subject}
         answer = await self._servers.api("STREAM.MSG.GET", self._stream, request)
         return int(answer["message"]["seq"])

@@ -33,12 +33,12 @@ from dengine_sm_nats.servers import FAILURES, Servers
 
 _MAGIC = b"DSML"
 _REJECTED = b"\xff"
-"""The one command that a foreign or late message counts as."""
+"""The single command that stands in for a message that is foreign or has arrived too late."""
 _LATEST_ARRIVAL_MS = 60_000
 
 
 def frame(body: bytes) -> bytes:
-    """Return the message with a CBOR body."""
+    """Return the message for a CBOR body: the magic bytes, a CRC-32C, and the body."""
     return _MAGIC + int(google_crc32c.value(body)).to_bytes(4, "big") + body
 
 
@@ -46,8 +46,8 @@ def commands_of(message: Message) -> list[bytes]:
     """Return the commands that the first release applied for a message.
 
     Raises:
-        CorruptionError: it is damaged.
-        CommitLogError: it has another version.
+        CorruptionError: the message is damaged.
+        CommitLogError: the message has another format version.
     """
     what = f"message {message.sequence} of the log"
     body = message.data[8:]
@@ -77,7 +77,10 @@ def commands_of(message: Message) -> list[bytes]:
 
 
 def two_histories(what: str) -> CommitLogError:
-    """Return the error for a stream with edited subjects, which 6286cdb opened as empty."""
+    """Return the error for a stream that both release d706cf8 and release 6286cdb have written.
+
+    If its subjects were edited, 6286cdb opened a stream of d706cf8 as an empty log.
+    """
     return CommitLogError(
         f"{what} was written by release 6286cdb, but the stream by d706cf8: it holds two unrelated "
         "histories, and was left unchanged. Take a snapshot with the release whose data you need, "
@@ -86,12 +89,18 @@ def two_histories(what: str) -> CommitLogError:
 
 
 def _stored_ms(message: Message) -> int:
-    """Truncate the nanoseconds, as the first release did; `stored_ms` is rounded first."""
+    """Return a message's time in milliseconds, truncated as the first release did.
+
+    `Message.stored_ms` can differ, because its nanoseconds are rounded first.
+    """
     return message.stored_ns // 1_000_000
 
 
 def known_stream(directory: Path) -> tuple[str | None, int]:
-    """Return the id of the stream that a node followed, if it noted that, and what it has read."""
+    """Return the id of the stream that a node followed, and the last sequence that it read there.
+
+    The result is `(None, 0)` if the node has not recorded them.
+    """
     path = directory / "POSITIONS"
     if not path.exists():
         return None, 0
@@ -124,7 +133,7 @@ def _decode(data: bytes) -> Any:
 
 @attrs.frozen
 class Position:
-    """What was counted up to and including a message."""
+    """A message's sequence, with the log index and the time that are reached after the message."""
 
     sequence: int = 0
     index: int = 0
@@ -133,11 +142,11 @@ class Position:
 
 @attrs.frozen
 class Base:
-    """Where a replay can begin."""
+    """A point from which the old stream can be replayed."""
 
     position: Position
     archive: str | None = None
-    """The object with a snapshot at or after the position."""
+    """The name of the stored object that holds a snapshot at or after the position."""
 
 
 class FirstStream:
@@ -176,8 +185,10 @@ class FirstStream:
             match record := _decode(message.data or b""):
                 case [1, str(stream_id), list(archives)]:
                     if stream_id != self._metadata[FIRST_ID_KEY]:
-                        return []  # of a deleted stream with the same name
-                    return [Base(Position(*at[:3]), name) for _, at, name, _, _ in archives]
+                        return []  # the record belongs to a deleted stream with the same name
+                    return [
+                        Base(Position(*position[:3]), name) for _, position, name, _, _ in archives
+                    ]
 
         raise unknown_format(f"the record in the bucket {bucket!r}", record, "nats-snapshots/1")
 
@@ -185,7 +196,7 @@ class FirstStream:
         """Download a snapshot, as long as it makes progress.
 
         Raises:
-            SnapshotError: it is missing or damaged, or the servers stopped delivering it.
+            SnapshotError: the snapshot is missing or damaged, or the servers stopped delivering it.
         """
         with path.open("wb") as file:
             try:
@@ -193,13 +204,13 @@ class FirstStream:
                     "open the snapshots",
                     lambda: self._servers.js.object_store(f"{self._name}-snapshots"),
                 )
-                getting = asyncio.ensure_future(store.get(archive, writeinto=file))
-                await _while_growing(file, getting, timeout_s)
+                download = asyncio.ensure_future(store.get(archive, writeinto=file))
+                await _while_growing(file, download, timeout_s)
             except FAILURES as exc:
                 raise SnapshotError(f"cannot download the snapshot {archive!r}: {exc!r}") from exc
 
     async def entries(self, start: Position, end: int, spool: Path) -> Iterator[EntryBlock]:
-        """Copy the entries of the messages `(start.sequence, end]` to a file, and read them there.
+        """Copy the entries of the messages `(start.sequence, end]` to `spool`, and read them back.
 
         Raises:
             PurgedError, CorruptionError: a message is missing or damaged.

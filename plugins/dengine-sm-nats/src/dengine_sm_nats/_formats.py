@@ -22,19 +22,19 @@ from dengine_sm.errors import CommitLogError
 FORMAT_KEY = "dengine-sm-format"
 CREATED_KEY = "dengine-sm-created"
 FIRST_ID_KEY = "dengine-sm-id"
-"""Only in a stream that was created with the format `nats-log/1`."""
+"""A metadata key that only a stream created with the format `nats-log/1` has."""
 
 
 @attrs.frozen
 class StreamFormat:
-    """What a stream holds."""
+    """The name of a stream's format, and the subjects that the format uses."""
 
     name: str
     subjects: tuple[str, ...]
-    """Without the name of the stream."""
+    """The subjects, without the stream's name as their prefix."""
 
     def subjects_of(self, stream: str) -> list[str]:
-        """Return the subjects in full."""
+        """Return the subjects with the name of a stream as their prefix."""
         return [f"{stream}.{subject}" for subject in self.subjects]
 
 
@@ -62,5 +62,9 @@ def is_from_first_release(config: StreamConfig) -> bool:
 
 
 def identity_of(info: StreamInfo) -> str:
-    """Return when a stream was made; a restore changes `created`, as may an update on 2.12.3."""
+    """Return a stream's identity, which is the time of its creation.
+
+    The time in the metadata takes precedence, because a restore changes `created`, and so may an
+    update of the stream on nats-server 2.12.3.
+    """
     return (info.config.metadata or {}).get(CREATED_KEY) or str(info.created)

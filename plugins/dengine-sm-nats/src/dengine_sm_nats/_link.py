@@ -1,6 +1,7 @@
 """A NATS client that tells a slow link from a dead one, and a lost request from a queued one.
 
-The library counts seconds, so a message that takes longer than its pings allow never arrives.
+The client library's timeouts count only seconds. With them alone, a message never arrives if its
+transfer takes longer than the library waits for the answers to its pings.
 """
 
 from __future__ import annotations
@@ -27,13 +28,13 @@ from dengine_sm.plugin_support import LoginBackoff, TlsFiles, lookups
 
 PING_S = 1.0
 _QUEUED_S = 0.1
-"""A ping that takes longer has waited in a queue, and so may an answer."""
+"""A ping that takes longer than this has waited in a queue, so an answer may be queued too."""
 _LONGEST_S = 3600
 _STABLE_S = 5.0
 _SHORTEST_WAIT_S = 0.2
 _LARGE_BYTES = 32 << 10
 _RATES = 16e3, 2e6
-"""Least and most bytes a second that sending is assumed to reach."""
+"""The lowest and the highest rate, in bytes per second, that sending is assumed to reach."""
 _LOGIN = re.compile(
     "(?i)authorization violation|authentication (expired|revoked)|secure connection"
     "|expected a whole user JWT"
@@ -42,7 +43,10 @@ _TLS = re.compile("CERTIFICATE|UNKNOWN_CA|WRONG_VERSION_NUMBER")
 _DENIED = re.compile('(?i)permissions violation for (publish|subscription) to "([^"]*)"')
 _HUNG_UP = "a server has ended the login; it may refuse the certificate, or be at max_connections"
 _REFUSALS = 3
-"""A server also refuses a login if its authentication service is late."""
+"""How many refused logins count as a server's final answer.
+
+A server also refuses a login if its authentication service is late.
+"""
 
 
 class DeniedError(NatsError):
@@ -59,16 +63,16 @@ class Link(Client):
     def __init__(self) -> None:
         super().__init__()
         self.losses = 0
-        """How often the connection was lost."""
+        """How often the connection was lost. This number also identifies the present connection."""
         self._waiting: set[asyncio.Future[None]] = set()
         """The futures that wake the callers of `wait`."""
         self._tokens = count()
         self._active_until_s = 0.0
         self._large_requests = 0
-        """How many of them wait for their answers."""
+        """How many large requests are waiting for their answers."""
         self._rate = _RATES[1]
         self._waits_s: dict[str, float] = {}
-        """For an answer, by the kind of request."""
+        """How long to wait for an answer, by the kind of request."""
         self._refusals: Counter[str] = Counter()
         """How many logins each server has refused."""
         self._logins = defaultdict[str, LoginBackoff](LoginBackoff)
@@ -77,13 +81,15 @@ class Link(Client):
         self._logged_in_s = math.inf
         self.tls_files: TlsFiles | None = None
         self._denials: dict[str, str] = {}
-        """What the server has said of a subject, until a request has raised it."""
+        """The server's permission error for each subject, kept until a request has raised it."""
         self._inbox_denial = ""
+
         parse = self._ps.parse
 
         async def note_and_parse(data: bytes = b"") -> None:
             await parse(data)
-            # Whole messages excuse no late pong: heartbeats also arrive while nothing gets out.
+            # A complete message does not excuse a late pong, because heartbeats also arrive while
+            # nothing gets out.
             is_in_transit = self._ps.buf or self._ps.state != AWAITING_CONTROL_LINE
             if is_in_transit or self._large_requests:
                 self._active_until_s = max(self._active_until_s, time.monotonic())
@@ -97,20 +103,20 @@ class Link(Client):
 
     @property
     def ssl_context(self) -> ssl.SSLContext:
-        """The context for a new connection."""
+        """The TLS context for a new connection."""
         return self.tls_files.context() if self.tls_files else super().ssl_context
 
     def is_refused_by_all(self, error: Exception) -> bool:
-        """Count a failure to connect; tell whether every server refuses login or certificate."""
+        """Count a failure to connect; tell whether all servers refuse the login or certificate."""
         signs = _TLS if isinstance(error, ssl.SSLError) else _LOGIN
         if self._current_server is None or not signs.search(str(error)):
             return False
         self._refusals[self._current_server.uri.netloc] += 1
-        given = [one.uri.netloc for one in self._server_pool if not one.discovered]
-        return all(self._refusals[one] >= _REFUSALS for one in given)
+        configured = [server.uri.netloc for server in self._server_pool if not server.discovered]
+        return all(self._refusals[address] >= _REFUSALS for address in configured)
 
     async def _process_err(self, err_msg: str) -> None:
-        """Connect again where the library would close for good, as at a new password or limit."""
+        """Reconnect where the library would close for good, as after a new password or limit."""
         if "permissions violation" not in err_msg.lower():
             error = NatsError("nats: " + err_msg.strip("'"))
             self._note_login(error)
@@ -160,7 +166,7 @@ class Link(Client):
 
     @property
     def absence(self) -> str:
-        """Says that there is no connection, and why the latest attempt has failed."""
+        """The message that no server is connected, with the latest refusal of a login, if any."""
         return "no server is connected" + (f": {self._refusal}" if self._refusal else "")
 
     async def _send_ping(self, future: asyncio.Future[Any] | None = None) -> None:
@@ -189,8 +195,8 @@ class Link(Client):
     async def _connect_by_name(self, server: Srv) -> None:
         """Give the library a connection to the first address of a server that accepts one.
 
-        The library would begin a lookup anew with each attempt, and wait for a silent address. TLS
-        and the login follow on this connection only, and TLS checks the name of `server`.
+        The library would start a new DNS lookup with each attempt, and wait for a silent address.
+        TLS and the login follow on this connection only, and TLS checks the name of `server`.
         """
         if server.uri.scheme in ("ws", "wss"):  # their handshake needs the name
             return await super()._connect_to_server(server)
@@ -229,12 +235,12 @@ class Link(Client):
             writer.transport.abort()
 
     def require_connection(self) -> None:
-        """Refuse to queue a request: the library would send all of them after the outage."""
+        """Raise while disconnected; the library would queue all requests until the outage ends."""
         if not self.is_connected:
             raise ConnectionError(self.absence)
 
     async def note_loss(self) -> None:
-        """End all waits: their answers went to the connection that is gone."""
+        """Count a lost connection, and end all waits, because their answers went to it."""
         self.losses = self.losses + 1
         self._active_until_s = 0.0
         self._inbox_denial = ""
@@ -249,10 +255,11 @@ class Link(Client):
         old_style: bool = False,
         headers: dict[str, Any] | None = None,
     ) -> Msg:
-        """Ask; give up early, since a server that hands over its leadership drops requests.
+        """Send a request; give up early, since a server that hands over leadership drops requests.
 
-        Idempotent calls of the API are repeated until the timeout. The caller repeats the others:
-        a message may have been stored, and a consumer may have been placed on a dead server.
+        Idempotent calls of the JetStream API are repeated until the timeout. Other requests are
+        left to the caller to repeat: a message may have been stored, and a consumer may have been
+        placed on a dead server.
         """
         is_api = subject.startswith("$JS.API.")
         kind = ".".join(subject.split(".")[: 5 if is_api else 2])
@@ -268,7 +275,8 @@ class Link(Client):
     async def _subscribe_again(self) -> None:
         """Repeat the subscriptions after a denial, since the server has dropped the denied ones.
 
-        The server ignores those that it still has, and denies the others again if it has to.
+        The server ignores the subscriptions that it still has, and denies the others again if the
+        permission is still missing.
         """
         if self._inbox_denial and self.is_connected:
             self._inbox_denial = ""
@@ -278,12 +286,16 @@ class Link(Client):
     async def _ask(
         self, kind: str, subject: str, payload: bytes, most_s: float, headers: dict[str, Any] | None
     ) -> Msg | None:
-        """Wait a few times as long as the last request of this kind took, plus transfers."""
+        """Send a request once; return its answer, or None if no answer comes in time.
+
+        The wait is a few times as long as the last request of this kind took, plus the time for
+        transfers.
+        """
         self.require_connection()
         began_s = time.monotonic()
         is_large = len(payload) > _LARGE_BYTES
         sending_s = len(payload) / self._rate
-        if is_large:  # nothing shows how far it has come
+        if is_large:  # nothing shows how much of the payload has been sent
             self._active_until_s = max(self._active_until_s, began_s + sending_s)
 
         wait_s = min(self._waits_s.get(kind, _SHORTEST_WAIT_S), most_s)
@@ -313,10 +325,11 @@ class Link(Client):
     async def _exchange(
         self, subject: str, payload: bytes, headers: dict[str, Any] | None, seconds: float
     ) -> Msg | None:
-        """Send a request, and `wait` for its answer. The library's own would need another task."""
+        """Send a request, and `wait` for its answer; the library's `request` would need a task."""
         if not self._resp_sub_prefix:
             await self._init_request_sub()
         assert self._resp_sub_prefix
+
         token = str(next(self._tokens))
         answer: asyncio.Future[Msg] = asyncio.Future()
         self._resp_map[token] = answer
@@ -327,13 +340,16 @@ class Link(Client):
             self._resp_map.pop(token, None)
 
     async def _flush_pending(self, force_flush: bool = False) -> Any:
-        """Never wait for a full buffer: that wait has no limit, and a request awaits its answer."""
+        """Flush without waiting for room in a full buffer.
+
+        The library's wait has no time limit, and a request waits for its answer anyway.
+        """
         if self._flush_queue is None or not self._flush_queue.full():  # else a flush is due anyway
             return await super()._flush_pending()
         return None
 
     async def request_slowly(self, subject: str) -> Msg:
-        """Ask another client, which may be busy, and wait a second."""
+        """Send a request to another client, which may be busy, and wait a second for its answer."""
         return await super().request(subject, timeout=1)
 
     async def wait(self, answer: asyncio.Future[Any], seconds: float) -> bool:
@@ -357,8 +373,8 @@ class Link(Client):
         loop = futures[0].get_loop()
         self._waiting.add(woken := loop.create_future())
         timer = loop.call_later(seconds, wake := partial(_wake, woken))
-        for one in futures:
-            one.add_done_callback(wake)
+        for future in futures:
+            future.add_done_callback(wake)
         try:
             await woken
         finally:

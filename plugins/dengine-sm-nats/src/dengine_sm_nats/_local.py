@@ -46,13 +46,13 @@ class ThreeServers:
             yield process, {"name": config.stem, "url": url, "monitoring": monitoring}
 
     def options(self) -> Mapping[str, Any]:
-        """Return the addresses."""
+        """Return the servers' addresses, as `[log.options]`."""
         return local_options(self._port)
 
     def is_ready(self) -> bool:
         """Tell whether all servers are healthy."""
         addresses = self.options()["monitoring"]
-        return all(monitor(one, "/healthz").get("status") == "ok" for one in addresses)
+        return all(monitor(address, "/healthz").get("status") == "ok" for address in addresses)
 
     def stop(self) -> None:
         """Stop all servers at once."""
@@ -66,8 +66,8 @@ def spawn(command: list[str | Path], log: Path | None = None) -> subprocess.Pope
     """Start a program; on Linux, it is killed when the calling thread ends.
 
     Args:
-        command: with its arguments.
-        log: takes its output, which else goes to this process's.
+        command: the program and its arguments.
+        log: the file for its output, which otherwise goes where this process's output goes.
     """
     with log.open("ab") if log else nullcontext() as output:
         return subprocess.Popen(  # noqa: S603 - our own command
@@ -75,12 +75,15 @@ def spawn(command: list[str | Path], log: Path | None = None) -> subprocess.Pope
             stdout=output,
             stderr=output,
             preexec_fn=signal_at_parent_death(signal.SIGKILL),
-            start_new_session=True,  # Ctrl-C is for the parent, which stops them in order
+            start_new_session=True,  # Ctrl-C is for the parent, which stops the servers in order
         )
 
 
 def configure_server(directory: Path, number: int, count: int, port: int) -> Path:
-    """Write the configuration of one of `count` NATS servers; all its files are beside that."""
+    """Write the configuration file of one of `count` NATS servers, and return its path.
+
+    The server keeps all its files beside that file.
+    """
     directory.mkdir(parents=True, exist_ok=True)
     config = directory / f"server-{number}.conf"
     config.write_text(_server_config(config.with_suffix(""), "local", number, count, port))
@@ -88,7 +91,7 @@ def configure_server(directory: Path, number: int, count: int, port: int) -> Pat
 
 
 def _configure_first_layout(directory: Path, number: int, count: int, port: int) -> Path:
-    """Keep the names of server, cluster and account under which the first release stored data."""
+    """Configure a server with the server, cluster and account names of the first release's data."""
     config = directory / "servers" / f"n{number}.conf"
     with config.with_name("lock").open("a") as file:
         try:
@@ -134,7 +137,7 @@ def start_server(config: Path) -> subprocess.Popen[bytes]:
 
 
 def local_options(port: int, count: int = _SERVERS) -> dict[str, list[str]]:
-    """Return where the servers of `start_server` are, for `[log.options]`."""
+    """Return the addresses of the servers of `start_server`, for `[log.options]`."""
     return {
         "servers": [f"nats://{_HOST}:{port + 10 + number}" for number in range(count)],
         "monitoring": [f"http://{_HOST}:{port + 20 + number}" for number in range(count)],

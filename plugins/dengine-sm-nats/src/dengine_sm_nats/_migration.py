@@ -2,7 +2,7 @@
 
 1. Convert the state locally. Data that cannot be converted is refused before any change.
 2. Fence the old nodes: take their subject from the stream, and store a message that stops them.
-   They acknowledge only what they have read back, so every acknowledged write precedes it.
+   They acknowledge only what they have read back, so every acknowledged write precedes the fence.
 3. Convert again if they have written meanwhile.
 4. Upload the snapshot, download it, and compare its checksum.
 5. Publish it by compare-and-swap. This is the commit point.
@@ -43,12 +43,12 @@ logger = logging.getLogger("dengine_sm.nats")
 
 @attrs.frozen
 class Migration:
-    """What one node does for the migration of a stream."""
+    """One node's part in the migration of a stream."""
 
     store: NatsStore
     options: NatsLogOptions
     directory: Path
-    """Of the node's log."""
+    """The directory of the node's log."""
     now_ms: Callable[[], int]
     machine: object
     """What the node has passed to `use_machine`; None without a node."""
@@ -71,12 +71,12 @@ class Migration:
         return LogMigration(self.store, self.servers.retry, self.machine, self._work)
 
     async def run(self) -> None:
-        """Do what is left to do.
+        """Run the steps of the migration that are not done yet.
 
         Raises:
             DEngineError: the data is damaged, or belongs to another stream or state machine.
         """
-        # In this order: another node may finish between the two.
+        # The order of these two reads matters, because another node may finish between them.
         is_published = await self._state.is_published()
         info = await self.servers.open_stream(self._name, -1, created="by the first release")
         if (self.directory / "IDENTITY").exists():
@@ -89,21 +89,22 @@ class Migration:
                 with storage_errors(self._work, "migrate the stream"):
                     await self._migrate(info)
         except DEngineError:
-            if not await self._state.is_published():  # the winner purges what the others still use
+            # The node that finishes first purges what the others still use.
+            if not await self._state.is_published():
                 raise
         finally:
             await self._state.close()
 
     async def _refuse_other_stream(self, info: StreamInfo) -> None:
-        known, read = known_stream(self.directory)
-        observed = (info.config.metadata or {}).get(FIRST_ID_KEY)
-        if observed is None or known not in (None, observed):
+        known_id, last_read = known_stream(self.directory)
+        observed_id = (info.config.metadata or {}).get(FIRST_ID_KEY)
+        if observed_id is None or known_id not in (None, observed_id):
             raise CommitLogError(
                 f"{self.directory.parent}: release d706cf8 wrote it for another stream than "
                 f"{self._name!r}; nothing was changed. Check log.options, or start with an empty "
                 "data directory to join this stream"
             )
-        await self.servers.open_stream(self._name, -1, created=identity_of(info), read=read)
+        await self.servers.open_stream(self._name, -1, created=identity_of(info), read=last_read)
 
     async def _migrate(self, info: StreamInfo) -> None:
         if self.machine is None:

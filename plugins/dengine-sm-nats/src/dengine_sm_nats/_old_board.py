@@ -28,7 +28,7 @@ class Published:
 
 
 class SnapshotBoard:
-    """The published snapshots of one log, through servers that are connected."""
+    """The published snapshots of one log, reached through an open connection to the servers."""
 
     def __init__(self, servers: Servers, options: NatsLogOptions) -> None:
         self._store = NatsStore(options)
@@ -42,14 +42,17 @@ class SnapshotBoard:
         await self._store.open_blobs()
 
     async def published(self) -> list[Published]:
-        """Return what is published, the newest first."""
-        found = await self._manifest.published()
-        return [Published(one.metadata, one.position, one.origin, *one.blob) for one in found]
+        """Return the published snapshots, the newest first."""
+        snapshots = await self._manifest.published()
+        return [
+            Published(snapshot.metadata, snapshot.position, snapshot.origin, *snapshot.blob)
+            for snapshot in snapshots
+        ]
 
     async def publish(
         self, metadata: SnapshotMetadata, directory: Path, position: Position
     ) -> None:
-        """Upload a snapshot, and then say that it is there."""
+        """Upload a snapshot, and then add it to the manifest."""
         await self._manifest.commit(await self._manifest.upload(metadata, directory, position))
 
     async def fetch(self, published: Published, directory: Path) -> None:

@@ -5,9 +5,10 @@
     <stream>-snapshots.chunk.<upload>   pieces of a blob; a failed upload may end with a key
     <stream>-snapshots.newest           the manifest
 
-A lane is a subject that one node writes. Each message names the one before it there, so the servers
-refuse a copy however late it comes. The other kinds share subjects; their copies are refused only
-within the stream's `duplicate_window`, and do no harm later.
+A *lane* is a subject that only one node writes. Each message names the sequence of the previous
+message in its lane, so the servers refuse a duplicate however late it comes. The other kinds of
+record share subjects; their duplicates are refused only within the stream's `duplicate_window`, and
+do no harm later.
 """
 
 from __future__ import annotations
@@ -44,13 +45,19 @@ from dengine_sm_nats.reader import Reader
 from dengine_sm_nats.servers import FAILURES, Servers, monitor, translated
 
 HEADER_BYTES = 256
-"""More than the headers of a message, which count towards `max_payload`."""
+"""An upper bound on the size of a message's headers, which count towards `max_payload`."""
 _STORED_BYTES = 200
-"""More than what the servers store with a message beside its data."""
+"""An upper bound on what the servers store with a message besides its data."""
 _FIRST_BARRIERS = 16
-"""So many of a connection may use the room for marks, so that tools can open a full stream."""
+"""How many of a connection's first barriers may use the room that is reserved for snapshot marks.
+
+This lets tools open a full stream.
+"""
 _FIRST_RECORDS = 8
-"""The same for the small commands of a start, so that a lower retention gets to its snapshot."""
+"""How many of a connection's first records of commands may use that room, if they are small.
+
+A node with a lower retention can thus start, and get as far as its snapshot.
+"""
 
 
 class NatsStore:
@@ -64,19 +71,19 @@ class NatsStore:
         self.own_log_hint = "name another stream as the URL's path, as in nats://HOST/STREAM"
         self.max_bytes = math.inf
         self.elapsed_ms: Callable[[], int] | None = None
-        """This node's clock, if it is known better than from its announcements."""
+        """Reads this node's clock; if set, it replaces the estimate from the last announcement."""
         self._is_connected = False
         self._reader: Reader | None = None
 
     @property
     def max_record_bytes(self) -> int:
-        """What the servers' `max_payload` leaves for data."""
+        """The number of bytes that the servers' `max_payload` leaves for a record's data."""
         return self.servers.client.max_payload - HEADER_BYTES
 
-    # Life
+    # Opening and closing
 
     async def connect(self) -> None:
-        """Connect and change nothing; `open` includes this."""
+        """Connect to the servers without changing anything there; `open` calls this too."""
         if self._is_connected:
             return
 
@@ -86,15 +93,19 @@ class NatsStore:
         self._member: tuple[Member, float] | None = None
         """The last announcement, and its time."""
         self._lane: tuple[str, int] | None = None
-        """Its subject, and the sequence of the last message there."""
+        """The subject of this node's lane, and the sequence of the last message there."""
         self._attempt: tuple[int, str, int] | None = None
-        """The key that was sent last, and the lane as it was before."""
+        """The key of the record that was sent last, and the lane as it was before that record."""
         self._vouched = self._last_read = (Place(), 0)
-        """Places that the stream had, each with the connection that showed it."""
+        """The place that `_check` confirmed last, and the place that `read` reached last.
+
+        Each is paired with `Link.losses`, which identifies the connection that showed the place.
+        """
         self._room_bytes = 0.0
         self._barriers = 0
         self._records = 0
         self._failed_uploads = FailedUploads(self.servers, self._blobs)
+
         await self.servers.open()
         await self.servers.refuse_unknown(self._blobs, SNAPSHOTS)
 
@@ -102,8 +113,8 @@ class NatsStore:
         """Find the streams, or make them.
 
         Args:
-            identity: of the log that the node has data of, or empty.
-            place: in that log. It identifies a stream that lacks an identity in its metadata.
+            identity: the identity of the log that the node has data of, or empty.
+            place: a place in that log. It identifies a stream whose metadata lacks an identity.
         """
         await self.connect()
         size_bytes = self._options.max_bytes
@@ -145,7 +156,7 @@ class NatsStore:
     # Records
 
     async def append(self, key: int, kind: str, data: bytes, after: Place) -> int:
-        """Store a record once."""
+        """Store a record once, and return its sequence."""
         if kind != "log":
             return (await self.servers.publish(f"{self._name}.{kind}", data, key=key))[0]
 
@@ -183,10 +194,10 @@ class NatsStore:
             raise
 
     async def _take_room(self, size_bytes: int, reserve_bytes: float = 0) -> None:
-        """Refuse what does not fit.
+        """Count a new message against the stream's free room; raise if there is none left.
 
-        The last eighth of the stream is not for commands, and half of that not for reads either:
-        a snapshot that makes room needs a mark.
+        The last eighth of the stream is closed to commands, and half of that to reads too, because
+        a snapshot that makes room has to store its mark first.
         """
         if self._room_bytes + reserve_bytes <= 0:
             await self._info()
@@ -206,11 +217,13 @@ class NatsStore:
             messages = await reader.read(lambda: self._check(after))
 
         records = [
-            Record(one.sequence, one.stored_ns, one.kind, one.data, one.stored_ms)
-            for one in messages
+            Record(
+                message.sequence, message.stored_ns, message.kind, message.data, message.stored_ms
+            )
+            for message in messages
         ]
         self._last_read = Place(*records[-1][:2]) if records else after, losses
-        self._room_bytes -= sum(len(one.data) + _STORED_BYTES for one in records)
+        self._room_bytes -= sum(len(record.data) + _STORED_BYTES for record in records)
         return records
 
     async def _reader_after(self, position: int, *, is_new: bool = False) -> Reader:
@@ -223,7 +236,10 @@ class NatsStore:
         return reader
 
     async def tail(self, after: Place) -> int:
-        """Store a barrier: only a leader with a quorum can, while a deposed one still answers."""
+        """Store a barrier, and return its sequence.
+
+        Only a leader with a quorum can store a message, whereas a deposed leader still answers.
+        """
         if (after, self.servers.client.losses) not in (self._last_read, self._vouched):
             await self._check(after)
         return await self._barrier(after)
@@ -247,7 +263,7 @@ class NatsStore:
             text = f"it ends at message {end}, the node has read {place.position}"
             if self._options.replicas == 1:
                 raise DataLossError(text)
-            if place.tag:  # without one, enough barriers would hide the loss
+            if place.tag:  # without a tag, enough barriers would hide the loss
                 await self._barrier(place)
             text += ": the server lags, or the servers have lost what was acknowledged"
             raise StoreUnavailableError(text, is_in_doubt=False)
@@ -259,13 +275,13 @@ class NatsStore:
         self._vouched = place, losses
 
     async def _tag(self, sequence: int) -> int | None:
-        """Return that of a stored message; the library would round it to microseconds."""
+        """Return a stored message's tag, or None; the library would round it to microseconds."""
         try:
             answer = await self.servers.api("STREAM.MSG.GET", self._name, {"seq": sequence})
         except NotFoundError:
             return None
         stored = answer["message"]["time"]
-        fraction = found[1] if (found := re.search(r"\.(\d+)", stored)) else ""
+        fraction = match[1] if (match := re.search(r"\.(\d+)", stored)) else ""
         whole = datetime.fromisoformat(stored).replace(microsecond=0)
         return int(whole.timestamp()) * 10**9 + int(fraction.ljust(9, "0"))
 
@@ -278,7 +294,10 @@ class NatsStore:
     # Blobs
 
     async def write_blob(self, chunks: AsyncIterator[bytes]) -> Any:
-        """Return subject, first and last sequence; other uploads may have chunks between them."""
+        """Upload a blob; return its subject, and the sequences of its first and last message.
+
+        Other uploads may have chunks between those two messages.
+        """
         await self._failed_uploads.delete()
 
         upload = f"{self._blobs}.chunk.{secrets.token_hex(8)}"
@@ -326,9 +345,9 @@ class NatsStore:
         """Purge what precedes an upload, except the manifest."""
         first = reference[1]
         (_, version) = await self.read_manifest()
-        only = f"{self._blobs}.chunk.*" if 0 < version < first else None
+        subject = f"{self._blobs}.chunk.*" if 0 < version < first else None
         with translated():
-            await self.servers.js.purge_stream(self._blobs, seq=first, subject=only)
+            await self.servers.js.purge_stream(self._blobs, seq=first, subject=subject)
 
     async def read_manifest(self) -> tuple[bytes, int]:
         """Return the last message on `newest`, and its sequence."""
@@ -346,7 +365,7 @@ class NatsStore:
     # Nodes
 
     async def announce(self, member: Member) -> None:
-        """Show this node by its consumer, and tell its time to nodes that start."""
+        """Make this node visible by its consumer, and tell its time to nodes that start."""
         before, self._member = self._member, (member, time.monotonic())
         with translated():
             if before is None:
@@ -365,28 +384,37 @@ class NatsStore:
 
     async def _tell_time(self, request: Msg) -> None:
         assert self._member is not None
-        member, at_s = self._member
-        since_ms = int((time.monotonic() - at_s) * 1000)
+        member, announced_s = self._member
+        since_ms = int((time.monotonic() - announced_s) * 1000)
         now_ms = self.elapsed_ms() if self.elapsed_ms else member.elapsed_ms + since_ms
         with suppress(*FAILURES):
             await request.respond(b"%d" % now_ms)
 
     async def members(self) -> Sequence[Member]:
-        """Return the nodes with a consumer; before the first announcement, with the time of one."""
+        """Return the nodes that have a consumer.
+
+        Until this node has announced itself, they all carry the time that one of them reports.
+        """
         with translated():
             answer = await self.servers.api("CONSUMER.NAMES", self._name, {})
 
         names = answer.get("consumers") or []
-        # One by one: a list of all waits for servers that are gone.
-        consumers = [one for one in await asyncio.gather(*map(self._consumer, names)) if one]
+        # Ask for each consumer separately, because a list of all waits for servers that are gone.
+        consumers = [
+            consumer for consumer in await asyncio.gather(*map(self._consumer, names)) if consumer
+        ]
         elapsed_ms = await self._ask_time() if consumers and self._member is None else 0
         members = {}
-        for one in sorted(consumers, key=lambda one: str(one.created)):
-            metadata = one.config.metadata or {}
+        for consumer in sorted(consumers, key=lambda consumer: str(consumer.created)):
+            metadata = consumer.config.metadata or {}
             address = metadata.get("address")
             start = int(metadata.get("position", 0))
-            if (name := one.config.description) and address is not None and name != "a migration":
-                position = max(start, one.delivered.stream_seq if one.delivered else 0)
+            if (
+                (name := consumer.config.description)
+                and address is not None
+                and name != "a migration"
+            ):
+                position = max(start, consumer.delivered.stream_seq if consumer.delivered else 0)
                 members[name] = Member(name, address, position, elapsed_ms)
 
         if self._member is not None and (own := self._member[0]).name:
@@ -414,8 +442,12 @@ class NatsStore:
             streams = await self._info(), await js.stream_info(self._blobs)
 
         spaces = [
-            Space(one.state.bytes, one.config.max_bytes or 0, f"max_bytes of {one.config.name!r}")
-            for one in streams
+            Space(
+                stream.state.bytes,
+                stream.config.max_bytes or 0,
+                f"max_bytes of {stream.config.name!r}",
+            )
+            for stream in streams
         ]
         spaces[0] = spaces[0]._replace(drops_history=not self._options.keep_history)
         with suppress(*FAILURES):  # the user may lack the permission
@@ -426,16 +458,16 @@ class NatsStore:
                 limit *= self._options.replicas
             spaces.append(Space(tier.get("storage", 0), limit, "max_file of the account"))
 
-        asked = (asyncio.to_thread(monitor, one, "/jsz") for one in addresses)
-        for server in await asyncio.gather(*asked):
+        requests = (asyncio.to_thread(monitor, address, "/jsz") for address in addresses)
+        for server in await asyncio.gather(*requests):
             limit = server.get("config", {}).get("max_storage", 0)
             spaces.append(Space(server.get("storage", 0), limit, "max_file_store of a server"))
 
-        limited = (one for one in spaces if one.limit_bytes > 0)
-        return max(limited, key=lambda one: one.used_bytes / one.limit_bytes, default=None)
+        limited = (space for space in spaces if space.limit_bytes > 0)
+        return max(limited, key=lambda space: space.used_bytes / space.limit_bytes, default=None)
 
     async def describe(self) -> Mapping[str, Any]:
-        """Return the stream's size, leader and copies."""
+        """Return the stream's size, leader and replicas."""
         info = await self._info()
         cluster = info.cluster
         return {
@@ -443,7 +475,7 @@ class NatsStore:
             "size_bytes": info.state.bytes,
             "leader": cluster.leader if cluster else None,
             "replicas": [
-                {"server": one.name, "current": bool(one.current), "lag": one.lag or 0}
-                for one in ((cluster.replicas or []) if cluster else [])
+                {"server": replica.name, "current": bool(replica.current), "lag": replica.lag or 0}
+                for replica in ((cluster.replicas or []) if cluster else [])
             ],
         }

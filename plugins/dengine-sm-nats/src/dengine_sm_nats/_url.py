@@ -39,9 +39,9 @@ def url_options(url: str) -> dict[str, Any]:
     # NATS's own tools list whole URLs, each with the scheme and the credentials.
     *others, last = location.split(f",{scheme}://")
     last, _, path = last.partition("/")
-    addresses = [one.rpartition("@") for one in (*others, last)]
+    addresses = [server.rpartition("@") for server in (*others, last)]
     hosts = [host for _, _, listed in addresses for host in listed.split(",")]
-    options: dict[str, Any] = {"servers": [f"{server_scheme}://{_address(one)}" for one in hosts]}
+    options: dict[str, Any] = {"servers": [f"{server_scheme}://{_address(host)}" for host in hosts]}
     logins = {login for login, _, _ in addresses if login}
     if len(logins) > 1:
         raise ValueError("the servers of the URL have different credentials; expected the same")
@@ -66,10 +66,10 @@ def url_options(url: str) -> dict[str, Any]:
 
 
 def _address(text: str) -> str:
-    found = _HOST.fullmatch(text.strip())
-    if found is None or not 0 < (port := int(found[2] or _DEFAULT_PORT)) < 65536:
+    match = _HOST.fullmatch(text.strip())
+    if match is None or not 0 < (port := int(match[2] or _DEFAULT_PORT)) < 65536:
         raise ValueError(f"the URL has a malformed host or port: expected {_FORM}; {_ESCAPE}")
-    return f"{found[1].lower()}:{port}"
+    return f"{match[1].lower()}:{port}"
 
 
 def _parameters(query: str) -> Iterator[tuple[str, Any]]:
@@ -87,7 +87,7 @@ def _parameters(query: str) -> Iterator[tuple[str, Any]]:
 
 
 def _number(text: str) -> float | str:
-    """Convert a plain number; one with a unit stays text, as in a configuration file."""
+    """Convert a plain number; a number with a unit stays text, as in a configuration file."""
     for kind in (int, float):
         with suppress(ValueError):
             return kind(text)

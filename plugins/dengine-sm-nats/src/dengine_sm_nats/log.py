@@ -16,7 +16,11 @@ from dengine_sm_nats.options import NatsLogOptions
 
 
 class _StreamLossError(DataLossError, CommitLogError):
-    """Release 6286cdb raised the one while it ran, and the other at its start."""
+    """The servers have lost the stream's data.
+
+    It has both bases, because release 6286cdb raised `DataLossError` while it ran, and
+    `CommitLogError` at its start.
+    """
 
 
 class NatsLog(SharedLog):
@@ -50,12 +54,14 @@ class NatsLog(SharedLog):
         metadata = self._metadata
         store.elapsed_ms = self._clock.elapsed_ms
         await store.connect()
+
         if (self._directory / "IDENTITY").exists() or await self._has_first_format():
             from dengine_sm_nats._migration import Migration
 
             await Migration(
                 store, self._options, self._directory, lambda: self._clock.stamp()[0], self._machine
             ).run()
+
         identity = await store.open(self._expected, metadata.place)
         if await self._has_first_format() and not await self._manifest.published():
             raise CommitLogError(  # servers that had just started did not know the stream yet

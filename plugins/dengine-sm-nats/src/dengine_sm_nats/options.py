@@ -27,7 +27,7 @@ def _stream_name(_: Any, attribute: attrs.Attribute[str], value: str) -> None:
 def _addresses(given: list[str] | tuple[str, ...] | str) -> list[str]:
     """Split text at commas, as NATS's own tools do, and trim each address."""
     listed = given.split(",") if isinstance(given, str) else given
-    return [one.strip().rstrip("/") for one in listed if one.strip()]
+    return [address.strip().rstrip("/") for address in listed if address.strip()]
 
 
 def _file(given: str | os.PathLike[str] | None) -> Path | None:
@@ -36,12 +36,12 @@ def _file(given: str | os.PathLike[str] | None) -> Path | None:
 
 def _shown(address: str) -> str:
     """Return scheme, host and port: user information, path and query may hold secrets."""
-    found = re.fullmatch(r"(\w+://)?(?:[^?]*@)?([\w.-]+|\[[\w:.%]+\])(:\d+)?([/?].*)?", address)
-    return "".join(filter(None, found.groups()[:3])) if found else "(malformed address)"
+    match = re.fullmatch(r"(\w+://)?(?:[^?]*@)?([\w.-]+|\[[\w:.%]+\])(:\d+)?([/?].*)?", address)
+    return "".join(filter(None, match.groups()[:3])) if match else "(malformed address)"
 
 
 def _all_shown(addresses: list[str]) -> str:
-    return repr([_shown(one) for one in addresses])
+    return repr([_shown(address) for address in addresses])
 
 
 _LIST = {"parse": _addresses}

@@ -1,7 +1,8 @@
-"""Reads a stream in order, whatever becomes of the servers.
+"""Reads a stream in order, even while servers fail.
 
-A consumer reads one server's copy of the stream, and dies with it. When it falls silent, or its
-copy lacks a message, another one is made, on a server that the cluster draws.
+A consumer reads one server's copy of the stream, and dies with that server. When the consumer falls
+silent, or its copy lacks a message (a *hole*), the reader makes another consumer, on a server that
+the cluster picks at random.
 """
 
 from __future__ import annotations
@@ -27,12 +28,17 @@ from dengine_sm_nats.servers import FAILURES, Servers, translated
 
 _HEARTBEAT_S = 0.2
 _SILENCE_S = 0.5, 3.0
-"""Least and most until a consumer is replaced; it doubles while replacing does not help."""
+"""The shortest and the longest silence after which a consumer is replaced.
+
+The limit doubles for as long as replacing the consumer does not help.
+"""
 _KEY = Header.MSG_ID.value
 _MOST_BYTES_REQUESTED = 4 << 20
 _MOST_HOLES = 12
-"""Consumers that may lack a message before it counts as lost. With one bad copy of three, all of
-them reading that one has a chance of one in half a million."""
+"""How many consumers may lack a message before it counts as lost.
+
+With one bad copy of three, the chance that all of them read the bad copy is one in half a million.
+"""
 
 logger = logging.getLogger("dengine_sm.nats")
 
@@ -45,7 +51,7 @@ class Message:
     subject: str
     data: bytes
     stored_ms: int = 0
-    """When, by the wall clock of the server that led then; the same on every server."""
+    """When it was stored, by the wall clock of the leader then; the same on every server."""
     reply: str = ""
     """The reply subject of its delivery, which has that time in nanoseconds."""
     has_key: bool = False
@@ -57,7 +63,7 @@ class Message:
 
     @property
     def kind(self) -> str:
-        """That of its `Record`; the empty message that begins a lane is a barrier."""
+        """The kind of its `Record`; the empty message that begins a lane is a barrier."""
         kind = self.subject.split(".")[1]
         return "barrier" if kind == "log" and not (self.data or self.has_key) else kind
 
@@ -72,11 +78,11 @@ class Reader:
     """Reads one stream from a sequence on.
 
     Args:
-        servers: connected.
-        stream: as it was when it was opened.
-        next_sequence: of the first message wanted.
-        name: of this node; the `nats` tools show it with the consumer.
-        address: where clients reach this node, if they do; other nodes read it there, too.
+        servers: an open connection.
+        stream: the stream's description from the time when it was opened.
+        next_sequence: the sequence of the first message to read.
+        name: the name of this node; the `nats` tools show it with the consumer.
+        address: where clients reach this node, if they do; other nodes read it from the consumer.
     """
 
     def __init__(
@@ -93,19 +99,23 @@ class Reader:
         self._identity = identity_of(stream)
         self._name = name
         self._address = address
+
         self._arrived: list[Msg] = []
         self._woken: asyncio.Future[None] | None = None
         self._subscription: Subscription | None = None
         self._consumer = ""
-        """The name of the last one that was asked for."""
+        """The name of the consumer that was requested last."""
         self._server: str | None = None
         self._made_for: tuple[str, str, int] | None = None
-        """Name, address and connection of the consumer; None if it is of no more use."""
+        """The node's name and address, and `Link.losses`, when the consumer was made.
+
+        It is None if there is no usable consumer.
+        """
         self._is_checked = False
         self._wanted = 0
-        """Messages that the consumer still may send."""
+        """How many more messages the consumer may send."""
         self._ahead = 0
-        """Sequence of a message that arrived instead of the next one."""
+        """The sequence of a message that arrived instead of the next one."""
         self._holes = 0
         self._silence_s = _SILENCE_S[0]
         self._end: Exception | None = None
@@ -122,7 +132,7 @@ class Reader:
         self._address, self._name = address, name or self._name
 
     async def batches(self) -> AsyncGenerator[list[Message]]:
-        """Yield what `read` returns until the reader is closed, and repeat it when it fails."""
+        """Yield what `read` returns until the reader is closed, and retry a read that fails."""
         try:
             while not self._is_closed:
                 what = f"read the stream {self._stream!r}"
@@ -161,7 +171,7 @@ class Reader:
             raise
 
     async def attach(self) -> None:
-        """Make a consumer, unless there is a usable one; other nodes see this one by it."""
+        """Make a consumer, unless there is a usable one; it also shows this node to the others."""
         client = self._servers.client
         wanted = self._name, self._address, client.losses
         if self._made_for == wanted:
@@ -192,12 +202,12 @@ class Reader:
             inactive_threshold=10.0,  # seconds after which the servers delete it
         )
         try:
-            made = await self._servers.js.add_consumer(self._stream, config)
+            consumer = await self._servers.js.add_consumer(self._stream, config)
         except APIError as exc:  # also at a limit: consumers of nodes that are gone expire
             text = f"cannot make a consumer: {exc.description or 'no server answered'}"
             raise StoreUnavailableError(text, is_in_doubt=False) from exc
 
-        self._server = made.cluster.leader if made.cluster else None
+        self._server = consumer.cluster.leader if consumer.cluster else None
         self._made_for = wanted
 
     async def release(self) -> None:
@@ -268,7 +278,7 @@ class Reader:
         return messages
 
     def _note_end(self, status: str, headers: dict[str, str]) -> bool:
-        """Note that the request has ended, and tell whether the consumer takes another."""
+        """Note that a pull request has ended, and tell whether the consumer accepts another."""
         self._wanted = 0
         is_over = headers.get("Description") in ("Server Shutdown", "Leadership Change")
         if is_over or "Nats-Pending-Messages" not in headers:
@@ -290,7 +300,10 @@ class Reader:
         await client.publish(subject, json.dumps(request).encode(), self._subscription.subject)
 
     def _on_hole(self) -> None:
-        """Read on elsewhere: this copy lacks messages, or their delivery was lost."""
+        """Raise an error for messages that this server's copy lacks, or whose delivery was lost.
+
+        The next read uses another consumer, unless too many consumers have lacked the messages.
+        """
         missing = f"messages {self.next_sequence} to {self._ahead - 1} of the stream"
         self._holes += 1
         if self._holes > _MOST_HOLES:

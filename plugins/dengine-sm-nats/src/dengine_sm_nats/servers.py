@@ -48,7 +48,7 @@ _ATTEMPT_S = 2.0
 _PAUSE_S = 0.05
 _CLOSE_S = 2.0
 _TOO_FEW_SERVERS = 10005
-"""Some may just have been started."""
+"""A JetStream error code that may pass, because some servers may just have been started."""
 _NAME_IN_USE = 10058
 """A node of another release may just have created the stream."""
 _TRANSIENT = (_TOO_FEW_SERVERS, _NAME_IN_USE)
@@ -78,7 +78,10 @@ _SAFE: dict[str, tuple[object, ...]] = {
     "subject_transform": (None,),
     "allow_msg_counter": (False, None),
 }
-"""Settings with which a stream keeps every message, and only ours; the usual value first."""
+"""The stream settings with which a stream keeps every message, and only this log's messages.
+
+Each has its allowed values, with the usual value first.
+"""
 
 T = TypeVar("T")
 
@@ -108,7 +111,7 @@ class Servers:
     """A connection to any of the servers.
 
     Args:
-        options: where they are, and how long to wait for them.
+        options: the servers' addresses, and how long to wait for them.
     """
 
     def __init__(self, options: NatsLogOptions) -> None:
@@ -118,7 +121,7 @@ class Servers:
         self._options = options
 
     async def open(self) -> None:
-        """Connect; `close` is due also when this fails.
+        """Connect to a server. The caller has to call `close` even if this fails.
 
         Raises:
             CommitLogError: no server accepts a connection, they are too old, or do not sync.
@@ -163,7 +166,7 @@ class Servers:
                 [connecting, refused], timeout=options.timeout_s, return_when="FIRST_COMPLETED"
             )
         finally:
-            while not connecting.done():  # it sometimes swallows a cancellation
+            while not connecting.done():  # the library sometimes swallows a cancellation
                 connecting.cancel()
                 await asyncio.wait([connecting], timeout=_PAUSE_S)
 
@@ -200,9 +203,9 @@ class Servers:
         addresses = self._options.monitoring
         deadline_s = time.monotonic() + self._options.timeout_s
         while True:
-            asked = (asyncio.to_thread(_get, one, "/jsz") for one in addresses)
-            pages = await asyncio.gather(*asked)
-            answers = [_syncs(one or {}) for one in pages]
+            requests = (asyncio.to_thread(_get, address, "/jsz") for address in addresses)
+            pages = await asyncio.gather(*requests)
+            answers = [_syncs(page or {}) for page in pages]
             if False in answers:
                 lazy = _shown(addresses[answers.index(False)])
                 raise CommitLogError(
@@ -231,7 +234,7 @@ class Servers:
             await asyncio.sleep(_PAUSE_S)
 
     def _development_advice(self) -> str:
-        """Name all that a single server needs at once, to spare the user a second refusal."""
+        """Return advice with all settings that a single server needs, to spare a second refusal."""
         if self.client.is_clustered:
             return ""
         return (
@@ -243,19 +246,20 @@ class Servers:
         """Disconnect, also from a server that does not answer."""
         self.retry.is_closed = True
         await self.client.note_loss()
-        ending = asyncio.ensure_future(self.client.close())
-        await asyncio.wait([ending], timeout=_CLOSE_S)
+        closing_task = asyncio.ensure_future(self.client.close())
+        await asyncio.wait([closing_task], timeout=_CLOSE_S)
         self.client.abort()
-        if not (ending.cancel() or ending.cancelled()):  # it cancels itself while it reconnects
+        # The library's `close` cancels itself while the client reconnects.
+        if not (closing_task.cancel() or closing_task.cancelled()):
             with suppress(*FAILURES):  # it flushes to a connection that may be gone
-                await ending
+                await closing_task
 
     async def ask(self, what: str, work: Callable[[], Awaitable[T]]) -> T:
-        """Do something that may be done twice, until a leader answers.
+        """Repeat `work`, which has to be idempotent, until a leader answers.
 
         Raises:
             CommitLogError: the servers refused, or did not answer in time.
-            NotFoundError: there is no such thing.
+            NotFoundError: what `work` asks for does not exist.
         """
 
         async def attempt() -> T | NotFoundError:
@@ -305,7 +309,7 @@ class Servers:
 
         used = (await self.info(name, ">")).state.subjects or {}
         known = expected.subjects_of(name)
-        if used and not any(fnmatchcase(one, pattern) for one in used for pattern in known):
+        if used and not any(fnmatchcase(subject, pattern) for subject in used for pattern in known):
             raise CommitLogError(
                 f"the stream {name!r} belongs to another program: it has messages on "
                 f"{min(used)!r}, and none of the format {expected.name!r}; it was left unchanged. "
@@ -325,14 +329,16 @@ class Servers:
         """Find a stream, or make it.
 
         Args:
-            name: of the stream.
-            max_bytes: of a new one; -1 for no limit, or that of the log if the account needs one.
-            created: when the stream was made that this node has data of, if there is one.
-            read: sequence of the last message that this node has read there.
-            format: of its messages.
+            name: the name of the stream.
+            max_bytes: the size limit of a new stream. -1 means no limit, or the log's limit if the
+                account requires one.
+            created: the creation time of the stream that this node has data of, if there is one.
+            read: the sequence of the last message that this node has read there.
+            format: the format of the stream's messages.
 
         Raises:
-            CommitLogError: it has another format, could lose messages, or the servers refused.
+            CommitLogError: the stream has another format or could lose messages, or the servers
+                refused.
         """
         config = StreamConfig(
             name=name,
@@ -368,9 +374,10 @@ class Servers:
 
         info = await self.ask(f"open the stream {name!r}", find_or_make)
         await self._check_format(info, format)
-        free = {"max_bytes", "duplicate_window", "metadata"}
+
+        unchecked = {"max_bytes", "duplicate_window", "metadata"}
         if is_from_first_release(info.config):
-            free.add("allow_direct")
+            unchecked.add("allow_direct")
             is_fenced = declared_format(info.config) is not None
             config.subjects = format.subjects_of(name) if is_fenced else info.config.subjects
 
@@ -379,7 +386,7 @@ class Servers:
         wrong = [
             f"{field} is {_plain(observed.get(field))!r}, expected {_plain(values[0])!r}"
             for field, values in allowed.items()
-            if field not in free and observed.get(field) not in values
+            if field not in unchecked and observed.get(field) not in values
         ]
         if (replicas := info.config.num_replicas) != config.num_replicas:
             wrong.append(f"to use it as it is, set 'replicas={replicas}' in the URL or the options")
@@ -421,18 +428,18 @@ class Servers:
         """Store a message; it is sent again until the servers answer.
 
         Args:
-            subject: of one of the streams.
+            subject: a subject of one of the streams.
             data: the message.
-            after: sequence of the last message on the subject, 0 for none. If there is a later
-                one, this one is not stored; so no copy of it can come in late. Without it, the
-                message may be stored several times.
+            after: the sequence of the last message on the subject, or 0 for none. If the subject
+                has a later message, this message is not stored, so no duplicate of it can come in
+                late. Without `after`, the message may be stored several times.
 
         Returns:
             The sequence of the last message on the subject.
 
         Raises:
             CommitLogError: the message was refused.
-            InDoubtError: it may or may not be stored.
+            InDoubtError: the message may or may not be stored.
         """
         sequence, _ = await self.retry.call(
             "store a message", lambda: self.publish(subject, data, after=after), may_be_long=True
@@ -448,7 +455,7 @@ class Servers:
     async def publish(
         self, subject: str, data: bytes, *, after: int | None = None, key: int | None = None
     ) -> tuple[int, bool]:
-        """Send a message once, as `store` does; also tell whether a message had its key before.
+        """Make one attempt of `store`; also tell whether an earlier message had the same key.
 
         The servers remember a key for the stream's `duplicate_window`.
         """
@@ -525,7 +532,7 @@ def monitor(address: str, path: str) -> dict[str, Any]:
 
 
 def _get(address: str, path: str) -> dict[str, Any] | None:
-    """Do the same, but return None if the login is refused."""
+    """Return a monitoring endpoint's answer as `monitor` does, but None for a refused login."""
     try:
         url, headers = urlsplit(address), {}
         user, _, host = url.netloc.rpartition("@")
