@@ -61,7 +61,7 @@ def _create_servers(directory: Path, port: int) -> LocalServers:
 
 @hookimpl
 def dengine_sm_commit_logs() -> list[LogBackend]:
-    """Return the log."""
+    """Register the commit log `postgres`."""
     summary = "in a PostgreSQL database, replicated by its synchronous standby"
     return [
         LogBackend(

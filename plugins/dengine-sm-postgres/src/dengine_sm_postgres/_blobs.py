@@ -2,7 +2,8 @@
 
 A promoted standby that lagged may lack chunks, and may give a blob's id to another upload. So an
 upload holds a *claim* until it is complete: an empty row of its id, with a random negative number.
-It writes and deletes only where that row is. Readers of every release begin at number 0.
+An upload writes and deletes only on a server that has that row. Readers of every release begin at
+number 0.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from dengine_sm.log.store import StoreUnavailableError
 from dengine_sm.plugin_support import RetryPolicy
 
 _DELETED_ROWS = 64
-"""Of one transaction, so that deleting a large blob outlasts interruptions too."""
+"""The most rows deleted in one transaction, so that a large deletion survives interruptions too."""
 
 
 class _Claim(NamedTuple):
@@ -41,7 +42,7 @@ class Blobs:
         self._failed: set[_Claim] = set()
 
     def close(self) -> None:
-        """Repeat no further statement."""
+        """Stop repeating statements."""
         self._retry.is_closed = True
 
     async def _repeated(self, what: str, sql: str, *arguments: object) -> list[Any]:
@@ -74,7 +75,8 @@ class Blobs:
             await self._upload_step(_INSERT, *claim, count, chunk)
             count += 1
 
-        # On one server only a trim removes chunks, and the log publishes no overtaken snapshot.
+        # Without a change of server, only a trim removes chunks, and the log does not publish a
+        # snapshot that a newer one has overtaken.
         [(stored, server, _)] = await self._upload_step(_COUNT, *claim)
         if stored != count and server != first_server:
             raise StoreUnavailableError(f"the new primary has only {stored} of {count} chunks")
@@ -107,7 +109,9 @@ SKIP_USED_IDS = """SELECT count(nextval('{s}.blob_ids')) FROM generate_series(
     CASE WHEN has_sequence_privilege('{s}.blob_ids', 'USAGE')
         THEN coalesce(pg_sequence_last_value('{s}.blob_ids'), 0) + 1 END,
     (SELECT max(id) FROM {s}.blobs)) WHERE {ok}"""
-"""Logical replication copies no sequence, and `trim_blobs` would take a low id for an old blob.
+"""Advances the sequence of blob ids past the ids in use.
+
+Logical replication copies no sequence, and `trim_blobs` would take a low id for an old blob.
 
 `setval` would need another privilege, and could move the sequence back in a race.
 """
@@ -118,13 +122,19 @@ _INSERT = """INSERT INTO {s}.blobs SELECT id, $3, $4 FROM {s}.blobs
 _COUNT = """SELECT count(*), extract(epoch FROM pg_postmaster_start_time())::text, {s}.confirm()
     FROM {s}.blobs WHERE id = $1 AND number >= 0 AND {ok}
     AND EXISTS (SELECT FROM {s}.blobs WHERE id = $1 AND number = $2)"""
-"""It waits for the standbys, which an insert does not do if it finds its chunk stored."""
+"""Counts an upload's chunks, and waits for the standbys.
+
+An insert does not wait for them if it finds its chunk already stored.
+"""
 _RELEASE = "DELETE FROM {s}.blobs WHERE id = $1 AND number = $2 AND {ok}"
 _SELECT = "SELECT data FROM {s}.blobs WHERE id = $1 AND number = $2 AND {ok}"
 _DELETE_CLAIMED = """DELETE FROM {s}.blobs WHERE id = $1 AND {ok}
     AND number IN (SELECT number FROM {s}.blobs WHERE id = $1 ORDER BY number DESC LIMIT $3)
     AND EXISTS (SELECT FROM {s}.blobs WHERE id = $1 AND number = $2) RETURNING 1"""
-"""The claim goes last."""
+"""Deletes some rows of a failed upload; its claim is deleted last."""
 _DELETE_OLDER = """DELETE FROM {s}.blobs WHERE {ok} AND (id, number) IN (
     SELECT id, number FROM {s}.blobs WHERE id < $1 ORDER BY id, number LIMIT $2) RETURNING 1"""
-"""A blob's first chunk goes before its others, because the log tells a deleted blob by it."""
+"""Deletes some rows of older blobs.
+
+A blob's first chunk is deleted before its others, because the log recognizes a deleted blob by it.
+"""

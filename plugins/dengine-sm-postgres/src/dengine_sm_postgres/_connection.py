@@ -32,9 +32,12 @@ _CONNECT_STATES = {
     "|alert (unknown ca|access denied|decrypt error)",
     "22023": "unrecognized configuration parameter|invalid .*value|cannot be changed",
 }
-"""libpq gives no SQLSTATE for a failed connection. Any other text is a `ConnectionError`.
+"""The SQLSTATE for each text of a failed connection, for which libpq gives none.
 
-PgBouncer's "no such database" counts as a refused login: a reload in a failover may omit one.
+Any other text becomes a `ConnectionError`.
+
+PgBouncer's "no such database" counts as a refused login, because a reload during a failover may
+omit a database.
 """
 _ABSENT = re.compile(
     "Is the server running|Connection refused|connection (unexpectedly|was closed|not open)"
@@ -49,7 +52,7 @@ _DECODERS: dict[int, Callable[[bytes], Any]] = {
     20: _integer,  # bigint
     23: _integer,  # int
 }
-"""By the OID of a type, for the binary format. All other columns are text or void."""
+"""The decoders of the binary format, by the OID of a type. All other columns are text or void."""
 _ERROR, _BAD = pq.ExecStatus.FATAL_ERROR, pq.ConnStatus.BAD
 _FIELD = pq.DiagnosticField
 
@@ -91,6 +94,7 @@ class Connection:
         self.on_close: Callable[[], None] = lambda: None
         self.used_s = 0.0
         """When it last became idle, by the monotonic clock."""
+
         self._pgconn = pgconn
         self._loop = asyncio.get_running_loop()
         self._owner = os.getpid()
@@ -98,6 +102,7 @@ class Connection:
         self._results: list[PGresult] = []
         self._answer: asyncio.Future[None] | None = None
         self._is_unconfirmed = False
+
         pgconn.nonblocking = 1
         pgconn.notice_handler = self._hear
         # libpq closes its descriptor when the connection breaks. If a forked child still had the
@@ -144,8 +149,11 @@ class Connection:
     async def fetch(self, sql: str, *arguments: int | str | bytes) -> list[Any]:
         """Run a statement, and return its rows as tuples once the server is ready again."""
         # A number is sent as text, which suits an integer parameter of any size.
-        values = [str(one).encode() if isinstance(one, (int, str)) else one for one in arguments]
-        formats = [not isinstance(one, int) for one in arguments]
+        values = [
+            str(argument).encode() if isinstance(argument, (int, str)) else argument
+            for argument in arguments
+        ]
+        formats = [not isinstance(argument, int) for argument in arguments]
         if not self.prepares:
             await self._send(self._pgconn.send_query_params, sql.encode(), values, None, formats, 1)
         else:
@@ -190,14 +198,14 @@ class Connection:
             while notification := pgconn.notifies():
                 self.on_notification(notification.be_pid)
         except psycopg.Error as exc:
-            last_words = [_field(one, _FIELD.MESSAGE_PRIMARY) for one in self._results]
-            self.close(next(filter(None, last_words), _line(exc)))
+            messages = [_field(received, _FIELD.MESSAGE_PRIMARY) for received in self._results]
+            self.close(next(filter(None, messages), _line(exc)))
         else:
             if pgconn.status == _BAD:
                 self.close()
 
     def _last_result(self) -> PGresult:
-        """Return the last result, unless any is an error: a commit can fail after its rows."""
+        """Return the last result; raise if any is an error, as a commit can fail after its rows."""
         results, self._results = self._results, []
         for result in results:
             if result.status == _ERROR:
@@ -219,7 +227,9 @@ class Connection:
 
 
 def _rows(result: PGresult) -> list[Any]:
-    decoders = [_DECODERS.get(result.ftype(one), bytes.decode) for one in range(result.nfields)]
+    decoders = [
+        _DECODERS.get(result.ftype(column), bytes.decode) for column in range(result.nfields)
+    ]
     get = result.get_value
     return [
         tuple(
@@ -241,7 +251,7 @@ def _line(message: object) -> str:
 
 
 async def connect(parameters: Mapping[str, str]) -> Connection:
-    """Connect to one of `addresses_of` a server; the caller limits the time."""
+    """Connect to one address of a server, as from `addresses_of`; the caller limits the time."""
     with _private_key(parameters) as key:
         pgconn = postgres_dsn.start_connecting({**parameters, **key})
         try:
@@ -268,7 +278,7 @@ async def addresses_of(parameters: Mapping[str, str]) -> list[Address]:
 
 @contextmanager
 def _private_key(parameters: Mapping[str, str]) -> Iterator[dict[str, str]]:
-    """Name the client's key for libpq; an error names the user's file, and not a copy of it."""
+    """Yield libpq's parameter for the client's key; errors name the user's file, not a copy."""
     with ExitStack() as stack:
         try:
             key = stack.enter_context(postgres_dsn.private_key(parameters))

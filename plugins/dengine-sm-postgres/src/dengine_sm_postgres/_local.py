@@ -26,16 +26,16 @@ _START_S = 60.0
 def programs() -> Path:
     """Return the directory of the server's programs, or raise `ConfigError`."""
     installed = Path("/usr/lib/postgresql").glob("*/bin/initdb")
-    found = shutil.which("initdb") or max(
-        installed, key=lambda one: float(one.parts[-3]), default=""
+    initdb = shutil.which("initdb") or max(
+        installed, key=lambda path: float(path.parts[-3]), default=""
     )
-    if not found:
+    if not initdb:
         raise ConfigError("PostgreSQL is not installed; on Debian: apt-get install postgresql")
-    return Path(found).resolve().parent
+    return Path(initdb).resolve().parent
 
 
 def _environment() -> dict[str, str]:
-    """Leave out the variables that describe the user's other servers."""
+    """Return the environment without the `PG*` variables, which describe the user's servers."""
     return {name: value for name, value in os.environ.items() if not name.startswith("PG")}
 
 
@@ -43,8 +43,9 @@ class LocalServer:
     """One server, which ends with this process.
 
     Args:
-        directory: for its data and log. Root runs it as `nobody`, who has to reach the directory.
-        port: on 127.0.0.1.
+        directory: holds its data and log. Under root, the server runs as `nobody`, who has to be
+            able to reach the directory.
+        port: its port on 127.0.0.1.
     """
 
     def __init__(self, directory: Path, port: int) -> None:
@@ -80,18 +81,18 @@ class LocalServer:
 
     @property
     def password(self) -> str:
-        """Of the superuser `dengine`."""
+        """The password of the superuser `dengine`."""
         return (self.directory / "password").read_text()
 
     def dsn(self, *others: LocalServer) -> str:
         """Return the connection string of this server and its standbys."""
-        hosts = ",".join(f"127.0.0.1:{one.port}" for one in (self, *others))
+        hosts = ",".join(f"127.0.0.1:{server.port}" for server in (self, *others))
         return f"postgresql://dengine:{self.password}@{hosts}/postgres"
 
     def _run(self, program: str, *arguments: str) -> str:
         environment = _environment() | {"PGHOST": "127.0.0.1", "PGPORT": str(self.port)}
         environment |= {"PGUSER": "dengine", "PGPASSWORD": self.password, "PGDATABASE": "postgres"}
-        done = subprocess.run(  # noqa: S603 - our own command
+        result = subprocess.run(  # noqa: S603 - our own command
             [self._programs / program, *arguments],
             cwd=self.directory,
             env=environment,
@@ -100,20 +101,23 @@ class LocalServer:
             check=False,
             **self._account,
         )
-        if done.returncode:
-            raise DEngineError(f"{self.directory}: {program} has failed: {done.stderr.strip()}")
-        return str(done.stdout).strip()
+        if result.returncode:
+            raise DEngineError(f"{self.directory}: {program} has failed: {result.stderr.strip()}")
+        return str(result.stdout).strip()
 
     def sql(self, *statements: str) -> str:
         """Run statements as the superuser, and return their output."""
-        return self._run("psql", "-XAtq", "-vON_ERROR_STOP=1", *(f"-c{one}" for one in statements))
+        return self._run(
+            "psql", "-XAtq", "-vON_ERROR_STOP=1", *(f"-c{statement}" for statement in statements)
+        )
 
     def create(self, primary: LocalServer | None = None) -> None:
         """Make a new database, or a standby of a running one; do nothing if there is one."""
         if (self.directory / "data" / "PG_VERSION").exists():
             return
+
         self._write_secret("password", primary.password if primary else secrets.token_hex())
-        shutil.rmtree(self.directory / "new", ignore_errors=True)  # of an interrupted run
+        shutil.rmtree(self.directory / "new", ignore_errors=True)  # left by an interrupted run
         if primary is None:
             login = "-U", "dengine", "-A", "password", "--pwfile=password"
             self._run("initdb", "-D", "new", *login, "--no-sync", "--no-locale", "-E", "UTF8")
@@ -145,7 +149,8 @@ class LocalServer:
 
         deadline_s = time.monotonic() + _START_S
         while self.process.poll() is None and time.monotonic() < deadline_s:
-            with suppress(OSError):  # not by its port, which another server may have
+            # Check the pid file and not the port, which another server may have.
+            with suppress(OSError):
                 pid, *lines = (self.directory / "data/postmaster.pid").read_text().split("\n")
                 if pid == str(self.process.pid) and "ready" in map(str.strip, lines):
                     return
@@ -163,30 +168,31 @@ class LocalServer:
         )
 
     def promote(self) -> None:
-        """Make a standby the primary; return when it is."""
+        """Promote this standby to the primary, and wait until that is done."""
         self._run("pg_ctl", "promote", "-D", "data", "--wait")
 
     def send(self, number: signal.Signals) -> None:
-        """Send a signal to all its processes, as when its host dies or is frozen.
+        """Send a signal to all of the server's processes, as when its host dies or is frozen.
 
         After SIGSTOP and SIGKILL, return only when none of them runs.
         """
         assert self.process is not None
         with suppress(psutil.Error):
             parent = psutil.Process(self.process.pid)
-            parent.suspend()  # so that it starts no more
+            parent.suspend()  # so that it starts no more children
             _wait_for_status(parent, psutil.STATUS_STOPPED)
             processes = [*parent.children(), parent]
-            for one in processes:
+            for process in processes:
                 with suppress(psutil.Error):
-                    one.send_signal(number)
+                    process.send_signal(number)
 
             if number == signal.SIGSTOP:
-                for one in processes:
-                    _wait_for_status(one, psutil.STATUS_STOPPED)
+                for process in processes:
+                    _wait_for_status(process, psutil.STATUS_STOPPED)
             elif number == signal.SIGKILL:
-                for one in processes:  # a new server refuses to start while one has its memory
-                    _wait_for_status(one, psutil.STATUS_ZOMBIE)
+                # A new server refuses to start while an old process has its shared memory.
+                for process in processes:
+                    _wait_for_status(process, psutil.STATUS_ZOMBIE)
                 self.process.wait()
 
     def stop(self) -> None:
@@ -221,7 +227,7 @@ class LocalPair:
 
     def start(self) -> Iterator[tuple[subprocess.Popen[bytes], Mapping[str, str]]]:
         """Start the primary, then the standby."""
-        if os.getuid() == 0 and {one.name for one in self._directory.iterdir()} <= {"LOCK"}:
+        if os.getuid() == 0 and {path.name for path in self._directory.iterdir()} <= {"LOCK"}:
             self._directory.chmod(0o711)  # for `nobody`; all that it will hold is private
 
         for port, name in enumerate(("primary", "standby"), self._port + 10):

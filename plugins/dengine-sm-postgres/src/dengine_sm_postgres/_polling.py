@@ -1,4 +1,4 @@
-"""When a node asks for the records of other nodes.
+"""Decides when a node polls for the records of other nodes.
 
 An append sends a notification unless it follows another within 10 ms. So a node that has just seen
 a record has to poll, and may rely on notifications again once the log has been quiet.
@@ -13,21 +13,21 @@ _HURRIED_S, _CONTENDED_S = 0.03, 0.25
 _HURRIED_POLL_S, _CONTENDED_POLL_S = 0.001, 0.01
 """The least time between the beginnings of two polls; a busy log is read in batches."""
 _APPENDING_S, _APPENDED_S = 0.03, 0.005
-"""On a busy log, a poll waits so long for the answer to an append, and then for the next append."""
+"""How long a poll of a busy log waits for an append's answer, and then for the next append."""
 _FIRST_PAUSE_S = 0.03
 _POOLED_PAUSE_S = 0.1
 _IDLE_PAUSE_S = 1.0
 
 
 class PollSchedule:
-    """The times of one reader; all are in seconds of one clock."""
+    """The schedule of one reader's polls; all times are in seconds of one clock."""
 
     def __init__(self) -> None:
         self._began_s = self._ended_s = self._record_s = 0.0
         self._hurried_until_s = self._contended_until_s = self._deferred_until_s = -math.inf
 
     def hurry(self, now_s: float) -> None:
-        """Note that the node waits for a record of another."""
+        """Note that the node waits for a record of another node."""
         self._hurried_until_s, self._contended_until_s = now_s + _HURRIED_S, now_s + _CONTENDED_S
         self._deferred_until_s = -math.inf
 
@@ -36,7 +36,7 @@ class PollSchedule:
         self._record_s = now_s
         if is_foreign:
             self._contended_until_s = now_s + _CONTENDED_S
-            # A node whose turn has come appends next, and any other hurries again.
+            # A node whose turn has come appends next, and any other node calls `hurry` again.
             if now_s < self._hurried_until_s:
                 self._deferred_until_s = max(self._deferred_until_s, now_s + _APPENDED_S)
 
@@ -51,7 +51,8 @@ class PollSchedule:
     def begin_poll(self, now_s: float) -> bool:
         """Note a poll; return whether it should wait on the server, since more records are likely.
 
-        They then arrive in half a round trip, where a notification and a read take one and a half.
+        The records then arrive in half a round trip, whereas a notification and a read take one and
+        a half.
         """
         self._began_s = now_s
         return now_s < self._contended_until_s
@@ -61,7 +62,10 @@ class PollSchedule:
         self._ended_s = now_s
 
     def notified_pause_s(self, now_s: float) -> float:
-        """Return the time until the poll for a notification, whose record an append may bring."""
+        """Return how long to wait before polling after a notification.
+
+        The answer to an append may bring the notified record meanwhile.
+        """
         return self._deferred_until_s - now_s if now_s < self._contended_until_s else 0
 
     def pause_s(self, now_s: float, *, has_sessions: bool) -> float:

@@ -1,4 +1,9 @@
-"""Runs statements on the primary, and finds the next one after a promotion."""
+"""Runs statements on the primary, and finds the new primary after a promotion.
+
+A *probe* connects to one address of a server and asks whether that server is the primary. A server
+is *fenced* if it was made read-only with `default_transaction_read_only`, and *deposed* if another
+server of the same system has a higher timeline.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +36,7 @@ from dengine_sm_postgres._dsn import SETTINGS
 from dengine_sm_postgres._settings import for_session, for_transaction
 
 MARK = "/* dengine-sm */ "
-"""Begins each statement of a node, so that other nodes can tell its sessions from an operator's."""
+"""The start of each statement of a node; other nodes tell its sessions from an operator's by it."""
 _FAILURES = (ServerError, OSError, UnicodeError)
 _TRANSIENT = ("08", "25006", "25P03", "25P04", "40", "53300", "55P03", "57", "23505")
 """SQLSTATEs: connection, standby, timeouts, conflict, too many clients, lock, shutdown, a race."""
@@ -40,7 +45,7 @@ _LASTING = ("0A", "22", "28", "3D", "3F", "42", "54", "DS001")
 _MISSING = ("3D000", "3F000", "42P01", "42883")
 """SQLSTATEs: the database, the schema, a table or a function does not exist."""
 _OF_SETTINGS = ("23505", "25P03", "25P04", "40001", "55P03", "57014")
-"""SQLSTATEs that come of an isolation level or a timeout."""
+"""The SQLSTATEs that an isolation level or a timeout can cause."""
 _OF_LOAD = ("08", "53300", "55P03", "57014")
 """The transient SQLSTATEs with which a busy server, or a proxy, fails a statement."""
 _DISK_FULL = "53100"
@@ -92,7 +97,7 @@ logger = logging.getLogger("dengine_sm.log")
 
 
 class _DiskFullError(StoreFullError):
-    """Deleted rows make room only after a vacuum."""
+    """The database's disk is full; deleted rows make room only after a vacuum."""
 
     is_of_records = False
 
@@ -102,13 +107,13 @@ class _NotPrimaryError(ConnectionError):
 
 
 class Primary:
-    """Connections to the server with the highest timeline; each promotion begins a new one.
+    """Connections to the server with the highest timeline; each promotion begins a new timeline.
 
     Args:
-        servers: libpq's parameters, by name.
+        servers: libpq's parameters for each server, by the server's name.
         listen: a channel, and what to call when another node has notified it, or a notification
             may have been missed; None through a pooler.
-        timeout_s: of the log; limits the first connection to a server.
+        timeout_s: the log's timeout, which limits the first connection to a server.
         logins: the back-offs by server and address, which an earlier instance may have begun.
     """
 
@@ -123,30 +128,39 @@ class Primary:
         self._servers = servers
         self._listen = listen
         self._timelines: dict[int, int] = {}
-        """The highest of each system. pg_upgrade makes a new system, which begins with 1."""
+        """The highest timeline of each system identifier.
+
+        pg_upgrade makes a new system, which begins with timeline 1.
+        """
         self._system = 0
         self.has_found_log = False
         self.stall = ""
         """Why commits stall, if a probe has seen them wait for a standby; a caller resets it."""
-        self._problems: dict[str, dict[Address, Exception | None]] = {one: {} for one in servers}
-        """What the last probe of each address has found; None before the first."""
+        self._problems: dict[str, dict[Address, Exception | None]] = {name: {} for name in servers}
+        """The error of the last probe of each address; None after a success, or before a probe."""
         self._addresses: dict[str, Address] = {}
         """Where a name last led to the primary. Its other addresses may be dead, or standbys."""
+
         self._logins = logins
         self._last_login_s = self._next_login_s = 0.0
         """When the primary got a login, and when it may get another if its statements stall."""
         self._is_probe_next = False
-        """Probes and statements take turns then, so that a failover is still noticed."""
+        """Whether a probe gets the next login while statements stall.
+
+        Probes and statements take turns then, so that a failover is still noticed.
+        """
         self._was_writable = False
-        """Whether any server has let this role write. If so, one that does not was fenced."""
+        """Whether any server has let this role write. If so, a server that does not was fenced."""
+
         self._unasked = set(servers)
         self._first_connect_s = max(_CONNECT_S, min(timeout_s, _FIRST_CONNECT_S))
         self._distances_s: dict[str, float] = {}
-        """The shortest time that connecting has taken."""
+        """The shortest time that connecting to each server has taken."""
         self._reported_s: dict[str, float] = {}
+
         self._slots = asyncio.Semaphore(_CONNECTIONS)
         self._needs_transactions = False
-        """A pooler's sessions have settings in the way, which only a transaction can override."""
+        """Whether statements through a pooler need a transaction, to override its settings."""
         self._found = asyncio.Event()
         self._connections: WeakSet[Connection] = WeakSet()
         self._idle: list[Connection] = []
@@ -154,11 +168,15 @@ class Primary:
         self._ending: set[asyncio.Task[Any]] = set()
         self._listening: Connection | None = None
         self._pooled: set[str] = set()
-        """Through a pooler, a statement's name may mean another process's statement."""
+        """The servers that are reached through a pooler.
+
+        There, the name of a prepared statement may mean another process's statement.
+        """
         self._limits_s: dict[str, float] = {}
-        """For the statements whose last attempt took too long."""
+        """The time limits of the statements whose last attempt took too long."""
+
         self._alarm: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        """Done, and replaced, when a statement takes long or the primary changes."""
+        """A future that is set and replaced when a statement takes long or the primary changes."""
         self._watching = [asyncio.create_task(self._watch(name)) for name in servers]
 
     async def close(self) -> None:
@@ -186,7 +204,7 @@ class Primary:
             self._idle.pop().close()
 
     def _close_surplus(self, now_s: float) -> None:
-        """Give back the connections that a burst of calls has left."""
+        """Close the extra idle connections that a burst of calls has left."""
         while (
             len(self._idle) > 1
             and len(self._idle) + len(self._busy) > _IDLE_CONNECTIONS
@@ -215,7 +233,9 @@ class Primary:
         kind = re.sub(r"[\d, ]+", "", text)
         now_s = time.monotonic()
         self._reported_s = {
-            one: at_s for one, at_s in self._reported_s.items() if now_s - at_s < _REPORT_AGAIN_S
+            reported: reported_s
+            for reported, reported_s in self._reported_s.items()
+            if now_s - reported_s < _REPORT_AGAIN_S
         }
         if kind not in self._reported_s:
             self._reported_s[kind] = now_s
@@ -250,15 +270,15 @@ class Primary:
         return connection
 
     def _note_failed_session(self, name: str, address: Address, error: Exception) -> None:
-        """Space out the logins if the server refuses statements, since each failure needs one."""
+        """Space out the logins if the server refuses statements; each failure needs a new login."""
         if _is_unknown(error) or _state(error).startswith(_OF_LOAD) or is_unknown_refusal(error):
             self._logins[name, address].note(error, is_known=False)
 
     async def _reach(self, name: str, address: Address) -> Connection:
         """Connect. While the first attempt has no answer, make a new one beside it now and then.
 
-        The first may be only slow. But if its packets were dropped, TCP's back-off would keep it
-        waiting long after the network has healed.
+        The first attempt may be only slow. But if its packets were dropped, TCP's back-off would
+        keep it waiting long after the network has healed.
         """
         server = self._servers[name]
         began_s = time.monotonic()
@@ -304,7 +324,7 @@ class Primary:
     def _login_wait_s(self, name: str, address: Address) -> float:
         """Return the time until the next login is due, which is positive only at a slow primary.
 
-        A primary whose last probe has failed may be gone, so nothing waits for that one.
+        A primary whose last probe has failed may be gone, so logins there do not wait.
         """
         is_primary = name == self.name and address == self._addresses[name]
         if not is_primary or self._problems[name].get(address):
@@ -325,7 +345,7 @@ class Primary:
         return bool(self.name) and not self._busy and len(self._idle) <= _IDLE_CONNECTIONS
 
     async def _watch(self, name: str) -> None:
-        """Ask a server whether it is the primary: often, while none answers."""
+        """Keep probing whether a server is the primary; do so often while no primary answers."""
         asked_s = 0.0
         probes: dict[Address, asyncio.Task[None]] = {}
         try:
@@ -337,10 +357,10 @@ class Primary:
                     asked_s = now_s
                     # Each address has a probe of its own, so that a silent one delays no other.
                     addresses = await self._look_up(name)
-                    probes = {one: task for one, task in probes.items() if not task.done()}
-                    for one in addresses:
-                        if one not in probes:
-                            probes[one] = asyncio.create_task(self._ask_address(name, one))
+                    probes = {address: task for address, task in probes.items() if not task.done()}
+                    for address in addresses:
+                        if address not in probes:
+                            probes[address] = asyncio.create_task(self._ask_address(name, address))
 
                 if self._is_quiet():
                     due_s = _SURPLUS_S if name == self.name else asked_s + _IDLE_PROBE_S - now_s
@@ -361,7 +381,7 @@ class Primary:
             self._problems[name] = {Address(name): cause}
             self._unasked.discard(name)
             return []
-        self._problems[name] = {one: self._problems[name].get(one) for one in addresses}
+        self._problems[name] = {address: self._problems[name].get(address) for address in addresses}
         return addresses
 
     async def _ask_address(self, name: str, address: Address) -> None:
@@ -384,7 +404,7 @@ class Primary:
             self._unasked.discard(name)
 
     def _drop_refused_settings(self, name: str, error: Exception) -> None:
-        """Go on without the settings: libpq sends them in `options`, which a pooler may refuse.
+        """Drop the URL's session settings if a pooler refuses them; libpq sends them in `options`.
 
         0.3.0 sent them one by one, so PgBouncer could be told to ignore each by its name.
         """
@@ -437,7 +457,7 @@ class Primary:
     async def _role_of(self, connection: Connection) -> Any:
         """Return the row of `_SERVER`; while the primary stalls, wait a moment for a promotion.
 
-        Asking a standby again in the same session finds that as soon as new logins would.
+        Asking a standby again in the same session finds a promotion as soon as new logins would.
         """
         due_s = time.monotonic() + _STALL_LOGIN_S
         waits = self._stalled_s() > _STALLED_S
@@ -457,7 +477,7 @@ class Primary:
             raise _NotPrimaryError(_READ_ONLY)
 
     async def _optional(self, name: str, connection: Connection, sql: str) -> int:
-        """Return a number, or 0 from a service that withholds it; safety rests on none of them."""
+        """Query a number; return 0 if a service withholds it. Safety rests on no such number."""
         try:
             return int((await _ask(connection, sql))[0][0])
         except ServerError as exc:
@@ -526,9 +546,11 @@ class Primary:
             if not self._unasked:  # else a distant server may still answer
                 break
         text = "no primary: " + "; ".join(map(self._explain, self._servers))
-        refusals = [[*filter(self._is_refusal, one.values())] for one in self._problems.values()]
+        refusals = [
+            [*filter(self._is_refusal, problems.values())] for problems in self._problems.values()
+        ]
         if all(refusals):
-            raise self._refusal(text, [one[0] for one in refusals])
+            raise self._refusal(text, [errors[0] for errors in refusals])
         raise StoreUnavailableError(text, is_in_doubt=False)
 
     def _is_refusal(self, error: Exception | None) -> bool:
@@ -536,19 +558,24 @@ class Primary:
 
     def _refusal(self, text: str, errors: list[Exception | None]) -> CommitLogError:
         """Return the error for lasting refusals. It stops a running node if the log is gone."""
-        is_gone = self.has_found_log and all(_state(one) in _MISSING for one in errors)
+        is_gone = self.has_found_log and all(_state(error) in _MISSING for error in errors)
         return (MissingLogError if is_gone else CommitLogError)(text, is_lasting=True)
 
     def _may_be_rotation(self, error: Exception | None) -> bool:
-        """Tell whether a login that has worked is refused; libpq reads its files at each try."""
+        """Tell whether a login that has worked is refused, as when credentials are being rotated.
+
+        libpq reads its files again at each attempt.
+        """
         return _state(error).startswith("28") and bool(self._addresses)
 
     def _explain(self, name: str) -> str:
-        """Tell why a name leads to no primary; by address, if the reasons differ."""
+        """Return why a server's name leads to no primary; by address, if the reasons differ."""
         problems = self._problems[name]
-        if len(texts := {_text(name, one) for one in problems.values()}) < 2:
+        if len(texts := {_text(name, error) for error in problems.values()}) < 2:
             return min(texts, default=f"{name}: the lookup of the name got no answer")
-        return "; ".join(_text(f"{name} at {at.hostaddr}", one) for at, one in problems.items())
+        return "; ".join(
+            _text(f"{name} at {address.hostaddr}", error) for address, error in problems.items()
+        )
 
     async def fetch(self, sql: str, *arguments: Any) -> list[Any]:
         """Run a statement as a transaction, and return its rows once it is committed."""
@@ -616,8 +643,8 @@ class Primary:
         if is_repeated:
             self._limits_s.pop(sql, None)
 
-        # The listener is used first, so that its silent death is noticed like any other.
-        # Then comes the one that was used last, so that the others can be given back.
+        # The listener is used first, so that its silent death is noticed like any other. Then comes
+        # the connection that was used last, so that the others can be closed as surplus.
         is_under_listener = bool(self._idle) and self._idle[-1] is self._listening
         self._idle.insert(len(self._idle) - is_under_listener, connection)
         connection.used_s = time.monotonic()
@@ -629,12 +656,13 @@ class Primary:
             self._listening = None
         if took_s > 1:  # the others may be as dead
             self._close_idle()
-        if took_s > _STALLED_S:  # the request to cancel starts a process too, so it takes a turn
+        # The request to cancel starts a server process too, so it takes a turn among the logins.
+        if took_s > _STALLED_S:
             self._next_login_s = self._last_login_s + 2 * _STALL_LOGIN_S
         self._end_later(asyncio.create_task(connection.cancel_and_close()))
 
     def _failure(self, name: str, error: Exception, *, is_in_doubt: bool) -> Exception:
-        """Learn from an error, and return the one for the caller."""
+        """Update what is known of the server after an error, and return the caller's exception."""
         text = _text(name, error)
         state = _state(error)
         if state in _OWN:
@@ -671,7 +699,7 @@ class Primary:
         return StoreUnavailableError(text, is_in_doubt=is_in_doubt, is_lasting=is_reader)
 
     def _has_connections(self) -> bool:
-        return any(not one.is_closed for one in self._connections)
+        return any(not connection.is_closed for connection in self._connections)
 
     def _take_idle(self) -> Connection | None:
         while self._idle:
@@ -693,7 +721,9 @@ class Primary:
 
     def _notify(self, pid: int) -> None:
         # This node's own records come with the answers to its appends.
-        if self._listen and all(one.pid != pid or one.is_closed for one in self._connections):
+        if self._listen and all(
+            connection.pid != pid or connection.is_closed for connection in self._connections
+        ):
             self._listen[1]()
 
 

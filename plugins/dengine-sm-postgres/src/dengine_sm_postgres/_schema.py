@@ -9,7 +9,7 @@ from importlib.resources import files
 from dengine_sm_postgres._settings import OF_FUNCTIONS
 
 _REVISION = 3
-"""Of `functions.sql`; kept in a comment on `verify`. Without one, the revision is 1."""
+"""The revision of `functions.sql`. A comment on `verify` stores it; without a comment, it is 1."""
 
 
 def creation() -> str:

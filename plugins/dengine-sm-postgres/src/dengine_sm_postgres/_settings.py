@@ -17,16 +17,20 @@ _RUNNING = {
 }
 
 OF_FUNCTIONS = " ".join(f"SET {name} = {value}" for name, value in _PLANNING.items())
-"""Clauses of `CREATE FUNCTION`."""
+"""The planning settings, as clauses of `CREATE FUNCTION`."""
 HEARD = "(SELECT set_config('client_min_messages', 'warning', true) <> '')"
-"""A condition of every statement: only a warning tells that the standbys may lack its commit.
+"""A condition of every statement, which makes the server send its warnings to the node.
 
-It lasts for the transaction, so it holds through a pooler, and with the functions of any release.
+Only a warning tells that the standbys may lack a commit. The setting lasts for the transaction, so
+it holds through a pooler, and with the functions of any release.
 """
 SYNCED = """(SELECT set_config('synchronous_commit', CASE
     WHEN current_setting('synchronous_commit') = 'remote_apply' THEN 'remote_apply' ELSE 'on'
     END, true) <> '')"""
-"""Another such condition. It precedes `verify`, which refuses a level that could lose a commit."""
+"""A condition that sets `synchronous_commit` to at least `on` for the transaction.
+
+It precedes `verify`, which refuses a level that could lose a commit.
+"""
 FSYNC_OFF_ALLOWED = "set_config('dengine_sm.allow_fsync_off', 'on', true)"
 """Tells `verify`, for one transaction, that this node has the option `allow_fsync_off`."""
 
