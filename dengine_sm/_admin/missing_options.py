@@ -8,7 +8,9 @@
 | replays a custom machine otherwise                                 | goes on with a warning |
 | uses an engine in the directory or on a copy, or no plugin at all  | goes on                |
 
-No tool changes the directory's note; see `node/_state/noted_options.py`.
+The *noted* options are those that the directory has recorded for its last node. No tool changes
+that note; see `node/_state/noted_options.py`. The *server* is the database server on which a
+backend keeps its state.
 """
 
 from __future__ import annotations
@@ -108,7 +110,7 @@ class MissingOptions:
         if applied is None:
             raise self._refusal("its database does not have the current state")
 
-        # After a kill, nothing tells a state that lags from an old copy in another database.
+        # After a kill, a state that lags looks the same as an old copy in another database.
         if _has_later_entry(directory, applied):
             raise self._refusal("its database lacks the latest entries, as an old copy would")
 
@@ -128,7 +130,7 @@ class MissingOptions:
 
     @asynccontextmanager
     async def replayed_by(self, node: Node) -> AsyncIterator[Node]:
-        """Run a node on a copy of the directory during a block, unless its replay is refused."""
+        """Run a node on a copy of the directory for the block; `judge_replay` may refuse it."""
         async with AsyncExitStack() as stack:
             try:
                 await stack.enter_async_context(node)
@@ -160,8 +162,9 @@ def applied_on_server(source: MachineSource, directory: DataDirectory) -> LogId 
     """Return the last entry of a directory's state on a machine's server.
 
     The result is None if the server has no such state, or an older one than the directory has
-    recorded. A server without rows gets none, but may keep an empty table. `destroy_state` must not
-    remove that: an engine without some of its options could delete the real state with it.
+    recorded. This adds no rows to an empty server, but may leave an empty table there.
+    `destroy_state` must not be called to remove that table: an engine that lacks some of its
+    options could delete the real state with it.
 
     Raises:
         StorageError: the server does not answer.

@@ -3,6 +3,7 @@
 The file `MOVED` keeps nodes out of a directory whose data is elsewhere, or not complete yet. Its
 first line tells them why. Its second line is JSON, by which a repeated move finds where it stopped.
 A shared log whose data has moved is sealed instead: it gets a last record that no node reads past.
+To *seed* a new shared log is to give it a snapshot after which its entries begin.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ def to_log(
         data_dir: a data directory with the log `embedded`.
         config: names the shared log.
         scratch: an empty directory.
-        take: returns a snapshot of all that the directory has.
+        take: returns a snapshot of all the data in the directory.
 
     Raises:
         DEngineError: the directory is in use, the log has data, or the move is not complete.
@@ -53,6 +54,7 @@ def to_log(
         directory.open_to_read()  # this lock keeps nodes out until the file `MOVED` does
         source = InDirectory(data_dir, is_copied=True)
         end, noted = range_of(source, None, None).last.index, _note_in(data_dir)
+
         # The snapshot comes first, so that a directory that cannot be read creates no log.
         snapshot = take()
         may_create = config.log.create and noted is None
@@ -84,6 +86,7 @@ def to_log(
         )
         origin = [last.term, last.index]
         _note(data_dir, reason, log=identity, end=end, origin=origin, checksum=checksum)
+
         run_in_new_loop(
             seed_log(unopened_log(config, scratch / TEMPORARY_NAME / "log")[0], snapshot)
         )
@@ -103,8 +106,10 @@ def _verify_seed(log: OnServers, checksum: str, sent: PublishedSnapshot | None =
     if stored := log.snapshot(log.origin):
         stored.verify()
         names = [path.name for path in (sent or stored).files()]
-        same = filecmp.cmpfiles((sent or stored).directory, stored.directory, names, False)[0]
-        if same != names or stored.metadata.checksum.hex() != checksum:
+        equal_names = filecmp.cmpfiles((sent or stored).directory, stored.directory, names, False)[
+            0
+        ]
+        if equal_names != names or stored.metadata.checksum.hex() != checksum:
             raise SnapshotError(f"{log.name} returns other data than it was given; do not use it")
 
 
@@ -129,6 +134,7 @@ def to_directory(
         directory.open(require_data=False, ignores_move=True)
         _require_empty(directory)  # again, under the lock
         _note(data_dir, f"the move from {log.name} has not finished: repeat it", is_filling=True)
+
         staged = data_dir / "move.tmp"
         with storage_errors(data_dir, "fill"):
             (data_dir / "STATE").unlink(missing_ok=True)
@@ -139,16 +145,18 @@ def to_directory(
             log_range = range_of(log, OLDEST, None)
             restore_range(log_range, staged, "", report)
             _verify_copy(staged, log_range)
+
             # Sealing the log cannot be undone, so it waits until the copy is verified. It comes
             # before the deletion of `MOVED`, so that the directory and the log never accept writes
             # at the same time.
             _require_unused(log, log_range)
             log.seal()
             _require_unused(log, log_range)  # a write may have come just before the seal
+
             for name in _FILLED:
                 (staged / name).rename(data_dir / name)
-
             remove_directory(staged)
+
             hand_to_owner(data_dir)
             sync_path(data_dir)
             (data_dir / MOVED).unlink()
@@ -166,7 +174,7 @@ def _require_empty(directory: DataDirectory) -> None:
 
 def _verify_copy(data_dir: Path, log_range: LogRange) -> None:
     *_, last = findings = [*verify_directory(data_dir)]
-    problems = [one.problem for one in findings if one.problem]
+    problems = [finding.problem for finding in findings if finding.problem]
     if problems or last.last is None or last.last.index != log_range.last.index:
         problem = problems[0] if problems else f"it ends at {last.last}"
         raise StorageError(f"the copy is not sound: {problem}; repeat the move", path=data_dir)
@@ -182,7 +190,7 @@ def _require_no_nodes(log: OnServers) -> None:
     deadline_s = time.monotonic() + _FADE_S
     while nodes := log.nodes():
         if time.monotonic() > deadline_s:
-            names = ", ".join(sorted(one.name for one in nodes))
+            names = ", ".join(sorted(node.name for node in nodes))
             raise CommitLogError(f"{log.name} is in use by {names}; stop them. Nothing was changed")
         time.sleep(0.25)
 

@@ -1,7 +1,8 @@
-"""Recovers from a lost log or snapshots: a survey of what is left, then an explicit choice.
+"""Recovers from a lost log or lost snapshots.
 
-The chosen source becomes a snapshot, and a new log starts after it. What was found in the data
-directory is moved aside, never deleted.
+`survey` reports what is left. The operator then chooses a source, the log or the stored state, and
+`go_on` recovers from it. The chosen source becomes a snapshot, and a new log starts after that
+snapshot. What was found in the data directory is moved aside, never deleted.
 
 The old files go to `before-recovery-...`, which is inside `log/` and `snapshots/` if those are
 links or mount points. A copy of a state that was not closed cleanly is not trusted. A recovered
@@ -94,30 +95,30 @@ async def survey(config: NodeConfig, machine: Any = None) -> Survey:
                 raise
             problem = str(exc)
 
-        found: list[LogId | str] = []
+        outcomes: list[LogId | str] = []
         for restore in (_from_log, _from_state):
             try:
                 with scratch_for(source) as scratch:
                     opened, _ = await restore(directory, source, DataDirectory(scratch))
-                    found.append(opened.last_applied())
+                    outcomes.append(opened.last_applied())
                     await in_thread(opened.stop)
             except MissingOptionsError as exc:
-                found.append(str(exc))
+                outcomes.append(str(exc))
             except ConfigError:
                 raise
             except DEngineError as exc:
                 if is_shortage(exc):
                     raise
-                found.append(source.mask(str(exc)))
+                outcomes.append(source.mask(str(exc)))
 
-        return Survey(problem, *found)
+        return Survey(problem, *outcomes)
 
 
 async def go_on(config: NodeConfig, machine: Any = None, *, from_state: bool) -> tuple[LogId, Path]:
     """Start a new log after the stored state, or after the last entry that can be replayed.
 
     Returns:
-        The last entry that is kept, and the directory that has what was there before.
+        The last entry that is kept, and the directory to which the old files were moved.
 
     Raises:
         DataLossError: there is nothing to recover from.
@@ -152,20 +153,23 @@ async def _recover(
     with storage_errors(directory.snapshots, "create"):
         make_directory(directory.snapshots)
 
-    found, sessions = await (_from_state if from_state else _from_log)(directory, source, directory)
+    machine, sessions = await (_from_state if from_state else _from_log)(
+        directory, source, directory
+    )
     try:
         store = SnapshotStore(directory.snapshots)
         written = store.new_directory("recovered")
-        metadata = await snapshot_into(written, found)
-        read_times = Capabilities.of(found, source.name).times
+        metadata = await snapshot_into(written, machine)
+        read_times = Capabilities.of(machine, source.name).times
         times = read_times() if read_times else (0, 0)
     finally:
-        await in_thread(found.stop)
+        await in_thread(machine.stop)
 
     # The replayed state is discarded while the file STATES still lists it. Otherwise its data on a
     # server would be left behind.
     await in_thread(directory.discard_others, source.discard)
     aside = directory.path / f"before-recovery-{datetime.now():%Y%m%d-%H%M%S-%f}"
+
     published = store.publish(written, metadata, sessions.pack()).directory
     with storage_errors(aside, "move the old data aside"):
         _move_aside(directory, published, aside)
@@ -180,18 +184,23 @@ def _move_aside(directory: DataDirectory, published: Path, aside: Path) -> None:
     Files on another volume stay on that volume, in a directory with the same name as `aside`.
     """
     snapshots = [path for path in SnapshotStore(directory.snapshots).paths() if path != published]
-    # The other snapshots go before the log: a repeated recovery would choose a newer one.
-    # SYNCED goes before the segments: without it, no node starts on the rest of the log.
-    # CLUSTER_ID goes too: indexes and revisions are used again, so this is another store.
+    # The other snapshots are moved before the log, or a repeated recovery would choose a newer one.
+    # SYNCED is moved before the segments: without it, no node starts on the rest of the log.
+    # CLUSTER_ID is moved too: indexes and revisions are used again, so this is another store.
     log = [directory.log / "SYNCED", *segment_paths(directory.log)]
     states = [directory.path / "STATE", *directory.states(), directory.path / "STATES"]
+
     make_directory(aside)
     for path in (*snapshots, *log, *states, directory.path / "CLUSTER_ID"):
         if not path.exists() or (path.is_dir() and is_elsewhere(path)):
             continue
         folder = path.parent
-        is_apart = folder != directory.path and is_elsewhere(folder)
-        target = folder / aside.name if is_apart else aside / folder.relative_to(directory.path)
+        is_on_other_volume = folder != directory.path and is_elsewhere(folder)
+        target = (
+            folder / aside.name
+            if is_on_other_volume
+            else aside / folder.relative_to(directory.path)
+        )
         make_directory(target)
         os.replace(path, target / path.name)
         sync_path(target)
@@ -229,8 +238,8 @@ async def _recover_first_release(
     data_dir: Path, source: MachineSource, from_state: bool
 ) -> tuple[LogId, Path]:
     earlier = adapter(EarlierDirectory)
-    found = Survey(*await in_thread(earlier.survey, data_dir))
-    last = found.from_state if from_state else found.from_log
+    surveyed = Survey(*await in_thread(earlier.survey, data_dir))
+    last = surveyed.from_state if from_state else surveyed.from_log
     if isinstance(last, str):
         raise DataLossError(last, path=data_dir)
     return last, await earlier.migrate(data_dir, source, time.time_ns() // 10**6, is_recovery=True)
@@ -266,13 +275,14 @@ async def _from_state(
     reason = directory.why_not_reusable(source.name, source.survives, source.destroys)
     if reason is not None or (path := directory.state) is None:
         raise DataLossError(f"{directory.path}: the stored state cannot be used: {reason}")
-    if work is not directory:  # `go_on` has asked that already
+    if work is not directory:  # otherwise `go_on` has checked this already
         await in_thread(MissingOptions.of(directory.path, source).require_state, directory)
 
     is_in_files = identity_of(path) is None  # else the state is on a server
     if work is not directory and is_in_files:
         await in_thread(copy_files, path, work.path / path.name)
         path = work.path / path.name
+
     try:
         await in_thread((machine := source.create(path)).start)
     except CorruptionError as exc:
@@ -286,12 +296,14 @@ async def _from_state(
         (copy := await in_thread(directory.new_state, source.discard)).rmdir()
         await in_thread(copy_files, path, copy)
         await in_thread((machine := source.create(copy)).start)
+
     table = SessionTable(directory.sessions)
     last = machine.last_applied().index
     for block in read_sound(directory.log, table.index + 1) if table.is_used else ():
         if block.first_index <= table.index + 1 <= min(last, block.last_id.index):
             part = block[table.index + 1 - block.first_index : last + 1 - block.first_index]
             table.admit(EntryBlock.of(part))
+
     # An outdated table would let a command run twice. Without one, all sessions have expired.
     return machine, table if table.index == last else SessionTable()
 
@@ -299,7 +311,7 @@ async def _from_state(
 async def _from_log(
     directory: DataDirectory, source: MachineSource, work: DataDirectory
 ) -> tuple[StateMachine, SessionTable]:
-    """Replay snapshot and log into a new state in `work`."""
+    """Load a snapshot and replay the log into a new state in `work`; also return its sessions."""
     versions = versions_of(source, directory)
     store = SnapshotStore(directory.snapshots)
     machine, _, table = await begin_state(source, work, store, versions)
@@ -341,9 +353,12 @@ async def _replay_custom(
     table: SessionTable,
     versions: Versions,
 ) -> None:
-    """Replay the log by its version entries, and compare the answers with the acknowledged ones."""
+    """Replay a custom machine's log, and compare the answers with the acknowledged answers.
+
+    The log's version entries tell which version of the machine wrote each command.
+    """
     if machine.last_applied() == LogId.ZERO:
-        stored = (one for block in read_sound(directory.log, 1) for one in block.payloads)
+        stored = (payload for block in read_sound(directory.log, 1) for payload in block.payloads)
         versions.begin(change.old if (change := first_change(stored)) else None)
 
     may_omit_values = Capabilities.of(machine, source.name).limit_answers is not None

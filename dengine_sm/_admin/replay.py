@@ -97,7 +97,7 @@ def replay_answers(
     Args:
         where: a data directory, in use or not, or the configuration of a shared log.
         source: constructs the machine whose code is tested.
-        since: the first command to compare; the replay begins at the last snapshot up to there.
+        since: the first command to compare; the replay begins at the last snapshot up to it.
         report: gets the size of the commands that were replayed.
 
     Raises:
@@ -157,10 +157,10 @@ class _Replay:
         """
 
     def run(self, scratch: Path, report: Callable[[int], object]) -> Replayed:
-        found = self._found
+        outcome = self._found
         starts = self._history.starts()
         if (start := self._first_start(starts)) is None:
-            return found
+            return outcome
 
         self._skipped_to, snapshot = start.index, self._snapshot_at(start)
         self._versions.begin(self._format_at(start))
@@ -183,16 +183,18 @@ class _Replay:
                     if not is_error(exc):
                         raise
                     summary = FailedCommand.of(self._source.name, machine, entries, exc).summary
-                    found.failure = f"{summary}: {one_line(exc)}"
+                    outcome.failure = f"{summary}: {one_line(exc)}"
                     break
 
                 report(sum(map(len, stored.payloads)))
 
-        found.compared = len(self._compared) - self._compared.count(_NOTHING)
-        found.has_compared_value = _VALUE in self._compared
-        if (told := found.difference) is not None:
-            found.next_snapshot = next((one.index for one in starts if one.index >= told.last), 0)
-        return found
+        outcome.compared = len(self._compared) - self._compared.count(_NOTHING)
+        outcome.has_compared_value = _VALUE in self._compared
+        if (told := outcome.difference) is not None:
+            outcome.next_snapshot = next(
+                (log_id.index for log_id in starts if log_id.index >= told.last), 0
+            )
+        return outcome
 
     def _first_start(self, starts: list[LogId]) -> LogId | None:
         """Return the log id of the snapshot at which the replay begins, or `ZERO` for none.
@@ -205,15 +207,15 @@ class _Replay:
 
         if not self._has_own_commands(starts[-1]):
             newest = as_declared(self._format_at(starts[-1]))
-            own = self._versions.own
-            is_namesake = without_version(newest) == without_version(own)
-            if not (is_namesake or newest in self._versions.readable):
-                raise ConfigError(other_machine("the data", newest, self._source.name, own))
+            own_format = self._versions.own
+            has_same_name = without_version(newest) == without_version(own_format)
+            if not (has_same_name or newest in self._versions.readable):
+                raise ConfigError(other_machine("the data", newest, self._source.name, own_format))
             self._found.other_version = newest
             return None
 
         if (time_ms := self._since.time_ms) is None:
-            count = bisect_right(starts, self._since.index or 0, key=lambda one: one.index)
+            count = bisect_right(starts, self._since.index or 0, key=lambda start: start.index)
         else:
             count = bisect_right(starts, time_ms, key=self._history.time_at)
 
@@ -234,11 +236,12 @@ class _Replay:
         return self._history.blocks(start)
 
     def _compare(self, entries: EntryBlock, results: Sequence[ApplyResult]) -> None:
-        found = self._found
+        outcome = self._found
         since = self._since
         answers = checksums_of(results)
         indexes = range(entries.first_index, entries.last_id.index + 1)
-        is_own = entries.format == self._versions.own
+        is_own_format = entries.format == self._versions.own
+
         for index, times, command, answer in zip(
             indexes, entries.times, entries.payloads, answers, strict=True
         ):
@@ -250,23 +253,27 @@ class _Replay:
             if not command:
                 continue
 
-            found.replayed += 1
-            found.without_value += answer == NO_VALUE or (self._may_omit and self._notes is None)
-            noted = self._notes.answer_to(index, times, command) if self._notes and is_own else None
+            outcome.replayed += 1
+            outcome.without_value += answer == NO_VALUE or (self._may_omit and self._notes is None)
+            noted = (
+                self._notes.answer_to(index, times, command)
+                if self._notes and is_own_format
+                else None
+            )
             if noted is not None:
                 self._compared[-1] = min(_kind_of(answer), _kind_of(noted))
                 if not is_same_answer(answer, noted, self._may_omit):
-                    found.difference = found.difference or Told(index, index, noted, True, "")
+                    outcome.difference = outcome.difference or Told(index, index, noted, True, "")
 
-        if is_own and self._notes is None:
+        if is_own_format and self._notes is None:
             self._comparison.add(entries.first_index, entries.payloads, answers)
 
     def _note_range(self, told: Told, is_equal: bool) -> None:
         if told.first <= self._skipped_to:
             return
         answers = self._comparison.checksums(told.first, told.last)
-        for at, answer in enumerate(answers, told.first - self._skipped_to - 1):
-            self._compared[at] = _kind_of(answer)
+        for offset, answer in enumerate(answers, told.first - self._skipped_to - 1):
+            self._compared[offset] = _kind_of(answer)
         if not is_equal:
             self._found.difference = min(self._found.difference or told, told)
 

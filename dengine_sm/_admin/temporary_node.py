@@ -1,4 +1,4 @@
-"""Runs a temporary node, for an operator whose computer runs none on the data.
+"""Runs a temporary node, for an operator whose host runs no node on the data.
 
 In these cases, the node needs the machine's class, from `--machine` or from a configuration file
 that names the backend:
@@ -44,7 +44,7 @@ TEMPORARY_NAME = "visitor"
 
 
 def machine_for(format: str) -> Any:
-    """Return a machine that runs data of a format without the user's code, or None."""
+    """Return a machine that can run data of this format without the user's code, or None."""
     if (data_name := data_name_in(format)) is not None:
         from dengine_sm.application._without_code import stand_in
 
@@ -61,8 +61,8 @@ async def temporary_node(
     Args:
         config: names the log, which must exist.
         machine: as for `NodeBuilder.state_machine`.
-        filled: a restored directory, which becomes the node's own.
-        original: the data directory from which `filled` was restored, if it was one.
+        filled: a restored directory, which is moved to become the node's data directory.
+        original: the data directory from which `filled` was restored, if it came from one.
 
     Raises:
         MissingOptionsError: the replay gives other answers, and `config` lacks a noted option.
@@ -97,8 +97,10 @@ async def temporary_node_in_place(config: NodeConfig, machine: Any) -> AsyncIter
     source = source_for_tool(config, machine)
     await _require_same_state(config, source)
 
-    remembered = read_note(config.node.data_dir).target
-    has_its_secret = HIDDEN in remembered and masked(config.backup.target) == remembered
+    remembered_target = read_note(config.node.data_dir).target
+    has_its_secret = (
+        HIDDEN in remembered_target and masked(config.backup.target) == remembered_target
+    )
     backup = config.backup if has_its_secret else attrs.evolve(config.backup, target="")
     backup = attrs.evolve(backup, auto_restore=False)
 
@@ -110,7 +112,6 @@ async def temporary_node_in_place(config: NodeConfig, machine: Any) -> AsyncIter
 
 async def _require_same_state(config: NodeConfig, source: MachineSource) -> None:
     missing = MissingOptions.of(config.node.data_dir, source)
-
     if missing.may_change_server:
         with closing(DataDirectory(config.node.data_dir)) as directory:
             directory.open_to_read()

@@ -47,8 +47,8 @@ class Installer:
         A snapshot other than the newest is skipped if the machine does not read its format.
 
         Raises:
-            SnapshotError: it does not install, or that could not be tried.
-            ConfigError: it belongs to another state machine.
+            SnapshotError: the snapshot cannot be installed, or the install could not be tried.
+            ConfigError: the snapshot belongs to another state machine.
         """
         index = snapshot.metadata.last_included.index
         format = snapshot.metadata.format
@@ -92,9 +92,11 @@ def verify_directory(data_dir: Path, installer: Installer | None = None) -> Iter
         StorageError: a node is running in the directory, or it cannot be read.
     """
     with DirectoryLock(data_dir).held(is_reader=True):
-        is_old = formats.is_first_release(data_dir)
+        is_first_release = formats.is_first_release(data_dir)
         findings = (
-            adapter(EarlierDirectory).verify(data_dir) if is_old else _verify(data_dir, installer)
+            adapter(EarlierDirectory).verify(data_dir)
+            if is_first_release
+            else _verify(data_dir, installer)
         )
         text = "nothing was verified: it has no snapshot, and its log is stored elsewhere"
         yield next(findings, Finding(data_dir, None, f"{data_dir}: {text}"))
@@ -132,7 +134,10 @@ def _verify(data_dir: Path, installer: Installer | None) -> Iterator[Finding]:
 
 
 def _damage(path: Path, error: Exception) -> Finding:
-    """Return the finding for a file that has failed its check; a shortage is raised instead."""
+    """Return the finding for a file that has failed its check.
+
+    If a shortage of resources caused the error, the error is raised instead.
+    """
     if is_shortage(error):
         raise error
     return Finding(path, None, str(error))
@@ -144,6 +149,7 @@ def _find_unknown(data_dir: Path) -> Finding | None:
         stored = formats.stored_formats(data_dir)
     except (SnapshotError, StorageError) as exc:
         return _damage(exc.path or data_dir, exc)
+
     for path, name in stored.items():
         try:
             check_known(name)
@@ -213,34 +219,34 @@ def _verify_branch(
     installer: Installer | None,
 ) -> Verified:
     starts = backup.starts()
-    found = Verified(backup.name, backup.branch.number)
-    found.oldest = LogPosition(starts[0].index, backup.time_at(starts[0]))
+    verified = Verified(backup.name, backup.branch.number)
+    verified.oldest = LogPosition(starts[0].index, backup.time_at(starts[0]))
     for start in starts:
         try:
             snapshot = backup.fetch(start, store, report)
             if installer and snapshot:
                 installer.install(snapshot, is_newest=start == starts[-1])
         except (*DAMAGE, StorageFormatError, SnapshotError) as exc:
-            found.problems.append(str(exc))
-
+            verified.problems.append(str(exc))
         remove_directory(store)
-        if found.last and found.last.index >= start.index:
+
+        if verified.last and verified.last.index >= start.index:
             continue
 
         # This reads the whole log, or after damage the log from the next snapshot on.
-        found.last = LogPosition(start.index, backup.time_at(start))
+        verified.last = LogPosition(start.index, backup.time_at(start))
         try:
             for block in backup.blocks(start):
-                found.last = LogPosition(block.last_id.index, block.times[-1][0])
+                verified.last = LogPosition(block.last_id.index, block.times[-1][0])
                 report(sum(map(len, block.payloads)))
         except (*DAMAGE, StorageFormatError) as exc:
-            found.problems.append(str(exc))
+            verified.problems.append(str(exc))
 
-    found.problems += backup.catalog.damaged.values()
-    found.notes = [
+    verified.problems += backup.catalog.damaged.values()
+    verified.notes = [
         f"the object {name} is missing beside its parts. The writer may be uploading or deleting "
         "that snapshot; a restore does not need it"
         for name in backup.unfinished()
     ]
-    found.notes += filter(None, [backup.other_branches()])
-    return found
+    verified.notes += filter(None, [backup.other_branches()])
+    return verified

@@ -112,7 +112,7 @@ def unpack_backup(stream: ByteStream, directory: Path) -> PublishedSnapshot:
 
 
 def _convert_etcd(backup: _Backup, directory: Path) -> tuple[SnapshotMetadata, list[str]]:
-    """Convert a snapshot of etcd by way of a file: a pipe allows no random access."""
+    """Convert a snapshot of etcd through a temporary file, because a pipe has no random access."""
     path = directory / "etcd.db"
     with storage_errors(path, "write"):
         with open(path, "xb") as file:

@@ -66,7 +66,7 @@ class Database:
         if version != _VERSION:
             raise ValueError(f"it has version {version} of bbolt's format, expected {_VERSION}")
 
-        metas = [_ROOT.unpack_from(data, at + _PAGE.size) for at in (0, self._page_bytes)]
+        metas = [_ROOT.unpack_from(data, offset + _PAGE.size) for offset in (0, self._page_bytes)]
         root = max(metas, key=lambda meta: meta[-1])[4]
         self._buckets = dict(self._walk(data, root * self._page_bytes))
 
@@ -89,14 +89,14 @@ class Database:
             raise ValueError(f"the page at offset {start} is no part of a tree")
 
         for number in range(count):
-            at = start + _PAGE.size + number * _LEAF_ELEMENT.size
+            element_start = start + _PAGE.size + number * _LEAF_ELEMENT.size
             if kind == _BRANCH:
-                page = _BRANCH_ELEMENT.unpack_from(data, at)[2]
+                page = _BRANCH_ELEMENT.unpack_from(data, element_start)[2]
                 yield from self._walk(self._data, page * self._page_bytes)
             else:
-                _, offset, key_bytes, value_bytes = _LEAF_ELEMENT.unpack_from(data, at)
-                middle = at + offset + key_bytes
-                yield data[at + offset : middle], data[middle : middle + value_bytes]
+                _, offset, key_bytes, value_bytes = _LEAF_ELEMENT.unpack_from(data, element_start)
+                key_end = element_start + offset + key_bytes
+                yield data[element_start + offset : key_end], data[key_end : key_end + value_bytes]
 
 
 class Message:
@@ -156,12 +156,12 @@ def _add_tree(pages: list[bytes], pairs: Iterable[Pair], *, is_bucket: bool) -> 
 
     while len(level) > 1:
         numbers = dict(level)
-        above = []
+        parents = []
         for group in _groups([(key, b"") for key, _ in level], _BRANCH_ELEMENT.size):
             keys = [key for key, _ in group]
             body = _body(_BRANCH_ELEMENT, [(len(key), numbers[key]) for key in keys], keys)
-            above.append((keys[0], _add(pages, _BRANCH, len(keys), body)))
-        level = above
+            parents.append((keys[0], _add(pages, _BRANCH, len(keys), body)))
+        level = parents
 
     return level[0][1]
 
@@ -174,13 +174,13 @@ def _groups(pairs: Iterable[Pair], element_bytes: int) -> Iterator[list[Pair]]:
     group: list[Pair] = []
     size = _PAGE.size
     for key, value in pairs:
-        more = element_bytes + len(key) + len(value)
-        if len(group) > 1 and size + more > _PAGE_BYTES:
+        pair_bytes = element_bytes + len(key) + len(value)
+        if len(group) > 1 and size + pair_bytes > _PAGE_BYTES:
             yield group
             group = []
             size = _PAGE.size
         group.append((key, value))
-        size += more
+        size += pair_bytes
     yield group
 
 
@@ -191,11 +191,11 @@ def _body(element: Struct, fields: Sequence[tuple[int, ...]], data: Sequence[byt
     """
     packed = []
     offset = len(fields) * element.size
-    for one, piece in zip(fields, data, strict=True):
+    for values, piece in zip(fields, data, strict=True):
         if element is _LEAF_ELEMENT:
-            packed.append(element.pack(one[0], offset, *one[1:]))
+            packed.append(element.pack(values[0], offset, *values[1:]))
         else:
-            packed.append(element.pack(offset, *one))
+            packed.append(element.pack(offset, *values))
         offset += len(piece) - element.size
     return b"".join(packed) + b"".join(data)
 
@@ -210,9 +210,9 @@ def _add(pages: list[bytes], kind: int, count: int, body: bytes) -> int:
 
 
 def _page(number: int, kind: int, count: int, body: bytes) -> bytes:
-    further = (_PAGE.size + len(body) - 1) // _PAGE_BYTES
-    page = _PAGE.pack(number, kind, count, further) + body
-    return page.ljust((further + 1) * _PAGE_BYTES, b"\0")
+    overflow_pages = (_PAGE.size + len(body) - 1) // _PAGE_BYTES
+    page = _PAGE.pack(number, kind, count, overflow_pages) + body
+    return page.ljust((overflow_pages + 1) * _PAGE_BYTES, b"\0")
 
 
 def _fnv1a(data: bytes) -> int:

@@ -107,7 +107,7 @@ def from_etcd(file: Path, target: Path) -> tuple[SnapshotMetadata, list[str]]:
     imported, such as passwords.
 
     Raises:
-        SnapshotError: it is damaged, or has what a node cannot hold.
+        SnapshotError: the file is damaged, or has data that a node cannot store.
     """
     with open(file, "rb") as opened, mmap.mmap(opened.fileno(), 0, prot=mmap.PROT_READ) as data:
         try:
@@ -125,10 +125,12 @@ def _read(database: Database) -> tuple[State, dict[bytes, bytes], list[str]]:
     state = State(term=meta.get(b"term") or 1, index=meta.get(b"consistent_index") or 1)
     compacted = max(meta.get(b"finishedCompactRev", 0), meta.get(b"scheduledCompactRev", 0))
     state.compacted, state.revision = compacted or -1, max(compacted, 1)
+
     rows, records = _read_keys(database, state)
     state.keys, state.middle = len(rows), state.revision
     losses = _add_leases(database, state, rows)
     rows.update(_history(records))
+
     users, passwords = _read_users(database)
     if users != Users():
         rows[USERS] = users.to_command()
@@ -150,8 +152,8 @@ def _read_keys(database: Database, state: State) -> tuple[dict[bytes, bytes], li
     """
     rows: dict[bytes, bytes] = {}
     records = _empty_history(state.compacted)
-    for place, value in database.bucket(b"key"):
-        revision = int.from_bytes(place[:8], "big")
+    for revision_key, value in database.bucket(b"key"):
+        revision = int.from_bytes(revision_key[:8], "big")
         entry = Message(value)
         # `etcdutl snapshot restore --bump-revision` writes a row that has only a revision.
         stored = stored_key(key) if (key := entry.data(1)) else _NO_KEY
@@ -161,7 +163,7 @@ def _read_keys(database: Database, state: State) -> tuple[dict[bytes, bytes], li
             records.append((revision, stored, rows.get(stored)))
 
         state.revision = max(state.revision, revision)
-        if stored == _NO_KEY or place[17:] == b"t":  # 't' marks a tombstone
+        if stored == _NO_KEY or revision_key[17:] == b"t":  # 't' marks a tombstone
             rows.pop(stored, None)
         else:
             header = revision, revision - entry.number(2), entry.number(4), entry.number(6)
@@ -179,13 +181,13 @@ def _add_leases(database: Database, state: State, rows: dict[bytes, bytes]) -> l
     leased = [(key, lease) for key, row in rows.items() if (lease := HEADER.unpack_from(row)[3])]
     for _, value in database.bucket(b"lease"):
         message = Message(value)
-        if (number := message.number(1)) <= 0:
-            raise ValueError(f"a lease has the id {number}, expected a positive one; revoke it")
+        if (lease_id := message.number(1)) <= 0:
+            raise ValueError(f"a lease has the id {lease_id}, expected a positive one; revoke it")
         ttl_ms = message.number(2) * 1000
         # etcd stores the remaining TTL only at its lease checkpoints.
         deadline_ms = message.number(3) * 1000 or ttl_ms
-        rows[LEASE + lease_bytes(number)] = encode([ttl_ms, deadline_ms])
-        rows[DEADLINES.key(deadline_ms, lease_bytes(number))] = b""
+        rows[LEASE + lease_bytes(lease_id)] = encode([ttl_ms, deadline_ms])
+        rows[DEADLINES.key(deadline_ms, lease_bytes(lease_id))] = b""
         state.leases += 1
 
     detached = 0
@@ -206,8 +208,11 @@ def _read_users(database: Database) -> tuple[Users, list[str]]:
     users = Users(is_enabled=dict(database.bucket(b"auth")).get(b"authEnabled") == b"\1")
     passwords = []
     for name, value in database.bucket(b"authRoles"):
-        held = map(Message, Message(value).repeated(2))
-        permissions = [Permission(one.number(1), one.data(2), one.data(3)) for one in held]
+        messages = map(Message, Message(value).repeated(2))
+        permissions = [
+            Permission(permission.number(1), permission.data(2), permission.data(3))
+            for permission in messages
+        ]
         users = users.with_role(name.decode(), permissions)
 
     for name, value in database.bucket(b"authUsers"):

@@ -141,7 +141,9 @@ class OnServers:
         self.name = store.name
         self._may_be_filling = may_be_filling
         self.is_sealed = False
-        """Whether a read has met the record that ends the log for good; False until one gets there.
+        """Whether a read has reached the seal, the record that ends the log for good.
+
+        It is False until then, even if the log is sealed.
         """
         self.refresh()
         if place_of(store) and (header := self._header()):
@@ -160,19 +162,27 @@ class OnServers:
     def refresh(self) -> None:
         """Read which snapshots there are, and where the log ends."""
         published = self._run(self._manifest.published(may_be_filling=self._may_be_filling))
-        self._published = {one.metadata.last_included: one for one in published}
+        self._published = {snapshot.metadata.last_included: snapshot for snapshot in published}
         self.origin = published[0].origin if published else None
         """The last log id of the first snapshot that the log ever had; None without snapshots."""
         self.newest = published[0].metadata.last_included if published else None
         """The last log id of the newest snapshot; None without snapshots."""
         self.oldest = published[-1].position if published else Position()
         """The position in the log at which the retained history begins."""
-        self._positions = {LogId.ZERO: Position()}
-        for start, one in sorted(self._published.items()):
-            self._positions[start] = one.position
 
-        if any(one.origin.term != self.term or not one.position.sequence for one in published):
-            self._positions = {k: v for k, v in self._positions.items() if k in self._published}
+        self._positions = {LogId.ZERO: Position()}
+        for start, snapshot in sorted(self._published.items()):
+            self._positions[start] = snapshot.position
+
+        if any(
+            snapshot.origin.term != self.term or not snapshot.position.sequence
+            for snapshot in published
+        ):
+            self._positions = {
+                start: position
+                for start, position in self._positions.items()
+                if start in self._published
+            }
 
         self._tail: int = self._call("find the end of the log", self._find_end)
 
@@ -203,7 +213,7 @@ class OnServers:
         return members
 
     def seal(self) -> None:
-        """End the log for good. No node gets past this record, so none acknowledges a later one."""
+        """End the log for good: no node reads past the seal, so none acknowledges later records."""
         key = 1 + secrets.randbits(62)
         self._call("seal the log", self._store.append, key, "log", SEAL, Place(self._tail))
 
@@ -214,15 +224,19 @@ class OnServers:
         """
         members = self.nodes()
         nodes = [
-            {"node": readable(name), "address": address, "unread_messages": max(0, self._tail - at)}
-            for name, address, at, _ in members
+            {
+                "node": readable(name),
+                "address": address,
+                "unread_messages": max(0, self._tail - position),
+            }
+            for name, address, position, _ in members
         ]
         alarm = {"divergence": divergence} if (divergence := self._divergence(members)) else {}
         described = self._call("describe the log", self._store.describe)
 
         space = self._run(measure(self._store))
-        of_share = share_warning(self._store, space, self._snapshot_bytes(), key_bytes)
-        return with_space({**described, "nodes": nodes, **alarm}, space, of_share)
+        warning = share_warning(self._store, space, self._snapshot_bytes(), key_bytes)
+        return with_space({**described, "nodes": nodes, **alarm}, space, warning)
 
     def _snapshot_bytes(self) -> int:
         """Return about how large the newest snapshot is; 0 if the store does not tell."""
@@ -242,7 +256,9 @@ class OnServers:
             with suppress(PurgedError, CorruptionError):  # a later snapshot's log may be readable
                 for records in self._records(decoder.position.sequence):
                     decoder.read(records)
-                return decoder.divergence or decoder.difference_among(one.name for one in members)
+                return decoder.divergence or decoder.difference_among(
+                    member.name for member in members
+                )
         return ""
 
     def starts(self) -> list[LogId]:
@@ -282,7 +298,8 @@ class OnServers:
     def follow(self, start: LogId) -> Iterator[EntryBlock | None]:
         """Yield the entries after the log id `start` for ever, and None at each end of the log.
 
-        Each None follows all entries that the log had when the caller went on after the last None.
+        A None means that the caller has all entries that the log had when the caller resumed after
+        the previous None.
         """
         decoder = self._decoder(start)
         place = Place(decoder.position.sequence)
@@ -292,10 +309,10 @@ class OnServers:
             while waits or place.position < end:
                 waits = False
                 if records := self._call("read the log", self._store.read, place):
-                    if any(one.data == SEAL for one in records):
+                    if any(record.data == SEAL for record in records):
                         raise ConfigError(f"{self.name}: 'dengine-sm move' has moved its data")
                     place, items = Place(*records[-1][:2]), decoder.read(records)
-                    yield from (one.entries for one in items if type(one) is Committed)
+                    yield from (item.entries for item in items if type(item) is Committed)
 
             yield None
             waits = True  # A read at the end waits for the next record, so no poll is needed.
@@ -310,7 +327,7 @@ class OnServers:
         decoder = self._decoder(start)
         decoder.on_answers = on_answers
         for records in self._records(decoder.position.sequence):
-            yield from (one.entries for one in decoder.read(records) if type(one) is Committed)
+            yield from (item.entries for item in decoder.read(records) if type(item) is Committed)
 
     def _decoder(self, start: LogId) -> RecordDecoder:
         position = self._positions[start]
@@ -322,7 +339,7 @@ class OnServers:
         while place.position < self._tail:
             if records := self._call("read the log", self._store.read, place):
                 place = Place(*records[-1][:2])
-                yield (before := [*takewhile(lambda one: one.data != SEAL, records)])
+                yield (before := [*takewhile(lambda record: record.data != SEAL, records)])
                 if len(before) < len(records):
                     self.is_sealed = True
                     return

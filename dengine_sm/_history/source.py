@@ -35,7 +35,7 @@ from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 OLDEST = Moment(-1)
 """Stands for the beginning of the retained history."""
 _SKEW_MS = 1000
-"""An entry's time that is ahead by less than this is put down to clock skew between hosts."""
+"""An entry's time that is ahead by less than this is attributed to clock skew between hosts."""
 NO_START = "no snapshot reaches the log; 'dengine-sm recover' shows what is left"
 
 logger = logging.getLogger("dengine_sm.snapshots")
@@ -150,8 +150,10 @@ def range_of(source: Source, since: Moment | None, until: Moment | None) -> LogR
     with read_errors():
         if not (starts := source.starts()):
             raise StorageError(NO_START)
-        if since == OLDEST and (pieces := offered(source, SupportsHoles)):
-            starts = pieces.unbroken(starts, (_position(source, starts, until) or starts[0]).index)
+        if since == OLDEST and (with_holes := offered(source, SupportsHoles)):
+            starts = with_holes.unbroken(
+                starts, (_position(source, starts, until) or starts[0]).index
+            )
 
         oldest = LogPosition(starts[0].index, source.time_at(starts[0]))
         last = _position(source, starts, until)
@@ -165,7 +167,9 @@ def range_of(source: Source, since: Moment | None, until: Moment | None) -> LogR
 
         first = last if since is None else _position(source, starts, since) or oldest
         first = min(first, last, key=lambda point: point.index)
-        start, snapshot = sound_start(source, [one for one in starts if one.index <= first.index])
+        start, snapshot = sound_start(
+            source, [log_id for log_id in starts if log_id.index <= first.index]
+        )
         format = snapshot.metadata.format if snapshot else first_format(source)
         misdated = _misdated(source, starts, last) if until and until.time_ms is not None else 0
         blocks = partial(_blocks, source, start, last.index)
@@ -213,7 +217,7 @@ def _misdated(source: Source, starts: list[LogId], last: LogPosition) -> int:
     ahead_ms = 0
     now_ms = time.time_ns() // 10**6
     with _despite_damage():
-        for block in source.blocks(max(one for one in starts if one.index <= last.index)):
+        for block in source.blocks(max(start for start in starts if start.index <= last.index)):
             if times := block.times[max(0, last.index + 1 - block.first_index) :]:
                 first, count = first or times[0], count + len(times)
                 latest_ms = min(times[-1][0], now_ms) - (times[-1][1] - first[1]) * 999 // 1000
@@ -248,24 +252,24 @@ def _position(source: Source, starts: list[LogId], moment: Moment | None) -> Log
         return time_ms > moment.time_ms if moment.time_ms is not None else index > moment.index  # type: ignore[operator]  # one is set
 
     for start in reversed(starts):
-        found = start.index, source.time_at(start)
-        is_undated = moment and moment.time_ms is not None and start.index and not found[1]
-        if is_undated or has_passed(*found):
+        latest = start.index, source.time_at(start)
+        is_undated = moment and moment.time_ms is not None and start.index and not latest[1]
+        if is_undated or has_passed(*latest):
             continue
 
-        # Nothing after a position is read, because that may be damaged.
+        # Nothing after the wanted position is read, because that part of the log may be damaged.
         for block in () if moment and moment.index == start.index else source.blocks(start):
             if not has_passed(block.last_id.index, block.times[-1][0]):
-                found = block.last_id.index, block.times[-1][0]
-                if moment and moment.index == found[0]:
+                latest = block.last_id.index, block.times[-1][0]
+                if moment and moment.index == latest[0]:
                     break
                 continue
             for index, (time_ms, _) in enumerate(block.times, block.first_index):
                 if has_passed(index, time_ms):
-                    return LogPosition(*found)
-                found = index, time_ms
+                    return LogPosition(*latest)
+                latest = index, time_ms
 
-        return LogPosition(*found)
+        return LogPosition(*latest)
 
     return None
 
@@ -312,12 +316,12 @@ class InDirectory:
             )
         self.format = stored_formats(path).get(path / "STATE", "")
         listed = SnapshotStore(path / "snapshots").list()
-        self._snapshots = {one.metadata.last_included: one for one in listed}
+        self._snapshots = {snapshot.metadata.last_included: snapshot for snapshot in listed}
 
     def starts(self) -> list[LogId]:
         """Return the log ids at which a replay can start, oldest first; see `Source.starts`."""
         first = first_id(self._log).index
-        return sorted(one for one in (LogId.ZERO, *self._snapshots) if one.index >= first)
+        return sorted(start for start in (LogId.ZERO, *self._snapshots) if start.index >= first)
 
     def time_at(self, start: LogId) -> int:
         """Read the time of the entry `start` from the log."""
@@ -325,9 +329,9 @@ class InDirectory:
 
     def snapshot(self, start: LogId) -> PublishedSnapshot | None:
         """Verify and return the snapshot that ends at the log id `start`; None if there is none."""
-        if found := self._snapshots.get(start):
-            found.verify()
-        return found
+        if snapshot := self._snapshots.get(start):
+            snapshot.verify()
+        return snapshot
 
     def blocks(self, start: LogId) -> Iterator[EntryBlock]:
         """Read the log up to its synced end."""

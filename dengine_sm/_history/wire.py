@@ -38,7 +38,9 @@ def pieces_of(log_range: LogRange) -> Iterator[bytes]:
     items: Iterator[Any] = chain([[log_range.format, *positions]], archive, blocks, end)
     for item in map(encode, items):
         data = len(item).to_bytes(8, "big") + item
-        yield from (data[at : at + _PIECE_BYTES] for at in range(0, len(data), _PIECE_BYTES))
+        yield from (
+            data[offset : offset + _PIECE_BYTES] for offset in range(0, len(data), _PIECE_BYTES)
+        )
 
 
 def _fields_of(block: EntryBlock) -> list[Any]:
@@ -52,16 +54,16 @@ def range_in(file: BinaryIO, scratch: Path) -> LogRange:
     snapshot = None
     format, *positions = next(items)
     with TemporaryFile(dir=scratch) as archive:
-        blocks_at = file.tell()
+        blocks_offset = file.tell()
         while type(item := next(items, None)) is bytes:
             archive.write(item)
-            blocks_at = file.tell()
+            blocks_offset = file.tell()
         if archive.tell():
             archive.seek(0)
             snapshot = unpack_backup(archive, scratch / "snapshots")
 
     def blocks() -> Iterator[EntryBlock]:
-        file.seek(blocks_at)
+        file.seek(blocks_offset)
         for index, term, times, commands, *envelopes in _items(file):
             yield EntryBlock(
                 index, term, [*map(tuple, times)], with_envelopes(commands, *envelopes)
@@ -69,7 +71,7 @@ def range_in(file: BinaryIO, scratch: Path) -> LogRange:
 
     deque(blocks(), 0)
     misdated = decode_prefix(rest)[0] if (rest := file.read()[8:]) else 0
-    first, last, oldest = (LogPosition(*one) for one in positions)
+    first, last, oldest = (LogPosition(*fields) for fields in positions)
     return LogRange(snapshot, blocks, format, first, last, oldest, misdated)
 
 
