@@ -38,7 +38,7 @@ logger = logging.getLogger("dengine_sm.log")
 
 
 class PostgresStore:
-    """One log in one schema."""
+    """A `LogStore` that keeps one log in one schema."""
 
     max_record_bytes = 16 << 20
     max_bytes = math.inf
@@ -51,19 +51,22 @@ class PostgresStore:
         self._logins = Logins(LoginBackoff)
         """The back-offs for the next `open`."""
         self._poll: tuple[Place, asyncio.Task[None]] | None = None
-        """It outlasts a `read` whose records an append has brought."""
+        """The running poll, and the place after which it reads.
+
+        The poll outlasts a `read` whose records an append has brought.
+        """
         self._statements: dict[str, str] = {}
-        """By template."""
+        """The SQL of each statement, by its template."""
 
     @property
     def place(self) -> str:
-        """The URL's `search_path`, which parts an ORM's data but selects no log; or empty."""
+        """The URL's `search_path`, which separates an ORM's data but selects no log; or empty."""
         path = search_path_of(self._options.dsn)
         return path and f"search_path={path}"
 
     @property
     def own_log_hint(self) -> str:
-        """Tells how an application gets a log of its own."""
+        """The advice on how to give an application a log of its own."""
         return "add schema=NAME to the URL"
 
     def _connected(self) -> Primary:
@@ -81,12 +84,15 @@ class PostgresStore:
         return self._connected().fetch(sql, *arguments)
 
     async def _checked(self, sql: str, *arguments: Any) -> list[Any]:
-        """Run a statement that has `{ok}` as a condition: the log and its server are sound."""
+        """Run a statement whose `{ok}` becomes the condition that log and server are sound."""
         condition = f"{{heard}} AND (SELECT {{s}}.verify(${len(arguments) + 1}, 0, 0) >= 0)"
         return await self._fetch(sql.replace("{ok}", condition), *arguments, self._identity)
 
     async def _shared(self, sql: str) -> list[Any]:
-        """Run a checked query once for all who wait: status requests take one connection."""
+        """Run a checked query once for all waiting callers, so that they take one connection.
+
+        Status requests use this.
+        """
         asked_s = time.monotonic()
         async with self._sharing:
             if sql not in self._answers or self._answers[sql][0] <= asked_s:
@@ -94,7 +100,7 @@ class PostgresStore:
             return self._answers[sql][1]
 
     async def open(self, identity: str) -> Identity:
-        """Find the primary, and there the log; make it for a new node."""
+        """Find the primary and the log on it; a node without data creates a missing log."""
         options = self._options
         self._changed = asyncio.Event()
         self._ready: dict[Place, Record] = {}
@@ -107,8 +113,9 @@ class PostgresStore:
         self._sharing = asyncio.Lock()
         self._has_checked_ids = False
         self._answers: dict[str, tuple[float, list[Any]]] = {}
-        """By query: when it began, and its rows."""
+        """For each query of `_shared`: when it began, and its rows."""
         self._blobs = Blobs(self._checked, options.timeout_s)
+
         # The functions of every release notify the schema's name with its quotes.
         listen = f'"""{options.schema}"""', self._hint
         logins, self._logins = self._logins, Logins(LoginBackoff)
@@ -178,7 +185,7 @@ class PostgresStore:
     # Records
 
     async def _call(self, call: str, after: Place, *arguments: Any, own: bytes = b"") -> int:
-        """Return the position that a function answers, and keep the records that come with it."""
+        """Call an SQL function; return the position that it answers, and keep its records."""
         head, *rows = await self._fetch(call, self._identity, *after, *arguments)
         for position, key, kind, data, stored_ms in rows:
             if position == after.position + 1:
@@ -224,7 +231,7 @@ class PostgresStore:
 
         if records:
             self._ready.clear()
-            is_foreign = any(one.tag not in self._own_keys for one in records)
+            is_foreign = any(record.tag not in self._own_keys for record in records)
             self._schedule.note_records(time.monotonic(), is_foreign=is_foreign)
 
         return records
@@ -268,7 +275,7 @@ class PostgresStore:
 
     def _wake(self, poll: asyncio.Task[None]) -> None:
         if poll.cancelled() or poll.exception():
-            self._has_hint = True  # the hint that it was to follow up
+            self._has_hint = True  # restore the hint that this poll was to follow up
         self._schedule.end_poll(time.monotonic())
         self._changed.set()
 
@@ -294,7 +301,7 @@ class PostgresStore:
     # Snapshots
 
     async def write_blob(self, chunks: AsyncIterator[bytes]) -> Any:
-        """Store a row for each chunk; return the blob's id, and how many there are."""
+        """Store a row for each chunk; return the blob's id, and the number of its chunks."""
         return await self._blobs.write(chunks)
 
     def read_blob(self, reference: Any) -> AsyncGenerator[bytes]:
@@ -313,7 +320,7 @@ class PostgresStore:
         return row[0], row[1]
 
     async def swap_manifest(self, data: bytes, version: int) -> None:
-        """Set the manifest, if it has a version."""
+        """Set the manifest, if its present version is `version`."""
         sql = (
             "UPDATE {s}.log SET manifest = $1, version = $2::bigint + 1 WHERE version = $2 AND {ok}"
         )
@@ -331,7 +338,8 @@ class PostgresStore:
         except TimeoutError:
             raise StoreUnavailableError(stall) from None
         primary.stall = ""
-        if not self._has_checked_ids:  # for nodes of 0.4.0; not in `open`, which readers call too
+        # This is for nodes of 0.4.0. It is not in `open`, because readers call that too.
+        if not self._has_checked_ids:
             await self._checked(SKIP_USED_IDS)
             self._has_checked_ids = True
 
