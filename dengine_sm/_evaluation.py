@@ -74,7 +74,7 @@ class Evaluator(Protocol):
         ...
 
     async def commit(self, requests: Sequence[Any]) -> Sequence[Any]:
-        """Commit the first few waiting requests. The node never calls this twice at a time.
+        """Commit a prefix of the waiting requests. The node never calls this twice at a time.
 
         After a wait, the method may commit no request. The node then calls it again, with all the
         requests that are waiting by then.

@@ -145,7 +145,7 @@ class Runner(ABC):
             sqlite.end_transactions(connections.values(), verb)
 
     def _adopt_connections(self) -> None:
-        """Refuse `sqlite3` connections to files outside the working directory; commit the rest."""
+        """Refuse `sqlite3` connections to files outside `_root`; otherwise commit them all."""
         for name, db in self._connections().items():
             for file in sqlite.files_of(db):
                 if not file.resolve().is_relative_to(self._root.resolve()):
