@@ -16,6 +16,7 @@ A = TypeVar("A")
 _MAX_ITEMS = 1024
 _MAX_BYTES = 1 << 20
 _OF_ONE_CALLER = {"INVALID_ARGUMENT", "PERMISSION_DENIED", "RESOURCE_EXHAUSTED", "UNIMPLEMENTED"}
+"""The error codes that the items of a single caller may have caused for a whole request."""
 
 
 class Batcher(Generic[A]):
@@ -33,8 +34,10 @@ class Batcher(Generic[A]):
         self._send = send
         self._of_one_caller = _OF_ONE_CALLER | {"INTERNAL"} if is_read else _OF_ONE_CALLER
         self._waiting: dict[bool, list[_Caller[A]]] = {}
-        """The callers, by whether they are spared. A server sheds a request only as a whole, and
-        each request is sent in the context of its first caller.
+        """The waiting callers, grouped by whether they are spared in an overload.
+
+        The groups are sent separately, because a server sheds a request only as a whole, and each
+        request is sent in the context of its first caller.
         """
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -50,6 +53,7 @@ class Batcher(Generic[A]):
         for item in items:
             if not isinstance(item, bytes):
                 raise TypeError(f"expected bytes, observed {item!r}")
+
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Sequence[A]] = loop.create_future()
         if (kind := is_spared()) not in self._waiting:
@@ -59,14 +63,17 @@ class Batcher(Generic[A]):
         return await future
 
     def _begin(self, kind: bool) -> None:
-        """Send the waiting items of one kind, in as few requests as the size limits allow."""
+        """Send the waiting items in as few requests as the size limits allow.
+
+        `kind` selects the callers: True for those that are spared, and False for the others.
+        """
         waiting = self._waiting.pop(kind)
         batch: list[_Caller[A]] = []
         count = size_bytes = 0
         for caller in waiting:
-            more_bytes = sum(map(len, caller[0]))
+            caller_bytes = sum(map(len, caller[0]))
             if batch and (
-                count + len(caller[0]) > _MAX_ITEMS or size_bytes + more_bytes > _MAX_BYTES
+                count + len(caller[0]) > _MAX_ITEMS or size_bytes + caller_bytes > _MAX_BYTES
             ):
                 self._start(batch)
                 batch = []
@@ -75,7 +82,7 @@ class Batcher(Generic[A]):
 
             batch.append(caller)
             count += len(caller[0])
-            size_bytes += more_bytes
+            size_bytes += caller_bytes
 
         self._start(batch)
 
@@ -104,6 +111,7 @@ class Batcher(Generic[A]):
             start = stop
 
     def _may_be_of_one(self, error: ClientError) -> bool:
+        """Tell whether a single caller's items may have caused the error of a shared request."""
         if was_shed(error):
             return False
         return error.code in self._of_one_caller or (error.is_lasting and error.outcome_known)

@@ -77,10 +77,10 @@ _CONSISTENCY = {
 class Client:
     """Talks to a node or a cluster; an async context manager, usable by many tasks at once.
 
-    Calls that are made together travel together. When a server fails, calls go on at the next
+    Concurrent calls are combined into one request. When a server fails, calls go on at the next
     address; a write is sent again only if the first server has certainly not carried it out.
     Every failure is a `ClientError`; when `outcome_known` is False, a write may or may not have
-    happened. A call from another event loop than that of the first one raises `RuntimeError`.
+    happened. A call from another event loop than that of the first call raises `RuntimeError`.
 
     A proxy's own HTTP errors become a `ClientError` too. 429, 502, 503 and 504 have the code
     `UNAVAILABLE`; 401, 403 and 404 have `UNAUTHENTICATED`, `PERMISSION_DENIED` and `UNIMPLEMENTED`;
@@ -91,7 +91,7 @@ class Client:
         target: `HOST:PORT` or URL of a node's server, or several with commas between them.
             `https://` enables TLS, by default with the system's CAs. `unix:/PATH` is one Unix
             socket.
-        targets: those of the other nodes.
+        targets: the addresses of the other nodes.
         timeout_s: for each call. Each address gets an equal share of it, but a write that may have
             been sent waits for its result until all of it has passed.
         token: of a user, to log in.
@@ -117,7 +117,7 @@ class Client:
         if target is None:
             raise TypeError("expected at least one HOST:PORT")
 
-        urls = [one for text in (target, *targets) for one in _items(text)] or [target]
+        urls = [url for text in (target, *targets) for url in _items(text)] or [target]
         if ssl_context is None and "https" in map(inputs.scheme, urls):
             ssl_context = ssl.create_default_context()
 
@@ -163,7 +163,7 @@ class Client:
         self._check(result, _sizes_of(key, value))
 
     async def delete(self, key: bytes) -> None:
-        """Make a key absent; no error when it was."""
+        """Delete a key; a key that does not exist is no error."""
         await self._change(Delete(key))
 
     async def compare_and_swap(self, key: bytes, expected: bytes | None, new: bytes | None) -> bool:
@@ -448,12 +448,14 @@ class Client:
         require(Query, call)
         query = call.to_bytes(args, kwargs)
         servers = self.servers
-        return watches.watch_query(servers, query, lambda one: result_of(call, apply_result(one)))
+        return watches.watch_query(
+            servers, query, lambda result: result_of(call, apply_result(result))
+        )
 
     async def call(self, name: str, *arguments: str, only_query: bool = False) -> str:
         """Run a command or query of an application by name, with texts; return JSON.
 
-        Without a name, return the list of what there is.
+        Without a name, return the list of the application's commands and queries.
 
         Args:
             name: of the command or query.
@@ -507,7 +509,7 @@ class Client:
         """Return the node's status; `ready` is the verdict of `/readyz`, `problem` its reason."""
         status = await self._call(node_pb.StatusRequest(), node_pb.StatusResponse, writes=False)
         newest = _log_id(status.snapshot.last_included)
-        is_recent = status.HasField("last_log_id")  # servers before 0.2 do not send it
+        has_log_details = status.HasField("last_log_id")  # servers before 0.2 do not send it
         return {
             "name": status.name,
             "backend": status.backend,
@@ -517,9 +519,9 @@ class Client:
             "last_applied": attrs.asdict(_log_id(status.last_applied)),
             "commit_index": status.commit_index,
             "first_index": status.first_index,
-            "last_log_id": attrs.asdict(_log_id(status.last_log_id)) if is_recent else None,
+            "last_log_id": attrs.asdict(_log_id(status.last_log_id)) if has_log_details else None,
             "entries": status.entries if status.HasField("entries") else None,
-            "in_flight": status.in_flight if is_recent else None,
+            "in_flight": status.in_flight if has_log_details else None,
             "state_bytes": status.state_bytes,
             "snapshot": attrs.asdict(newest) if newest.index else None,
             "history": _history(status.history) if status.HasField("history") else None,
@@ -539,18 +541,20 @@ class Client:
         if not status.running or json.loads(status.shared_log_json or "{}").get("cut_off"):
             return False
         try:
-            got = await self._call(node_pb.MetricsRequest(), node_pb.MetricsResponse, writes=False)
+            reply = await self._call(
+                node_pb.MetricsRequest(), node_pb.MetricsResponse, writes=False
+            )
         except ClientError as exc:
             return exc.code in ("UNIMPLEMENTED", "PERMISSION_DENIED")  # the method is unknown
-        return "\netcd_server_has_leader 1" in got.text
+        return "\netcd_server_has_leader 1" in reply.text
 
     async def take_snapshot(self, *, timeout_s: float | None = None) -> SnapshotMetadata:
         """Take a snapshot now; `timeout_s` overrides the client's."""
         response = await self._call(
             node_pb.TakeSnapshotRequest(), node_pb.TakeSnapshotResponse, timeout_s=timeout_s
         )
-        taken = response.snapshot
-        return SnapshotMetadata(_log_id(taken.last_included), taken.checksum, taken.format)
+        snapshot = response.snapshot
+        return SnapshotMetadata(_log_id(snapshot.last_included), snapshot.checksum, snapshot.format)
 
     async def defragment(self, *, timeout_s: float | None = None) -> tuple[int, int]:
         """Give unused disk space back; return the size of the state before and after, in bytes."""
@@ -562,7 +566,7 @@ class Client:
     async def backup(self) -> AsyncGenerator[bytes]:
         """Take a snapshot, and yield it as a tar archive, for `dengine-sm restore`.
 
-        That takes the time that it needs, whatever `timeout_s` is.
+        The download takes as long as it needs, whatever `timeout_s` is.
         """
         async with aclosing(self._pieces(node_pb.BackupRequest())) as pieces:
             async for piece in pieces:
@@ -603,7 +607,7 @@ async def send_keyed(client: Client, command: bytes) -> ApplyResult:
 
 
 async def send_all_keyed(client: Client, commands: Sequence[bytes]) -> Sequence[ApplyResult]:
-    """Send such commands in one request, whose order the server keeps."""
+    """Send commands as `send_keyed` does, but in one request, whose order the server keeps."""
     return await client._session_commands.ask(commands)
 
 

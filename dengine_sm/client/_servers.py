@@ -1,4 +1,4 @@
-"""Calls to one of several servers."""
+"""Sends a client's calls to one of several servers, and fails over to the others."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def new_backoff(longest_s: float = _LONGEST_PAUSE_S) -> Backoff:
 
 
 async def pause_after(error: ClientError, backoff: Backoff) -> None:
-    """Give servers time to come back; raise the error if another try would not help."""
+    """Pause while the servers come back, or raise the error if a retry would not help."""
     if error.is_lasting or error.code not in ("UNAVAILABLE", "DEADLINE_EXCEEDED"):
         raise error
     # A refusal costs the node little, so the client asks again soon.
@@ -93,7 +93,7 @@ async def until_answered(
 
 
 class Servers:
-    """Calls the server that answered last, and goes on at the next one when it fails.
+    """Calls the server that answered last, and fails over to the next server when it fails.
 
     Args:
         targets: the `HOST:PORT` of each server.
@@ -158,7 +158,7 @@ class Servers:
     ) -> Response:
         """Send a read to all servers at once, and return the first answer.
 
-        Later calls go first to the server that gave it.
+        Later calls go first to the server that gave that answer.
 
         Raises:
             ClientError: the last server's error.
@@ -172,7 +172,10 @@ class Servers:
             except RpcError as exc:
                 return index, self._failed(index, exc, refusing, writes=False)
 
-        calls = [asyncio.create_task(ask(*one)) for one in enumerate(self._channels)]
+        calls = [
+            asyncio.create_task(ask(*index_and_channel))
+            for index_and_channel in enumerate(self._channels)
+        ]
         error = self._closed()
         try:
             for call in asyncio.as_completed(calls):
@@ -184,8 +187,8 @@ class Servers:
                 if Status[error.code] not in _OF_ONE_SERVER:
                     break
         finally:
-            for one in calls:
-                one.cancel()
+            for task in calls:
+                task.cancel()
 
         raise error
 
@@ -202,9 +205,9 @@ class Servers:
         """Call a server, and after a failure the others, unless a write could then run twice.
 
         Each server gets an equal share of the time to connect, and to answer a call that can be
-        repeated. Any other write waits for the server that it was sent to until the time is over.
-        Nodes that are cut off from the log are skipped. If no other server answers, the call waits
-        at the first skipped node, as the log may come back in time.
+        repeated. A write that cannot be repeated waits for the server that it was sent to until
+        the time is over. Nodes that are cut off from the log are skipped. If no other server
+        answers, the call waits at the first skipped node, as the log may come back in time.
 
         Args:
             path: the method's path.
@@ -221,6 +224,7 @@ class Servers:
         data = request.SerializeToString()
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + (self.timeout_s if timeout_s is None else timeout_s)
+
         first = self.current
         count = len(self._channels)
         error = self._closed()
@@ -252,19 +256,19 @@ class Servers:
     async def stream(
         self, path: str, stack: AsyncExitStack, *, needs_leader: bool = False
     ) -> ClientCall:
-        """Start a call of any length; it fails soon after its server has become silent.
+        """Start a streaming call without a time limit; it fails soon after its server goes silent.
 
         Streams of one method share connections. Unary calls use a separate connection.
 
         Args:
             path: the method's path.
-            stack: ends the call, and translates its errors. This method is no
+            stack: ends the call, and translates its errors. This method is not an
                 `asynccontextmanager`, because its callers are async generators: an event loop that
                 shuts down would close the context manager's generator while they still use it.
             needs_leader: whether the call also fails when its node is cut off from the log.
 
         Raises:
-            ClientError: `code` is `UNAVAILABLE` if another try may do better.
+            ClientError: `code` is `UNAVAILABLE` if a retry may succeed.
         """
         if not self._channels:
             raise self._closed()
@@ -272,17 +276,17 @@ class Servers:
         self.check_loop()
         index = self.current
         channel = self._channel_with_room(index, path)
-        shared = index, path, channel
+        stream_key = index, path, channel
 
         async def leave(kind: object, error: BaseException | None, traceback: object) -> None:
-            self._streaming[shared] -= 1
-            if not self._streaming[shared]:
-                del self._streaming[shared]
+            self._streaming[stream_key] -= 1
+            if not self._streaming[stream_key]:
+                del self._streaming[stream_key]
                 await channel.close()
             if isinstance(error, RpcError):
                 raise self._failed(index, error, self._refusing, writes=False) from error
 
-        self._streaming[shared] += 1
+        self._streaming[stream_key] += 1
         stack.push_async_exit(leave)
         call = await channel.open(path, None, self._with_leader if needs_leader else self.metadata)
         stack.callback(call.cancel)
@@ -321,13 +325,13 @@ class Servers:
         is_known = not writes or isinstance(error, NotSentError) or error.status in NOTHING_DONE
         is_known = is_known or error.message == _NO_LEADER
         doubt = "" if is_known else "; the write may or may not have happened"
-        kind = NodeCutOffError if is_known and error.message in _CUT_OFF else ClientError
+        error_class = NodeCutOffError if is_known and error.message in _CUT_OFF else ClientError
         if error.status is Status.INVALID_ARGUMENT and error.message.endswith(
             REFUSED_BY_VALIDATORS
         ):
-            kind = ArgumentRefusedError
+            error_class = ArgumentRefusedError
 
-        result = kind(
+        result = error_class(
             f"server {self.targets[index]!r}: {error}{doubt}",
             code=error.status.name,
             outcome_known=is_known,

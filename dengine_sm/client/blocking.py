@@ -50,8 +50,8 @@ class _Blocking(Generic[T_co]):
             return None
 
         try:
-            while found := self._loop.run(turn()):
-                yield found[0]
+            while boxed_item := self._loop.run(turn()):
+                yield boxed_item[0]
         except GeneratorExit:
             # Do not wait for `aclose`: the garbage collector may close this generator in the loop's
             # own thread, where waiting would deadlock.

@@ -198,20 +198,21 @@ class Lock(Lease):
         get = pb.RequestOp(request_range=pb.RangeRequest(key=self.key))
         answer = await self._transact(0, [pb.RequestOp(request_put=put), get], [get], writes=False)
         self.token = answer.responses[-1].response_range.kvs[0].create_revision
-        before = {"sort_order": "DESCEND", "max_create_revision": self.token}
-        look = partial(_queue, self._servers, prefix, 2, **before)
-        queue, revision = await until_answered(look)
+
+        up_to_own_key = {"sort_order": "DESCEND", "max_create_revision": self.token}
+        read_queue = partial(_queue, self._servers, prefix, 2, **up_to_own_key)
+        queue, revision = await until_answered(read_queue)
         async with self._limited():
             while older := self._older(queue):
                 await _wait_changed(self._servers, older, None, revision + 1)
-                queue, revision = await until_answered(look)
+                queue, revision = await until_answered(read_queue)
 
     def _older(self, queue: list[Any]) -> bytes | None:
         """Return the key before ours in the lock's queue, or None if ours is the first.
 
         Raise if our key is gone, which means that its lease has ended.
         """
-        match [one.key for one in queue]:
+        match [entry.key for entry in queue]:
             case [self.key]:
                 return None
             case [self.key, older]:
@@ -231,10 +232,10 @@ class Lock(Lease):
         while True:
             await asyncio.sleep(_PAUSE_S)  # a briefly held lock thus never starts a watch
             with suppress(ClientError):
-                found = await _range(self._servers, key=self.key, keys_only=True)
-                if not found.kvs:
+                response = await _range(self._servers, key=self.key, keys_only=True)
+                if not response.kvs:
                     break
-                await _wait_changed(self._servers, self.key, None, found.header.revision + 1)
+                await _wait_changed(self._servers, self.key, None, response.header.revision + 1)
         self._ends_ms = 0
         self._renewing.cancel()
 
@@ -300,19 +301,19 @@ class Election:
         Of several changes in quick succession, only the newest may be yielded.
         """
         prefix = _prefix(self._name)
-        seen = 0
-        look = partial(_queue, self._servers, prefix, 1)
+        seen_revision = 0
+        read_queue = partial(_queue, self._servers, prefix, 1)
 
         async def follow() -> AsyncGenerator[KeyValue]:
-            nonlocal seen
-            queue, revision = await look()
+            nonlocal seen_revision
+            queue, revision = await read_queue()
             while True:
-                for one in queue:
-                    if one.mod_revision != seen:
-                        seen = one.mod_revision
-                        yield key_value(one)
+                for leader in queue:
+                    if leader.mod_revision != seen_revision:
+                        seen_revision = leader.mod_revision
+                        yield key_value(leader)
                 await _wait_changed(self._servers, None, prefix, revision + 1)
-                queue, revision = await until_answered(look)
+                queue, revision = await until_answered(read_queue)
 
         return Changes(follow)
 
@@ -352,12 +353,16 @@ async def _queue(
     key, end = range_of(prefix)
     limit = length
     while True:
-        found = await _range(
+        response = await _range(
             servers, key=key, range_end=end, limit=limit, sort_target="CREATE", **options
         )
-        queue = [one for one in found.kvs if one.lease and one.key == prefix + b"%x" % one.lease]
-        if len(queue) >= length or not found.more:
-            return queue[:length], found.header.revision
+        queue = [
+            entry
+            for entry in response.kvs
+            if entry.lease and entry.key == prefix + b"%x" % entry.lease
+        ]
+        if len(queue) >= length or not response.more:
+            return queue[:length], response.header.revision
         limit *= 10
 
 

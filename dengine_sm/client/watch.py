@@ -1,4 +1,4 @@
-"""Changes of keys and of the results of queries, across lost connections."""
+"""Watches keys and the results of queries, and resumes a watch after a lost connection."""
 
 from __future__ import annotations
 
@@ -123,10 +123,11 @@ def watch(
         if not has_begun:
             # Ask all servers at once for the current revision. One server may hang, and the changes
             # during a wait for it would be missed.
-            now = pb.RangeRequest(key=start or b"\0", keys_only=True, serializable=revision > 0)
-            answer = await servers.call_fastest("/etcdserverpb.KV/Range", now, pb.RangeResponse)
+            request = pb.RangeRequest(key=start or b"\0", keys_only=True, serializable=revision > 0)
+            answer = await servers.call_fastest("/etcdserverpb.KV/Range", request, pb.RangeResponse)
             revision = revision or answer.header.revision + 1
             has_begun = True
+
         backoff = new_backoff()
         # The progress notifications keep a compaction from overtaking an idle watch.
         # With fragments, neither side holds all previous values of a large delete at once.
@@ -158,8 +159,8 @@ def watch(
                             revision = event.revision
                             yield event
 
-                        if (following := _next_revision(response, revision)) > revision:
-                            revision = following
+                        if (next_revision := _next_revision(response, revision)) > revision:
+                            revision = next_revision
                             yielded = 0
             except ClientError as exc:
                 await pause_after(exc, backoff)

@@ -207,7 +207,8 @@ def _require(login: Login, rights: Iterable[Right]) -> set[Right]:
 class _NewestContext(ssl.SSLContext):
     """Hands each new connection to the context with the newest TLS files.
 
-    A listener keeps one context, and a context forgets neither a CA nor its clients' sessions.
+    A listener keeps one context for its whole life. Reloading the files into that context would
+    not be enough, because a context forgets neither a CA nor its clients' sessions.
     """
 
     newest: ssl.SSLContext
@@ -290,8 +291,8 @@ class Access:
             # Without `password`, OpenSSL would ask on the terminal for an encrypted key's password.
             context.load_cert_chain(settings.tls_cert, settings.tls_key, password="")
         except OSError as exc:  # also what ssl raises
-            told = ", ".join(f"{name} {path!r}" for name, path in files.items())
-            raise ConfigError(f"server: cannot use {told}: {exc}") from exc
+            file_names = ", ".join(f"{name} {path!r}" for name, path in files.items())
+            raise ConfigError(f"server: cannot use {file_names}: {exc}") from exc
 
         context.set_alpn_protocols(["h2", "http/1.1"])
         return context
@@ -305,8 +306,8 @@ class Access:
         settings = self._settings
         for name in (settings.tls_cert, settings.tls_key, settings.tls_client_ca):
             with contextlib.suppress(OSError):  # TLS is off, or the file is being replaced
-                found = os.stat(name)
-                versions.append((found.st_ctime_ns, found.st_ino))
+                stat = os.stat(name)
+                versions.append((stat.st_ctime_ns, stat.st_ino))
         return versions
 
     async def follow_files(self) -> None:
@@ -328,13 +329,14 @@ class Access:
     # Calls
 
     def check(self, call: Call, request: Any) -> Awaitable[None] | None:
-        """Check who calls, and that a role covers the request.
+        """Authenticate the caller, and check that one of the caller's roles covers the request.
 
         Returns:
-            None, or what to await first: a password that has not been seen takes time to check.
+            None if the check is complete, or else an awaitable that completes it. For example, a
+            password that has not been seen before takes time to check.
 
         Raises:
-            RpcError: refused.
+            RpcError: the call is refused.
         """
         if not self.needs_login():
             return None
@@ -390,14 +392,14 @@ class Access:
 
     async def _check_leased(self, login: Login, rights: Iterable[Right]) -> None:
         for right in rights:
-            found = await self._node.lease(right.lease)
-            _require(login, [Right(right.kind, key) for key in found.keys] if found else [])
+            lease = await self._node.lease(right.lease)
+            _require(login, [Right(right.kind, key) for key in lease.keys] if lease else [])
 
     async def check_request(self, headers: Mapping[str, str], rights: Iterable[Right]) -> None:
-        """Check who sends an HTTP request, and that a role covers each right.
+        """Authenticate the sender of an HTTP request, and check that a role covers each right.
 
         Raises:
-            RpcError: refused.
+            RpcError: the request is refused.
         """
         if not self.needs_login():
             return
@@ -453,8 +455,8 @@ class Access:
         host = client_host.get()
         key = host, credentials
         if key not in self._checks:
-            of_host = sum(host == other for other, _ in self._checks)
-            if len(self._checks) >= _CHECKS or of_host >= _CHECKS_OF_HOST:
+            checks_of_host = sum(host == other for other, _ in self._checks)
+            if len(self._checks) >= _CHECKS or checks_of_host >= _CHECKS_OF_HOST:
                 text = "too many passwords wait to be checked; try again, or use a token"
                 raise RpcError(Status.RESOURCE_EXHAUSTED, text)
             self._checks[key] = asyncio.create_task(self._compare(credentials, host))
@@ -483,15 +485,15 @@ def refuse_foreign(pages: WebHandler, listen: str, advertise: str) -> WebHandler
     """Wrap `pages` so that a foreign web site cannot use them through a user's browser.
 
     A site can give its own name the address 127.0.0.1 (DNS rebinding). So a server that only this
-    machine reaches must be called by an address, `localhost`, or the name that it advertises.
+    host reaches must be called by an IP address, `localhost`, or the name that it advertises.
     """
     names = {"", "localhost", _host_of(advertise)}
 
     async def answer(method: str, path: str, headers: Mapping[str, str], body: bytes) -> Any:
         host = headers.get("host", "")
-        is_known = not is_loopback(listen) or _host_of(host) in names or _is_address(host)
-        is_own = headers.get("origin", host).rpartition("://")[2] == host
-        if path in _OPEN_PAGES or (is_known and is_own):
+        is_known_host = not is_loopback(listen) or _host_of(host) in names or _is_address(host)
+        is_same_origin = headers.get("origin", host).rpartition("://")[2] == host
+        if path in _OPEN_PAGES or (is_known_host and is_same_origin):
             return await pages(method, path, headers, body)
         text = (
             f"refused: host is {host!r}, and origin {headers.get('origin')!r}; expected an IP "

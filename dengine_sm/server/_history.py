@@ -33,6 +33,7 @@ async def purge(node: Node) -> node_pb.PurgeResponse:
         raise RpcError(Status.INVALID_ARGUMENT, str(exc)) from exc
     except erasing.StillFullError as exc:
         raise RpcError(Status.FAILED_PRECONDITION, str(exc)) from exc
+
     others = await in_thread(
         erasing.others_in, node.config.node.data_dir, core_of(node).directory.state
     )
@@ -43,7 +44,7 @@ async def history_start(node: Node) -> node_pb.Moment | None:
     """Return the log index and time at which the retained history begins, or None if unknown."""
     if (log := core_of(node).log_abilities.cluster) is not None:
         return node_pb.Moment(index=log.oldest.index, time_ms=log.oldest.time_ms)
-    # The log may be of another kind than the embedded log, or it may be being purged.
+    # The node may have another kind of log than `embedded`, or a purge may be under way.
     with suppress(DEngineError, OSError, IndexError):
         return await in_thread(_start_in, node.config.node.data_dir, node.cluster_id)
     return None
@@ -57,6 +58,7 @@ def _start_in(data_dir: Path, cluster_id: int) -> node_pb.Moment:
 
 @lru_cache(8)
 def _time_at(data_dir: Path, cluster_id: int, index: int) -> int:
+    """Return the time of a log entry, cached; `cluster_id` is only a part of the cache's key."""
     return time_at(data_dir / "log", index)
 
 

@@ -1,4 +1,4 @@
-"""What the HTTP routes of all machines share: their limits and counts, and their errors as JSON."""
+"""The limits, counters and JSON errors that the HTTP routes of all kinds of machine share."""
 
 from __future__ import annotations
 

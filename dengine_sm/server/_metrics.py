@@ -57,7 +57,7 @@ def metrics_text(families: list[Metric], traffic: Traffic | None) -> bytes:
 
 def _node_metrics(node: Node, is_ready: bool) -> Iterator[Metric]:
     status = node.status()
-    counted = node.statistics()
+    statistics = node.statistics()
     yield InfoMetricFamily(
         "dengine_sm",
         "Always 1; its labels describe the node.",
@@ -90,10 +90,10 @@ def _node_metrics(node: Node, is_ready: bool) -> Iterator[Metric]:
             "Index of the last entry applied.",
             status.last_applied.index,
         ),
-        "etcd_server_proposals_pending": ("Commands without a result yet.", counted.pending),
+        "etcd_server_proposals_pending": ("Commands without a result yet.", statistics.pending),
         "dengine_sm_log_replay_bytes": (
             "Size of the log after the newest snapshot.",
-            counted.replay_bytes,
+            statistics.replay_bytes,
         ),
         "dengine_sm_log_used_ratio": (
             "Part of its limit that a shared log's store has used; 0 if no limit is known.",
@@ -104,11 +104,11 @@ def _node_metrics(node: Node, is_ready: bool) -> Iterator[Metric]:
             core_of(node).log_abilities.missing_members,
         ),
         "etcd_mvcc_db_total_size_in_bytes": ("Size of the stored state.", node.state_bytes()),
-        "dengine_sm_free_bytes": ("Free disk space for the data directory.", counted.free_bytes),
-        "dengine_sm_snapshot_bytes": ("Size of the newest snapshot.", counted.snapshot_bytes),
+        "dengine_sm_free_bytes": ("Free disk space for the data directory.", statistics.free_bytes),
+        "dengine_sm_snapshot_bytes": ("Size of the newest snapshot.", statistics.snapshot_bytes),
         "dengine_sm_snapshot_timestamp_seconds": (
             "When the newest snapshot was taken.",
-            counted.snapshot_time,
+            statistics.snapshot_time,
         ),
     }
     if backup := status.backup:
@@ -131,8 +131,9 @@ def _node_metrics(node: Node, is_ready: bool) -> Iterator[Metric]:
         gauges["etcd_server_quota_backend_bytes"] = ("Quota of the stored state.", quota)
     for name, (text, value) in gauges.items():
         yield GaugeMetricFamily(name, text, value)
+
     yield CounterMetricFamily(
-        "etcd_server_proposals_failed", "Commands that ended with an error.", counted.failed
+        "etcd_server_proposals_failed", "Commands that ended with an error.", statistics.failed
     )
     yield CounterMetricFamily(
         "dengine_sm_shed_calls",
@@ -142,11 +143,11 @@ def _node_metrics(node: Node, is_ready: bool) -> Iterator[Metric]:
     yield _histogram(
         "dengine_sm_command_duration_seconds",
         "Time from the proposal of a command to its result, for any kind of state machine.",
-        counted.commands,
+        statistics.commands,
     )
-    if counted.syncs is not None:
+    if statistics.syncs is not None:
         name = "etcd_disk_wal_fsync_duration_seconds"
-        yield _histogram(name, "Duration of the syncs of the log.", counted.syncs)
+        yield _histogram(name, "Duration of the syncs of the log.", statistics.syncs)
 
 
 def _tasks(machine: Mapping[str, Any] | None) -> Iterator[Metric]:

@@ -1,7 +1,8 @@
-"""Takes the commands and queries of clients that send a deadline through the gates of an overload.
+"""Holds back or sheds, during an overload, the commands and queries that come with a deadline.
 
-A shed request has not reached the node. Its status is RESOURCE_EXHAUSTED, at which the clients of
-all releases know that nothing was committed, and try no other server.
+Each such request passes a `Gate`; see `_base/overload/gate.py`. A shed request has not reached the
+node. Its status is RESOURCE_EXHAUSTED, from which the clients of all releases know that nothing was
+committed, and after which they try no other server.
 """
 
 from __future__ import annotations
@@ -33,11 +34,15 @@ SHEDDABLE = {
     *("ApplyCommands", "ApplyInSession", "CallMachine", "Query", "Get", "Scan"),
     *("HandleClientWrite", "HandleClientRead", "HandleClientScan"),
 }
-"""The methods whose requests may be shed. Operators need the others, and locks need etcd's."""
+"""The methods whose requests may be shed.
+
+The server's other methods are never shed, because operators need them. Neither are etcd's methods,
+because locks need them.
+"""
 _OPEN_SESSION = encode_command(OpenSession())
 
 shed_calls = WeakKeyDictionary[Node, int]()
-"""How many calls for each node its servers and its workers have shed."""
+"""For each node, the number of calls that its servers and its workers have shed."""
 
 
 def count_shed(node: Node, count: int) -> None:
@@ -49,7 +54,7 @@ class GatedMethod:
     """Calls the function `run` of a gRPC method for the requests that a gate lets pass.
 
     Only requests with similar time limits share a gate. So the timeouts of an impatient client do
-    not hold back those of a patient one.
+    not hold back the requests of a patient client.
     """
 
     def __init__(self, node: Node, name: str, run: Callable[[Any], Any]) -> None:

@@ -47,20 +47,20 @@ _OWN_SERVICES = (
     cluster_pb2.DESCRIPTOR.services_by_name["ClusterManagementService"],
     node_pb2.DESCRIPTOR.services_by_name["NodeService"],
 )
-_OWN_PATHS = tuple(f"/{one.full_name}/" for one in _OWN_SERVICES)
+_OWN_PATHS = tuple(f"/{service.full_name}/" for service in _OWN_SERVICES)
 _NEED_ETCD = ("/v3", "/version", "/health", "/metrics")
 """The prefixes of the HTTP paths whose first request makes the server load its etcd-compatible API.
 
 `/metrics` is among them, because it shows a counter for each method of that API.
 """
 _CUT_OFF = "this node is cut off from the log"
-"""The status message of a node without its log. `Client` recognises this exact text.
+"""The status message of a node that cannot reach its log. `Client` recognises this exact text.
 
 It names no cause, because the caller may not be authenticated yet.
 """
 _NEED_LEADER = {"Watch", "WatchMembership", "WatchQuery", "GetClusterMetadata", "DiscoverLeader"}
 """The gRPC methods that a node refuses while it cannot reach its shared log, so that clients try
-another node. Methods of the same name in etcd's API are not meant.
+another node. This does not apply to the methods of the same name in etcd's API.
 """
 _OF_APPLICATIONS = ("/CallMachine", "/WatchQuery", "/ListJobs", "/ChangeJobs", "/ReportQueries")
 """The methods that need a `Machine`.
@@ -140,12 +140,13 @@ class NodeServer:
             ServerError: the address is malformed, not ours, or in use.
         """
         size = self._max_request_bytes
-        most_bytes = max(32 << 20, 4 * size)  # the limit of one client's unanswered requests
+        connection_bytes = max(32 << 20, 4 * size)  # the limit of one client's unanswered requests
         access = self._access
         others = self._access.guard(self._monitoring)
         pages = MachinePages(
             self._node, access, self._space, self._traffic, self._max_answer_bytes, others
         )
+
         self._unary, self._streaming = {}, {}
         self._add_handlers(_OWN_SERVICES, self._calls)
         load_others = cache(partial(self._add_other_services, pages))
@@ -163,11 +164,13 @@ class NodeServer:
             ssl_context=access.ssl_context,
             limits=rpc.Limits(
                 message_bytes=size,
-                connection_bytes=most_bytes,
-                total_bytes=4 * most_bytes,  # so that no client can take the room of all others
+                connection_bytes=connection_bytes,
+                total_bytes=4
+                * connection_bytes,  # so that no client can take the room of all others
                 output_bytes=4 * self._max_answer_bytes,
             ),
         )
+
         await _listen(server)
         self._server = server
         self._following = asyncio.create_task(access.follow_files())
@@ -212,7 +215,7 @@ class NodeServer:
 
     def _add_handlers(self, services: Iterable[Any], calls: object) -> None:
         """Add a handler for each method of the services that `calls` implements."""
-        for method in (method for one in services for method in one.methods):
+        for method in (method for service in services for method in service.methods):
             path = f"/{method.containing_service.full_name}/{method.name}"
             if run := getattr(calls, method.name, None):
                 if method.client_streaming or method.server_streaming:
@@ -234,13 +237,13 @@ class NodeServer:
         response, and converts an error to a gRPC status.
         """
         parse = GetMessageClass(method.input_type).FromString
-        check, traffic, counted = self._access.check, self._traffic, self._count(method)
+        check, traffic, counts = self._access.check, self._traffic, self._count(method)
         node, needs_leader = self._node, _needs_leader(method)
         may_shed = method.name in SHEDDABLE and method.containing_service in _OWN_SERVICES
         gated = GatedMethod(node, method.name, run) if may_shed else None
 
         def answer(data: bytes, call: Call) -> bytes | Awaitable[bytes]:
-            counted.started += 1
+            counts.started += 1
             traffic.received_bytes += len(data)
             try:
                 may_refuse = needs_leader or "hasleader" in call.headers
@@ -271,7 +274,7 @@ class NodeServer:
                 # Only locks and elections check the rights again, and they return no `Later`.
                 return wait(response, lambda: None)
             except asyncio.CancelledError:
-                counted.handled["CANCELLED"] += 1
+                counts.handled["CANCELLED"] += 1
                 raise
             except Exception as exc:
                 raise refuse(exc) from exc
@@ -287,7 +290,7 @@ class NodeServer:
                 response = await work
                 return finish(response if type(response) is bytes else response.SerializeToString())
             except asyncio.CancelledError:
-                counted.handled["CANCELLED"] += 1
+                counts.handled["CANCELLED"] += 1
                 raise
             except Exception as exc:
                 raise refuse(exc) from exc
@@ -297,14 +300,14 @@ class NodeServer:
                 check_again.set(lambda: None)
 
         def finish(response: bytes) -> bytes:
-            counted.handled["OK"] += 1
+            counts.handled["OK"] += 1
             traffic.sent_bytes += len(response)
             return response
 
         def refuse(error: Exception) -> RpcError:
             self._space.note(error)
             refusal = refusal_for(path, error)
-            counted.handled[refusal.status.name] += 1
+            counts.handled[refusal.status.name] += 1
             return refusal
 
         return answer
@@ -316,10 +319,10 @@ class NodeServer:
         status.
         """
         parse = GetMessageClass(method.input_type).FromString
-        traffic, counted = self._traffic, self._count(method)
+        traffic, counts = self._traffic, self._count(method)
 
         async def answer(call: Call) -> None:
-            counted.started += 1
+            counts.started += 1
             code = "CANCELLED"
             needs_leader = _needs_leader(method) or _asks_for_leader(call)
             try:
@@ -331,7 +334,7 @@ class NodeServer:
                 code = refusal.status.name
                 raise refusal from exc
             finally:
-                counted.handled[code] += 1
+                counts.handled[code] += 1
 
         return answer
 
@@ -448,8 +451,9 @@ def refusal_for(path: str, error: Exception) -> RpcError:
     if not path.startswith(_OWN_PATHS):
         from dengine_sm.etcd import refusal
 
-        if of_etcd := refusal(error):
-            return of_etcd
+        if etcd_refusal := refusal(error):
+            return etcd_refusal
+
     match error:
         case RpcError():
             return error

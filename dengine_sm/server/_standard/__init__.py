@@ -27,7 +27,7 @@ def standard_handlers(
     is_ready: Callable[[], Awaitable[bool]], services: Sequence[Any]
 ) -> tuple[dict[str, Handler], dict[str, StreamHandler]]:
     """Return the unary and the streaming handlers by path, for a server with these services."""
-    health = Health(is_ready, [one.full_name for one in services])
+    health = Health(is_ready, [descriptor.full_name for descriptor in services])
     reflection = Reflection([*services, service("grpc.health.v1.Health")])
     return {"/grpc.health.v1.Health/Check": health.check}, {
         "/grpc.health.v1.Health/Watch": health.watch,
@@ -95,7 +95,7 @@ class Reflection:
 
     def __init__(self, services: Sequence[Any]) -> None:
         self._services = services
-        self._files = _with_imports([one.file for one in services])
+        self._files = _with_imports([descriptor.file for descriptor in services])
         reflection = service("grpc.reflection.v1.ServerReflection")
         method = reflection.methods_by_name["ServerReflectionInfo"]
         self._request = method.input_type
@@ -107,11 +107,11 @@ class Reflection:
             request = _parse(self._request, data)
             response = self._response(valid_host=request.host, original_request=request)
             if request.HasField("list_services"):
-                for one in self._services:
-                    response.list_services_response.service.add(name=one.full_name)
-            elif found := [file for file in self._files if _describes(file, request)]:
+                for descriptor in self._services:
+                    response.list_services_response.service.add(name=descriptor.full_name)
+            elif matching_files := [file for file in self._files if _describes(file, request)]:
                 parts = response.file_descriptor_response.file_descriptor_proto
-                parts.extend(file.serialized_pb for file in _with_imports(found[:1]))
+                parts.extend(file.serialized_pb for file in _with_imports(matching_files[:1]))
             else:
                 response.error_response.error_code = Status.NOT_FOUND
                 response.error_response.error_message = "nothing here has this name"
@@ -121,7 +121,7 @@ class Reflection:
 
 def _with_imports(found: list[Any]) -> list[Any]:
     for file in found:  # the loop appends to `found`, and so reaches indirect imports
-        found += [one for one in file.dependencies if one not in found]
+        found += [dependency for dependency in file.dependencies if dependency not in found]
     return found
 
 
@@ -134,4 +134,6 @@ def _describes(file: Any, request: Any) -> bool:
         return bool(file.name == request.file_by_filename)
     kinds = (file.services_by_name, file.message_types_by_name, file.enum_types_by_name)
     wanted = f"{request.file_containing_symbol}."
-    return any(wanted.startswith(f"{one.full_name}.") for kind in kinds for one in kind.values())
+    return any(
+        wanted.startswith(f"{symbol.full_name}.") for kind in kinds for symbol in kind.values()
+    )
