@@ -101,8 +101,8 @@ class AimedKills:
             is_first_call = all(call[0] != name for call in self._calls[: aim.at])
             is_set_up = is_first_call and not losses_in(aim.upkeep)
 
-            # A method's first call that destroys nothing is a set-up, which never recurs. A restart
-            # follows every kill anyway.
+            # If the first call of a method destroys nothing, it is a set-up, which never recurs. A
+            # restart follows every kill anyway.
             if aim.upkeep and not is_set_up and name not in _RESTARTS:
                 if aim.upkeep in firsts:
                     others.append(aim)

@@ -206,7 +206,7 @@ class KeyValueModel:
         return self._change(command)
 
     def _execute_once(self, command: InSession) -> tuple[bool, bytes | None]:
-        """Run a session's command unless it has run already; a repeat gets the stored result."""
+        """Run a session's command at most once; a repeat of the newest gets its stored result."""
         self._expire([-command.session_id])
         session = self.leases.get(-command.session_id)
         if session is None or session.newest is None:

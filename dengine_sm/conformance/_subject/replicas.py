@@ -48,7 +48,7 @@ class Replicas:
         """With `explains`, the items that differ between two new instances, such as a path."""
 
     def _each(self) -> Iterator[tuple[str, Driver]]:
-        """Yield the other replicas, and meanwhile set the clause that a finding on each breaks."""
+        """Yield the other replicas; a finding or an exception gets the current replica's clause."""
         for name, other in self.others.items():
             # Until the first reload, a replica is only a second instance.
             self._case.clause = _CLAUSES[name] if _INSTALLED in self.others else ""
