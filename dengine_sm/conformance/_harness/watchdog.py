@@ -74,7 +74,7 @@ def _waits(tops: dict[int, FrameType]) -> Iterator[tuple[object, list[list[Frame
     calls, of_kit, main = [], [], []
     for thread, top in tops.items():
         stack = [frame for frame, _ in walk_stack(top)]  # the innermost first
-        kit = next((at for at, one in enumerate(stack) if _is_kit(one)), len(stack))
+        kit = next((depth for depth, frame in enumerate(stack) if _is_kit(frame)), len(stack))
         if call := [*filter(_is_plugin, reversed(stack[:kit]))]:
             calls.append(call)
             of_kit += [call] * (kit < len(stack))
@@ -84,10 +84,14 @@ def _waits(tops: dict[int, FrameType]) -> Iterator[tuple[object, list[list[Frame
     for loop in (frame.f_locals["self"] for frame in main if frame.f_code is _RUN_LOOP):
         for task in asyncio.all_tasks(loop):
             call = [*filter(_is_plugin, _awaiting(task.get_coro()))]
-            calls += [call] if call and all(call[0] not in one for one in calls) else []
+            calls += (
+                [call] if call and all(call[0] not in known_call for known_call in calls) else []
+            )
 
     # The threads of the plugin and of pytest-xdist come last, because they may only be idle.
-    calls.sort(key=lambda at: module_of(at[0].f_back or at[0]).startswith(("threading", "execnet")))
+    calls.sort(
+        key=lambda call: module_of(call[0].f_back or call[0]).startswith(("threading", "execnet"))
+    )
     yield from ((call[0], [call, *calls]) for call in of_kit)
     if main[1:] and module_of(main[-2]).startswith(_OWN_WAITS):
         return
@@ -114,7 +118,10 @@ def _is_plugin(frame: FrameType) -> bool:
 
 def _describe(call: list[FrameType]) -> str:
     """Return a line for each frame of a call, and for the entry or bytes that it works on."""
-    frames = (f"{at.f_code.co_qualname}() ({at.f_code.co_filename}:{at.f_lineno})" for at in call)
+    frames = (
+        f"{frame.f_code.co_qualname}() ({frame.f_code.co_filename}:{frame.f_lineno})"
+        for frame in call
+    )
     text = "\nin ".join(dict.fromkeys(frames))
     code = call[0].f_code
     for name, value in [*call[0].f_locals.items()]:
