@@ -2,7 +2,8 @@
 
 A *life* is one run of a history of steps. The *twin* is the reference replica. The *victim* is the
 process whose call of the plugin gets a fault. The *rival* is a second caller that competes with
-that call; it runs in the victim, or in another process, the *witness*.
+that call; it runs in the victim, or in another process, the *witness*. If `Life.can_fork` is false,
+all of them run in the test's process.
 """
 
 from __future__ import annotations
