@@ -22,7 +22,7 @@ _ENDPOINT = re.compile(r"(https?://)?([\w.-]+|\[[0-9a-fA-F:.]+\]):(?P<port>[0-9]
 def _endpoints(given: Iterable[str] | str) -> tuple[str, ...]:
     """Split text at commas, as `etcdctl --endpoints` does; schemes and hosts ignore letter case."""
     listed = given.split(",") if isinstance(given, str) else given
-    return tuple(one.strip().lower() for one in listed if one.strip())
+    return tuple(endpoint.strip().lower() for endpoint in listed if endpoint.strip())
 
 
 def _file(given: str | os.PathLike[str] | None) -> Path | None:
@@ -63,14 +63,14 @@ class EtcdLogOptions:
             raise ValueError("endpoints is empty, expected at least one HOST:PORT")
 
         for number, endpoint in enumerate(self.endpoints, 1):
-            found = _ENDPOINT.fullmatch(endpoint)
-            if not (found and 0 < int(found["port"]) < 1 << 16):
+            match = _ENDPOINT.fullmatch(endpoint)
+            if not (match and 0 < int(match["port"]) < 1 << 16):
                 raise ValueError(  # without the value, which may have a password
                     f"endpoint {number} is not HOST:PORT, http://HOST:PORT or https://HOST:PORT; "
                     "credentials belong in user and password"
                 )
 
-        if self.uses_tls and any(one.startswith("http://") for one in self.endpoints):
+        if self.uses_tls and any(url.startswith("http://") for url in self.endpoints):
             raise ValueError("an endpoint has http://, but https:// or a tls option asks for TLS")
         if not 0 < len(self.prefix) <= 256 or "@" in self.prefix:
             raise ValueError(f"prefix is {self.prefix!r}, expected 1 to 256 characters and no '@'")
@@ -82,7 +82,7 @@ class EtcdLogOptions:
     @property
     def uses_tls(self) -> bool:
         """Whether connections are encrypted."""
-        has_scheme = any(one.startswith("https://") for one in self.endpoints)
+        has_scheme = any(url.startswith("https://") for url in self.endpoints)
         return bool(has_scheme or self.tls_ca or self.tls_cert)
 
 

@@ -1,8 +1,10 @@
 """Transfers the snapshots of a log, as one key for each chunk; `_store.py` describes the keys.
 
-A large snapshot takes minutes, so a transfer repeats each unanswered chunk instead of beginning
-again. Only an upload deletes its own blob, and only if it has never returned the reference, so no
-manifest can name that blob. Late chunks and the uploads of killed nodes wait for `trim`.
+A *blob* is the stored form of one snapshot. A large snapshot takes minutes, so a transfer retries
+each unanswered chunk instead of beginning again.
+
+Only an upload deletes its own blob, and only if it has never returned the reference, so no manifest
+can name that blob. Chunks that arrive late, and the uploads of killed nodes, stay until `trim`.
 """
 
 from __future__ import annotations
@@ -32,14 +34,14 @@ chunk that is not in memory page by page. Eight chunks are no larger than one re
 
 
 class Blob(NamedTuple):
-    """A reference, as the manifest has it."""
+    """The reference by which the manifest names a blob: its id and its number of chunks."""
 
     id: int
     chunks: int
 
 
 class Keys(NamedTuple):
-    """The calls of a store on the keys of its log. Each makes one attempt."""
+    """The store's operations on the keys of its log. Each makes one attempt."""
 
     root: bytes
     range: Callable[..., Awaitable[Any]]
@@ -53,8 +55,8 @@ class Blobs:
     """The blobs of one log.
 
     Args:
-        keys: reach etcd.
-        timeout_s: for how long each chunk is repeated.
+        keys: the operations that reach etcd.
+        timeout_s: for how long each chunk is retried.
     """
 
     def __init__(self, keys: Keys, timeout_s: float) -> None:
@@ -80,7 +82,7 @@ class Blobs:
 
     async def _repeat(self, what: str, attempt: Callable[[], Awaitable[T]]) -> T:
         # The link limits each attempt. With `may_be_long`, a full store raises its own error even
-        # after a doubtful attempt, which the log needs in order to make room.
+        # after an attempt that is in doubt. The log needs that error in order to make room.
         return await self._retry.call(what, attempt, may_be_long=True)
 
     async def write(self, chunks: AsyncIterator[bytes]) -> Blob:
@@ -170,13 +172,13 @@ class Blobs:
         return await self._repeat("download a snapshot", partial(self._read_once, blob, number))
 
     async def _read_once(self, blob: Blob, number: int) -> bytes:
-        found = (await self._keys.range(self._key(blob.id, number))).kvs
-        if not found:
+        entries = (await self._keys.range(self._key(blob.id, number))).kvs
+        if not entries:
             raise PurgedError(f"chunk {number} of the snapshot was deleted")
-        return bytes(found[0].value)
+        return bytes(entries[0].value)
 
     async def estimate_bytes(self, blob: Blob) -> int:
-        """Estimate the size from a few chunks, because etcd tells it only by sending them all."""
+        """Estimate the size from a few chunks, because etcd reveals it only by sending them all."""
         # The short chunks of an archive are at its ends, unless it has many files.
         numbers = range(blob.chunks)
         ends = {*numbers[:_SAMPLES], *numbers[-_SAMPLES:]}
@@ -188,18 +190,18 @@ class Blobs:
         return sum(end_sizes) + round(len(middle) * fmean(sizes or [0]))
 
     async def count(self, at_most: int) -> int:
-        """Count the blobs up to a limit, also unfinished ones; this reads one key of each."""
+        """Count the blobs up to a limit, including unfinished ones; this reads one key of each."""
         start = self._key(0)
         end = self._keys.root + b"blobs0"
 
         for count in range(at_most):
-            found = (await self._keys.range(start, end, limit=1, keys_only=True)).kvs
-            if not found:
+            entries = (await self._keys.range(start, end, limit=1, keys_only=True)).kvs
+            if not entries:
                 return count
-            blob_id = int(found[0].key.split(b"/")[-2])
+            blob_id = int(entries[0].key.split(b"/")[-2])
             start = self._key(blob_id + 1)
         return at_most
 
     async def trim(self, oldest: Blob) -> None:
-        """Delete the blobs that began before one."""
+        """Delete the blobs whose upload began before that of `oldest`."""
         await self._keys.delete(self._key(0), self._key(oldest.id))

@@ -38,10 +38,11 @@ def when_to_compact(snapshots: int, deleted_pages: range, retained_pages: int) -
 
 
 def _step(retained_pages: int) -> int:
-    """Return the largest power of two up to an eighth of the pages, but at least 1.
+    """Return the largest power of two that is at most an eighth of the pages, but at least 1.
 
-    A multiple of one such step is a multiple of all smaller ones. So the hosts agree without shared
-    state, also while the history grows or shrinks.
+    Under a long history, a compaction is due when the deleted pages pass a multiple of this step.
+    Such a multiple is also a multiple of all smaller steps. So the hosts agree without shared
+    state, even while the history grows or shrinks.
     """
     eighth = max(1, retained_pages // 8)
     return 1 << (eighth.bit_length() - 1)

@@ -1,4 +1,4 @@
-"""Finds a whole copy of a value that one member has damaged; etcd's file `db` has no checksums."""
+"""Finds an intact copy of a value that is damaged on a member; etcd's `db` has no checksums."""
 
 from __future__ import annotations
 
@@ -80,7 +80,9 @@ class Copies:
                     is_whole = [*newer.values()].count(copy) > 1
 
                 if is_whole:
-                    self._report(what, [one for one in refused if refused[one] != copy], address)
+                    self._report(
+                        what, [member for member in refused if refused[member] != copy], address
+                    )
                     return copy
                 refused[_Member(member_id, address)] = copy
 

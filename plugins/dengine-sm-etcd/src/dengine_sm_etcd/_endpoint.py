@@ -33,7 +33,7 @@ _ADVICE = {
     "larger than max": _TOO_LARGE,
     "too many operations": "the members need --max-txn-ops of at least 4",
 }
-"""For refusals that are final, and have changed nothing."""
+"""The advice for each refusal that is final and has changed nothing, by a part of its message."""
 _ONLY_ROOT = (
     "this etcd lets only users with the role root compact. Turn off log.options.compact and "
     "start the members with --auto-compaction-retention=5m, or grant that role"
@@ -70,11 +70,11 @@ class Endpoint:
         self._options = options
         self._logins = LoginBackoff()
         self.metadata = {"hasleader": "true"}
-        """A member without a leader then refuses at once."""
+        """Sent with each call. `hasleader` makes a member without a leader refuse at once."""
         self._needs_token = bool(options.user)
         self._has_warned = False
         self.is_starting = True
-        """Afterwards, a password or certificate that is refused may be in rotation."""
+        """True until the link is open. Later, a refused password or certificate may be rotating."""
         self.replaced_connections = 0
         """How many of the channel's spent connections have a successor that the link has probed."""
 
@@ -99,12 +99,14 @@ class Endpoint:
             try:
                 return await send(self.channel, request, self.metadata)
             except RpcError as exc:
-                if not (self._options.user and any(one in exc.message for one in _STALE_TOKEN)):
+                if not (
+                    self._options.user and any(phrase in exc.message for phrase in _STALE_TOKEN)
+                ):
                     raise
         return await self._log_in_for(request)
 
     async def _log_in_for(self, request: Any) -> Any:
-        """Send a request that needs a new connection or token, unless one was just refused."""
+        """Send a request that needs a new connection or token, unless a login was just refused."""
         self._logins.check()
         try:
             if self._options.user:
@@ -121,6 +123,7 @@ class Endpoint:
         if cause.is_lasting or _WRONG_PASSWORD in cause.message:
             self._logins.note(cause)
             return
+
         is_repeated = isinstance(self.error(cause), StoreUnavailableError)
         is_refusal = is_repeated and not _ABSENT.search(cause.message)
         self._logins.note(cause if is_refusal else None, is_known=False)
@@ -144,7 +147,7 @@ class Endpoint:
         except RpcError as exc:
             if "authentication is not enabled" not in exc.message:
                 raise
-            # No error: nodes need their credentials before authentication is turned on.
+            # This is no error: nodes need their credentials before authentication is turned on.
             if not self._has_warned:
                 self._has_warned = True
                 logger.warning(
@@ -155,19 +158,19 @@ class Endpoint:
         self._needs_token = False
 
     def error(self, cause: RpcError, request: Any = None) -> CommitLogError:
-        """Return what a failed call means to the log."""
+        """Translate the error of a failed call into an error of the commit log."""
         text = f"etcd at {self.address}: {cause.message.removeprefix('etcdserver: ')}"
         if "database space exceeded" in text:
             return NoSpaceError(f"{text} (NOSPACE). {self.when_full}")
-        if self._options.user and any(one in text for one in _STALE_TOKEN):
+        if self._options.user and any(phrase in text for phrase in _STALE_TOKEN):
             return StoreUnavailableError(text, is_in_doubt=False)
         if _WRONG_PASSWORD in text and not self.is_starting:
             return StoreUnavailableError(text, is_in_doubt=False)
         if "permission denied" in text and isinstance(request, pb.CompactionRequest):
             return CommitLogError(f"{text}; {_ONLY_ROOT}", is_lasting=True)
 
-        for sign, advice in _ADVICE.items():
-            if sign in text:
+        for phrase, advice in _ADVICE.items():
+            if phrase in text:
                 return CommitLogError(f"{text}; {advice}", is_lasting=True)
 
         is_unsent = isinstance(cause, NotSentError) or cause.status == Status.UNIMPLEMENTED
@@ -182,9 +185,9 @@ async def send(
     channel: Channel, request: Any, metadata: dict[str, str], timeout_s: float | None = None
 ) -> Any:
     """Return the response to a request of etcd's API, or raise `RpcError`."""
-    path, response = _METHODS[request.DESCRIPTOR.name]
+    path, response_type = _METHODS[request.DESCRIPTOR.name]
     answer = await channel.call(path, request.SerializeToString(), timeout_s, metadata)
-    return getattr(pb, response).FromString(answer)
+    return getattr(pb, response_type).FromString(answer)
 
 
 def tls_files(options: EtcdLogOptions) -> TlsFiles:

@@ -27,7 +27,7 @@ class Home(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """What an endpoint has told in a linearizable read."""
+    """An endpoint's answer to a linearizable read of the log's head key."""
 
     home: Home
     member_id: int
@@ -39,32 +39,36 @@ class Survey:
 
     def __init__(self, addresses: list[str]) -> None:
         self.outcomes: dict[str, Answer | CommitLogError] = {
-            one: StoreUnavailableError(f"etcd at {one}: no answer") for one in addresses
+            address: StoreUnavailableError(f"etcd at {address}: no answer") for address in addresses
         }
 
     @property
     def answers(self) -> Mapping[str, Answer]:
-        """The outcomes that are no errors."""
-        return {name: one for name, one in self.outcomes.items() if isinstance(one, Answer)}
+        """The outcomes that are not errors, by address."""
+        return {
+            address: outcome
+            for address, outcome in self.outcomes.items()
+            if isinstance(outcome, Answer)
+        }
 
     def is_majority(self, count: int) -> bool:
-        """Tell whether so many endpoints are more than half of all."""
+        """Tell whether `count` endpoints are more than half of all endpoints."""
         return 2 * count > len(self.outcomes)
 
     def majority(self) -> Home | None:
         """Return the log that most endpoints show, if there is one."""
-        homes = Counter(one.home for one in self.answers.values() if one.home.head)
+        homes = Counter(answer.home for answer in self.answers.values() if answer.home.head)
         return next((home for home, count in homes.items() if self.is_majority(count)), None)
 
     def first_home(self, identity: str) -> Home:
         """Return where a starting node finds its log, or else where the log would be created.
 
         Args:
-            identity: of the log that the node has data of; may be empty.
+            identity: that of the log of which the node has data; may be empty.
         """
-        homes = {one.home for one in self.answers.values()}
-        logs = {one for one in homes if one.head}
-        candidates = {one for one in logs if identity.encode() in one.head} or logs or homes
+        homes = {answer.home for answer in self.answers.values()}
+        logs = {place for place in homes if place.head}
+        candidates = {log for log in logs if identity.encode() in log.head} or logs or homes
         if not candidates:
             raise next(iter(self._refusals()), self.unavailable())
 
@@ -74,7 +78,9 @@ class Survey:
                 f"the endpoints belong to different etcd clusters: {self}", is_lasting=True
             )
 
-        if len({one.cluster_id for one in homes}) > 1:  # a new log may appear between two answers
+        if (
+            len({place.cluster_id for place in homes}) > 1
+        ):  # a new log may appear between two answers
             logger.warning("this node uses only the etcd cluster %x: %s", home.cluster_id, self)
         return home
 
@@ -86,7 +92,7 @@ class Survey:
             logger.warning(text, home.cluster_id, moved.cluster_id)
             return moved
 
-        others = [one for one in self.answers.values() if one.home.head != home.head]
+        others = [answer for answer in self.answers.values() if answer.home.head != home.head]
         if home.head and self.is_majority(len(others)):
             raise DataLossError(f"the log was deleted or replaced: {self}")
         # One endpoint's refusal is not final, because it may come from another cluster.
@@ -94,28 +100,29 @@ class Survey:
             raise self._refusals()[0]
         if self.answers:
             raise self.unavailable(f"no member of the cluster {home.cluster_id:x} has the log: ")
-
         raise self.unavailable()
 
     def unavailable(self, reason: str = "") -> StoreUnavailableError:
         """Return an error that describes every endpoint."""
         outcomes = self.outcomes.values()
-        is_lasting = all(not isinstance(one, Answer) and one.is_lasting for one in outcomes)
+        is_lasting = all(
+            not isinstance(outcome, Answer) and outcome.is_lasting for outcome in outcomes
+        )
         return StoreUnavailableError(f"{reason}{self}", is_in_doubt=False, is_lasting=is_lasting)
 
     def _refusals(self) -> list[CommitLogError]:
-        errors = [one for one in self.outcomes.values() if not isinstance(one, Answer)]
-        return [one for one in errors if not isinstance(one, StoreUnavailableError)]
+        errors = [outcome for outcome in self.outcomes.values() if not isinstance(outcome, Answer)]
+        return [error for error in errors if not isinstance(error, StoreUnavailableError)]
 
     def __str__(self) -> str:
         return "; ".join(
-            f"etcd at {name} is in the cluster {one.home.cluster_id:x}, and has "
+            f"etcd at {address} is in the cluster {outcome.home.cluster_id:x}, and has "
             + (
-                f"the log {one.home.head.decode(errors='replace')!r:.80}"
-                if one.home.head
+                f"the log {outcome.home.head.decode(errors='replace')!r:.80}"
+                if outcome.home.head
                 else "no log"
             )
-            if isinstance(one, Answer)
-            else str(one)
-            for name, one in self.outcomes.items()
+            if isinstance(outcome, Answer)
+            else str(outcome)
+            for address, outcome in self.outcomes.items()
         )

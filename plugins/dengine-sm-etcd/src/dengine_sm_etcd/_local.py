@@ -22,8 +22,8 @@ _STOP_S = 10.0
 
 def program() -> str:
     """Return the path of etcd, or raise `ConfigError`."""
-    if found := shutil.which("etcd"):
-        return found
+    if path := shutil.which("etcd"):
+        return path
     raise ConfigError("etcd is not installed; on Debian: apt-get install etcd-server")
 
 
@@ -44,7 +44,7 @@ class LocalCluster:
         self.names = [f"etcd-{number + 1}" for number in range(size)]
         self.ports = [port + 10 + number for number in range(size)]
         self.peer_ports = [port + 20 + number for number in range(size)]
-        self.peer_urls = [f"http://{_HOST}:{one}" for one in self.peer_ports]
+        self.peer_urls = [f"http://{_HOST}:{peer_port}" for peer_port in self.peer_ports]
         """Where the members reach each other; a test may put proxies there."""
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
 
@@ -65,12 +65,15 @@ class LocalCluster:
             "logger": "zap",
         }
         arguments = [f"--{flag}={value}" for flag, value in settings.items()]
-        # etcd refuses a variable beside its flag; and they describe the user's other servers.
+
+        # etcd refuses a variable whose flag is also given. Besides, the variables describe the
+        # user's other servers.
         environment = {
             key: value
             for key, value in os.environ.items()
             if not key.startswith("ETCD_") or key == "ETCD_UNSUPPORTED_ARCH"
         }
+
         self.directory.mkdir(parents=True, exist_ok=True)
         with (self.directory / f"{name}.log").open("ab") as log:
             self.processes[number] = process = subprocess.Popen(  # noqa: S603 - our own command
@@ -86,27 +89,27 @@ class LocalCluster:
 
     def start(self) -> Iterator[tuple[subprocess.Popen[bytes], Mapping[str, str]]]:
         """Start all members."""
-        noted = self.directory / "etcd-peer-port"
-        if noted.exists():  # the members' data has each other's addresses
-            first = int(noted.read_text())
-            if first != self.peer_ports[0]:
+        port_file = self.directory / "etcd-peer-port"
+        if port_file.exists():  # the members' data has each other's addresses
+            first_port = int(port_file.read_text())
+            if first_port != self.peer_ports[0]:
                 raise ConfigError(
                     f"the etcd members in {self.directory} keep their ports; start them with "
-                    f"--port {first - 20}, or use another --dir"
+                    f"--port {first_port - 20}, or use another --dir"
                 )
 
         for number, name in enumerate(self.names):
             process = self.start_member(number)
             yield process, {"name": name, "url": f"http://{_HOST}:{self.ports[number]}"}
 
-        noted.write_text(str(self.peer_ports[0]))
+        port_file.write_text(str(self.peer_ports[0]))
 
     def options(self) -> Mapping[str, Any]:
         """Return the endpoints."""
         return {"endpoints": [f"{_HOST}:{port}" for port in self.ports]}
 
     def ask(self, number: int, path: str, **request: Any) -> dict[str, Any]:
-        """Call a member's HTTP gateway; return nothing if it fails."""
+        """Call a member's HTTP gateway; return an empty dict if the call fails."""
         connection = HTTPConnection(_HOST, self.ports[number], timeout=2)
         with suppress(OSError, HTTPException, ValueError), closing(connection):
             connection.request("POST", f"/v3/{path}", json.dumps(request))

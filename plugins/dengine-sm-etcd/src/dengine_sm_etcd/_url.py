@@ -22,17 +22,19 @@ def url_options(url: str) -> dict[str, Any]:
     Raises:
         ValueError: the URL is malformed, or sets an option twice.
     """
-    found = _URL.fullmatch(url)
-    if not found or "@" in url[found.end(2) :]:
+    match = _URL.fullmatch(url)
+    if not match or "@" in url[match.end(2) :]:
         raise ValueError(f"expected etcd://[USER:PASSWORD@]HOST:PORT[/PREFIX]; {_ENCODING}")
 
-    scheme, authority, path, query = found.groups("")
+    scheme, authority, path, query = match.groups("")
     if (transport := _TRANSPORTS.get(scheme.lower())) is None:
         raise ValueError(f"expected one of the schemes {', '.join(_TRANSPORTS)}")
 
     credentials, _, members = authority.rpartition("@")
     options: dict[str, Any] = {
-        "endpoints": [transport + _address(*one) for one in enumerate(members.split(","), 1)]
+        "endpoints": [
+            transport + _address(*numbered) for numbered in enumerate(members.split(","), 1)
+        ]
     }
     user, _, password = credentials.partition(":")
     options |= {
@@ -55,10 +57,10 @@ def url_options(url: str) -> dict[str, Any]:
 
 
 def _address(number: int, member: str) -> str:
-    found = _MEMBER.fullmatch(member.strip())
-    if not found or not 0 < (port := int(found[2] or _DEFAULT_PORT)) < 1 << 16:
+    match = _MEMBER.fullmatch(member.strip())
+    if not match or not 0 < (port := int(match[2] or _DEFAULT_PORT)) < 1 << 16:
         raise ValueError(f"host {number} of the URL is not HOST, HOST:PORT or [IPV6]:PORT")
-    return f"{found[1].lower()}:{port}"
+    return f"{match[1].lower()}:{port}"
 
 
 def _decoded(text: str) -> str:

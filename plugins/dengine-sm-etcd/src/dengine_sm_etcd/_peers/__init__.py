@@ -1,11 +1,11 @@
 """The log `peers`: each host runs one member of etcd under a *keeper*.
 
-Raft is etcd's job. This package adds one rule, that an empty disk never inherits a vote; begin with
-`rules.py`. Each row uses only the rows before it:
+Raft is etcd's job. This package adds one rule: an empty disk never inherits a vote. Begin with
+`rules.py`, which explains the rule and its terms. Each row uses only the rows before it:
 
     addresses, options            the URL
     secret, directory, greeting   the format `peers/1`
-    counts, sockets               what tells an old copy of a disk; the kernel's stuck connections
+    counts, sockets               recognizing an old copy of a disk; the kernel's stuck connections
     rules                         whether a host founds, joins, resumes, waits or restarts
     program, cluster              running etcd; asking the keepers and members
     host, quota, health           one host's checked settings, its space, and its reported state

@@ -24,12 +24,12 @@ class Port(IntEnum):
 
 def normalized(text: str) -> str:
     """Return a host with its port, or raise a `ValueError` that does not quote the text."""
-    found = _HOST.fullmatch(text.strip().lower())
-    if not found or len(found[1]) > _LONGEST_NAME:
+    match = _HOST.fullmatch(text.strip().lower())
+    if not match or len(match[1]) > _LONGEST_NAME:
         raise ValueError("expected each host as HOST, HOST:PORT, [IPV6] or [IPV6]:PORT")
 
-    name = found[1]
-    port = int(found[2] or _DEFAULT_PORT)
+    name = match[1]
+    port = int(match[2] or _DEFAULT_PORT)
     if not 0 < port < (1 << 16) - max(Port):
         raise ValueError("expected a port from 1 to 65533, because a host also uses the next two")
 
@@ -62,7 +62,7 @@ def url_of(host: str, port: Port) -> str:
 
 
 def host_at(raft_url: str) -> str:
-    """Return the host whose member has a URL for Raft."""
+    """Return the host to which a member's Raft URL belongs."""
     address = raft_url.removeprefix("https://")
     return joined(name_of(address), port_of(address) - Port.RAFT)
 
@@ -70,7 +70,7 @@ def host_at(raft_url: str) -> str:
 def resolved(name: str) -> list[str]:
     """Return the IP addresses of a name; none if it does not resolve."""
     with suppress(OSError):
-        return [str(one[4][0]) for one in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)]
+        return [str(info[4][0]) for info in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)]
     return []
 
 
@@ -89,12 +89,12 @@ def _bind_error(ip: str) -> OSError | None:
 
 
 def is_local(ip: str) -> bool:
-    """Tell whether this computer has an IP address."""
+    """Tell whether an IP address belongs to this computer."""
     return _bind_error(ip) is None
 
 
 def is_gone(ip: str) -> bool:
-    """Tell whether this computer certainly lacks an IP address, and not just a free port."""
+    """Tell whether this computer certainly lacks an IP address; a lack of ports does not count."""
     error = _bind_error(ip)
     return error is not None and error.errno == errno.EADDRNOTAVAIL
 

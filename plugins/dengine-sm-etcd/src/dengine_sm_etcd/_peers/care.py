@@ -21,9 +21,9 @@ class Care:
     """The calls of a keeper to its own member.
 
     Args:
-        options: with `me`.
+        options: those of the log, with `me` filled in.
         cluster: carries the calls.
-        health: gets the results.
+        health: receives the results of the checks.
     """
 
     def __init__(self, options: PeersLogOptions, cluster: Cluster, health: Health) -> None:
@@ -54,7 +54,7 @@ class Care:
 
         warning = ""
         members = await self._cluster.members(self._host)
-        # A removed host is missing from the members, which its own row of the status shows.
+        # A removed host is listed but is no member. Its own row of the status shows that.
         if not members.keys() <= set(self._options.hosts):
             warning = (
                 f"{difference(members, self._options.hosts)}. Once all members vote, restart it "

@@ -1,4 +1,4 @@
-"""Asks the keepers and the members how they are, and changes who is a member."""
+"""Asks the keepers and the members for their state, and adds and removes members."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class Cluster:
         options: name the hosts.
         secret: for TLS.
         answer_s: how long a host may take to answer a question.
-        greeting_s: how long `status_of` does not greet a healthy host again while it votes.
+        greeting_s: for how long `status_of` reuses the greeting of a healthy host that still votes.
     """
 
     def __init__(
@@ -98,7 +98,7 @@ class Cluster:
         return await send(self._channels[host], request, metadata, timeout_s or self._answer_s)
 
     async def greet(self, host: str) -> Greeting | Silence:
-        """Ask a host's keeper."""
+        """Return the greeting of a host's keeper, or the reason why there is none."""
         address = route_to(host, self._options)
         answer = await greeting.ask(address, self._secret.context(), self._answer_s)
         if isinstance(answer, Greeting) and answer.host != host:
@@ -106,7 +106,7 @@ class Cluster:
         return answer
 
     async def greet_all(self, hosts: Collection[str]) -> Answers:
-        """Ask the keepers of some hosts at the same time."""
+        """Ask the keepers of several hosts for their greetings, all at the same time."""
         return dict(zip(hosts, await asyncio.gather(*map(self.greet, hosts)), strict=True))
 
     async def votes(self, host: str, timeout_s: float | None = None) -> bool:
@@ -124,9 +124,11 @@ class Cluster:
         return [host for host, votes in zip(asked, answers, strict=True) if votes]
 
     async def members(self, via: str) -> dict[str, Member]:
-        """Return the members by host, as one member knows them, or raise `RpcError`."""
+        """Return the members by host, as the member of `via` knows them, or raise `RpcError`."""
         listed = (await self.call(via, pb.MemberListRequest())).members
-        return {host_at(one.peerURLs[0]): Member(one.ID, one.isLearner) for one in listed}
+        return {
+            host_at(member.peerURLs[0]): Member(member.ID, member.isLearner) for member in listed
+        }
 
     async def quorum(self, hosts: Iterable[str]) -> Quorum | None:
         """Ask some hosts for the members; None if none of them reaches a majority."""
@@ -201,7 +203,7 @@ class Cluster:
         )
 
     async def add_learner(self, host: str, quorum: Quorum) -> list[str]:
-        """Make a host a new learner, in place of its earlier one; return the hosts of all members.
+        """Add a host as a new learner, replacing its earlier one; return the hosts of all members.
 
         Raises:
             RpcError: the cluster does not answer, or another host has just become its learner.
@@ -213,9 +215,9 @@ class Cluster:
 
         request = pb.MemberAddRequest(peerURLs=[url_of(host, Port.RAFT)], isLearner=True)
         added = await self.call(via, request, _CHANGE_S)
-        # The new etcd asks any member for its id, so all of them should know it.
+        # The new etcd may ask any member for its id. This read makes each apply the addition.
         await self.voting(quorum.voting)
-        return [host_at(one.peerURLs[0]) for one in added.members]
+        return [host_at(member.peerURLs[0]) for member in added.members]
 
     async def remove(self, host: str) -> None:
         """Remove a member that does not run, or raise `ClientError`."""
@@ -259,7 +261,7 @@ def _no_answer_from(host: str) -> str:
 
 def problems(hosts: Iterable[HostStatus]) -> str:
     """Return the problems of all hosts as one text; empty if there is none."""
-    return " | ".join(f"{one.host}: {one.problem}" for one in hosts if one.problem)
+    return " | ".join(f"{status.host}: {status.problem}" for status in hosts if status.problem)
 
 
 def refusal(text: str) -> ClientError:

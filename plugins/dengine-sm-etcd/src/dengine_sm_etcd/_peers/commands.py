@@ -1,4 +1,4 @@
-"""`dengine-sm peers`. Each command imports its module late, so that the help needs no extra."""
+"""`dengine-sm peers`. The commands import late, so that the help works without the extra."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def init(options: PeersLogOptions, as_json: bool) -> None:
     from dengine_sm_etcd._peers.program import program_at, program_path
 
     host = initialize(options).host
-    others = " and ".join(name_of(one) for one in options.hosts if one != host)
+    others = " and ".join(name_of(other) for other in options.hosts if other != host)
     steps = [
         f"Copy {options.secret_file} to {others}, and keep it private.",
         "Create the directory that data= names on each of them. Do not run init there.",
@@ -165,7 +165,7 @@ def _answering_the_probe(url: str, options: PeersLogOptions) -> AbstractContextM
 
 
 def _probe(options: PeersLogOptions) -> tuple[str, int]:
-    """Do the work of `status --me`, which reads the secret anew, and asks through the ports."""
+    """Return the output and exit code of `status --me`, which rereads the secret and uses TCP."""
     hosts = asyncio.run(_survey(options, only_me=True))
     return f"{_table(hosts)}\n", _exit_code(_all_vote(hosts))
 
@@ -219,7 +219,7 @@ def status(options: PeersLogOptions, only_me: bool, verifies: bool, as_json: boo
 
 
 def _all_vote(hosts: Sequence[HostStatus]) -> bool:
-    return all(one.votes for one in hosts)
+    return all(host.votes for host in hosts)
 
 
 def _exit_code(passes: bool) -> int:
@@ -248,7 +248,7 @@ def _agreement(comparison: Comparison) -> str:
         verb = "agree" if len(group) > 1 else "differs from all others"
         lines.append(f"{', '.join(group)} {verb} at revision {comparison.revision}")
 
-    lines += [f"{host}: not compared: {why}" for host, why in comparison.not_compared.items()]
+    lines += [f"{host}: not compared: {reason}" for host, reason in comparison.not_compared.items()]
     if comparison.advice:
         lines.append(f"warning: {comparison.advice}")
     return "\n".join(lines)
@@ -256,16 +256,16 @@ def _agreement(comparison: Comparison) -> str:
 
 def _table(hosts: Sequence[HostStatus]) -> str:
     rows = [["host", "state", "etcd", "signs with", "trusts"]]
-    for one in hosts:
-        cells = [one.host, one.state, one.etcd_version, one.signs_with, ",".join(one.trusts)]
+    for host in hosts:
+        cells = [host.host, host.state, host.etcd_version, host.signs_with, ",".join(host.trusts)]
         rows.append([cell or "-" for cell in cells])
 
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
-    if left_out := [one.host for one in hosts if not one.listed]:
+    if left_out := [host.host for host in hosts if not host.listed]:
         lines.append(f"voters that the URL leaves out: {', '.join(left_out)}")
-    lines += [f"{one.host}: {one.problem}" for one in hosts if one.problem]
-    return "\n".join([*lines, f"{sum(one.votes for one in hosts)} of {len(hosts)} hosts vote"])
+    lines += [f"{host.host}: {host.problem}" for host in hosts if host.problem]
+    return "\n".join([*lines, f"{sum(host.votes for host in hosts)} of {len(hosts)} hosts vote"])
 
 
 @peers.command(epilog=_example('dengine-sm peers remove "$LOG" host3'))
@@ -288,12 +288,12 @@ def remove(options: PeersLogOptions, host: str, as_json: bool) -> None:
 
     asyncio.run(change())
     warning = "this revokes no secret: if others may have that host's disk, change the secret"
-    future = "With an empty directory, that host joins again"
+    outlook = "With an empty directory, that host joins again"
     if host not in options.hosts:
-        future = "Keep that host off"
+        outlook = "Keep that host off"
 
     text = (
-        f"removed the member of {host}. {future}. If it has a successor, start that with the new "
+        f"removed the member of {host}. {outlook}. If it has a successor, start that with the new "
         "list, and then restart the others with that list."
     )
     _print(as_json, {"removed": host, "warning": warning}, f"{text}\nwarning: {warning}")

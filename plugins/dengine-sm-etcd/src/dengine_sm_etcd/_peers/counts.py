@@ -1,7 +1,8 @@
 """The counts by which keepers recognize an old copy of a disk.
 
 A keeper raises the count of its disk id while its member votes, and remembers the others' counts.
-It tells its own count only once that is synced, so only a copy can be behind what others know.
+It announces its own count only once that is synced, so only an old copy can have a lower count than
+the other keepers know.
 
 The file has the format `counts/1`: JSON with the keys `format` and `counts`, and then its CRC-32.
 If the host's own disk id is missing from the counts, its count is unknown.
@@ -27,7 +28,7 @@ _FORMAT = "counts/1"
 _MOST_DISKS = 100
 """A greeting has a limit, so the disks that have been silent for longest are forgotten."""
 _LEAP = 1_000_000
-"""Added to a count that is learnt again, because a higher one may still be on its way to a host."""
+"""Added to a lost count that is learnt from the others; a higher one may still be on its way."""
 
 logger = logging.getLogger("dengine_sm.peers")
 
@@ -37,11 +38,11 @@ def merged(
 ) -> dict[str, int]:
     """Return the known counts, with what the answers say about other disks than `own`."""
     counts = dict(known)
-    for one in answers:
-        if isinstance(one, Greeting) and one.counts and one.disk_id != own:
-            counts[one.disk_id] = counts.pop(one.disk_id, 0)  # this moves the disk to the end
+    for answer in answers:
+        if isinstance(answer, Greeting) and answer.counts and answer.disk_id != own:
+            counts[answer.disk_id] = counts.pop(answer.disk_id, 0)  # this moves the disk to the end
             for disk in counts.keys() - {own}:
-                counts[disk] = max(counts[disk], one.counts.get(disk, 0))
+                counts[disk] = max(counts[disk], answer.counts.get(disk, 0))
 
     forgotten = [disk for disk in counts if disk != own][:-_MOST_DISKS]
     return {disk: count for disk, count in counts.items() if disk not in forgotten}
@@ -50,14 +51,18 @@ def merged(
 def raised(
     known: Mapping[str, int], own: str, answers: Collection[Greeting | Silence]
 ) -> dict[str, int]:
-    """Return the counts with a higher one for `own`; an unknown count needs every host's answer."""
+    """Return the counts with that of `own` raised; if it is unknown, every host must answer."""
     if own in known:
         return {**known, own: known[own] + 1}
 
-    told = [one.counts for one in answers if isinstance(one, Greeting) and one.counts is not None]
-    if len(told) < len(answers):
+    known_to_others = [
+        answer.counts
+        for answer in answers
+        if isinstance(answer, Greeting) and answer.counts is not None
+    ]
+    if len(known_to_others) < len(answers):
         return dict(known)
-    return {**known, own: max(one.get(own, 0) for one in told) + _LEAP}
+    return {**known, own: max(counts.get(own, 0) for counts in known_to_others) + _LEAP}
 
 
 class Counts:
@@ -71,7 +76,7 @@ class Counts:
 
         self._stored = self._read()
         self.known = self._stored
-        """What the keeper may tell, by disk id."""
+        """The counts that the keeper may put into its greeting, by disk id."""
 
     def _read(self) -> dict[str, int]:
         if not self._path.exists():

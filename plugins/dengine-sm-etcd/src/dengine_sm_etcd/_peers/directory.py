@@ -43,7 +43,7 @@ def new_disk_id() -> str:
 
 @attrs.frozen(kw_only=True)
 class Record:
-    """What a keeper remembers. It changes in one synced write."""
+    """What a keeper remembers across restarts. Each change is one synced write."""
 
     host: str
     disk_id: str
@@ -103,7 +103,7 @@ class Directory:
 
     def codes(self) -> set[str]:
         """Return the codes that an operator has given to `dengine-sm peers found` here."""
-        return {one.name.removeprefix("FOUND-") for one in self.path.glob("FOUND-*")}
+        return {file.name.removeprefix("FOUND-") for file in self.path.glob("FOUND-*")}
 
     def add_code(self, code: str) -> None:
         """Let the keeper found a cluster on the disks that have this code."""
@@ -131,10 +131,12 @@ class Directory:
     def _parsed(self, content: bytes) -> Record:
         with suppress(ValueError, KeyError, TypeError, cattrs.BaseValidationError):
             fields = json.loads(content)
-            if (found := fields["format"]) == FORMAT:
+            if (observed := fields["format"]) == FORMAT:
                 return cattrs.Converter().structure(fields, Record)
-            text = f"{self.record} has the format {found!r}, expected {FORMAT!r}; upgrade this host"
-            raise StorageFormatError(text, expected=FORMAT, observed=found)
+            text = (
+                f"{self.record} has the format {observed!r}, expected {FORMAT!r}; upgrade this host"
+            )
+            raise StorageFormatError(text, expected=FORMAT, observed=observed)
         raise CorruptionError(f"{self.record} is damaged", path=self.record)
 
     def write(self, record: Record) -> None:
@@ -163,21 +165,21 @@ class Directory:
     def wanted_digests(self) -> set[str]:
         """Return the digests of the settings of all live processes that want a keeper."""
         files = self.path.glob("workers-*")
-        return {one.name.removeprefix("workers-") for one in files if is_locked(one)}
+        return {file.name.removeprefix("workers-") for file in files if is_locked(file)}
 
 
 def wal_files(member: Path) -> list[Path]:
     """Return the files of a member's write-ahead log; an unreadable one is an error, not a loss."""
     wal = member / "member" / "wal"
     with storage_errors(wal, "list"), suppress(FileNotFoundError):
-        return [one for one in wal.iterdir() if one.suffix == ".wal"]
+        return [file for file in wal.iterdir() if file.suffix == ".wal"]
     return []
 
 
 def lock(
     path: Path, wait_s: float, *, is_shared: bool = False, creates: bool = False
 ) -> int | None:
-    """Lock a file or directory, and return its descriptor; None if another process keeps it."""
+    """Lock a file or directory, and return its descriptor; None if another process holds it."""
     descriptor = os.open(path, os.O_RDONLY | (os.O_CREAT if creates else 0), 0o600)
     deadline_s = time.monotonic() + wait_s
     while True:

@@ -1,6 +1,7 @@
 """`dengine-sm peers found`: an operator lets this host's keeper found a cluster on certain disks.
 
-The command only leaves the code in the directory. The keeper compares it again, in `rules.py`.
+The operator names the disks by their *code*, which is a hash of their ids. The command only leaves
+that code in the directory. The keeper compares it with the disks again, in `rules.py`.
 """
 
 from __future__ import annotations
@@ -35,21 +36,21 @@ async def found(options: PeersLogOptions, code: str, tell: Callable[[str], None]
         if obstacle := obstacle_to_code(code, options.hosts, answers):
             raise refusal(f"this command has changed nothing, because {obstacle}")
 
-        own = answers[options.me]
-        assert isinstance(own, Greeting)  # a silent host is an obstacle
+        own_greeting = answers[options.me]
+        assert isinstance(own_greeting, Greeting)  # a silent host is an obstacle
         record = directory.read(options.me)
-        if record is None or record.disk_id != own.disk_id:
+        if record is None or record.disk_id != own_greeting.disk_id:
             raise ConfigError(
                 f"data: the keeper of {options.me} does not run in {directory.path}; run this "
                 "command beside a keeper, with that keeper's URL"
             )
 
-        if not own.founders:
+        if not own_greeting.founders:
             directory.add_code(code)
         tell("waiting until all hosts vote")
         await _until_all_vote(cluster, options.timeout_s)
 
-    return not own.founders
+    return not own_greeting.founders
 
 
 async def _until_all_vote(cluster: Cluster, timeout_s: float) -> None:
@@ -57,7 +58,7 @@ async def _until_all_vote(cluster: Cluster, timeout_s: float) -> None:
     deadline_s = loop.time() + timeout_s
     while True:
         hosts = await cluster.survey()
-        if all(one.votes for one in hosts):
+        if all(host.votes for host in hosts):
             return
 
         if loop.time() > deadline_s:

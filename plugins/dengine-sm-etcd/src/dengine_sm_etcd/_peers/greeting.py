@@ -1,6 +1,7 @@
-"""What a keeper tells whoever has the secret: one line of JSON after the TLS handshake.
+"""The *greeting*: one line of JSON that a keeper sends to each client that has the secret.
 
-The keeper reads nothing from the connection. A reader ignores the keys that it does not know.
+The keeper sends it after the TLS handshake, and reads nothing from the connection. A reader ignores
+the keys that it does not know.
 """
 
 from __future__ import annotations
@@ -107,7 +108,7 @@ async def ask(address: str, context: ssl.SSLContext, timeout_s: float) -> Greeti
 
 
 class _Asking(asyncio.StreamReaderProtocol):
-    """Keeps its transport, also if the caller is cancelled just as the handshake ends."""
+    """Keeps its transport for closing, even if the caller is cancelled as the handshake ends."""
 
     transport: asyncio.Transport | None = None
 

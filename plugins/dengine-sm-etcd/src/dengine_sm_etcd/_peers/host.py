@@ -76,11 +76,13 @@ def listening_ip(options: PeersLogOptions) -> str:
         raise ConfigError(f"cannot listen on {name}: this computer does not have that address")
 
     # Debian's /etc/hosts gives a computer's own name the address 127.0.1.1.
-    listed = (ip_address(one) for host in options.hosts for one in resolved(name_of(host)))
+    listed_ips = (
+        ip_address(other_ip) for host in options.hosts for other_ip in resolved(name_of(host))
+    )
     if (
         not options.bind
         and ip_address(ip).is_loopback
-        and not all(one.is_loopback for one in listed)
+        and not all(address.is_loopback for address in listed_ips)
     ):
         raise ConfigError(
             f"{name} is the loopback address {ip} here, which the other hosts cannot reach; "
@@ -90,11 +92,11 @@ def listening_ip(options: PeersLogOptions) -> str:
 
 
 def next_ip(options: PeersLogOptions, old: str) -> str:
-    """Return the IP address that replaces one which this host has lost, or raise `ConfigError`."""
+    """Return the successor of the IP address that this host has lost, or raise `ConfigError`."""
     ip = listening_ip(options)
 
     # While the other names do not resolve, `listening_ip` accepts a loopback address. A keeper
-    # would stay there for good, because that address never goes.
+    # would stay there for good, because a loopback address never disappears.
     if ip_address(ip).is_loopback and not ip_address(old).is_loopback:
         raise ConfigError(f"{name_of(options.me)} is now the loopback address {ip}")
     return ip
@@ -113,11 +115,11 @@ def where_listening(options: PeersLogOptions, ip: str) -> str:
 
 
 def checked_record(directory: Directory, host: str, secret: Secret) -> Record | None:
-    """Return the directory's record, unless it is of another host or another cluster."""
+    """Return the directory's record, if any; refuse a directory of another host or cluster."""
     record = directory.read(host)
     if record is None:
         member = directory.member
-        if member.is_file() or any(one.name != "member" for one in member.glob("*")):
+        if member.is_file() or any(child.name != "member" for child in member.glob("*")):
             raise ConfigError(f"data: {member} is not of this log; expected an empty directory")
         return None
 

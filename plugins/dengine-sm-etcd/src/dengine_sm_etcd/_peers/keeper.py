@@ -31,7 +31,7 @@ from dengine_sm_etcd._peers.secret import warning_on_mode
 LINGER_S = 10.0
 """How long a keeper waits for a new worker, or at SIGTERM for its workers to end."""
 _LOCK_S = 1.0
-"""Other processes take a lock for a moment to test it."""
+"""How long to wait for a lock, because other processes take it for a moment to test it."""
 _TAKEOVER_S = 30.0
 _TICK_S = 0.5
 _LOG_BYTES = 4 << 20
@@ -42,8 +42,9 @@ class _Keeper:
     """Runs a host's member, and greets the other hosts.
 
     Args:
-        options: of the log.
-        digest: stands for the settings of the workers that have started it; None under `member`.
+        options: those of the log.
+        digest: a hash of the settings of the workers that have started this keeper; None if
+            `dengine-sm peers member` runs it.
     """
 
     def __init__(self, options: PeersLogOptions, digest: str | None) -> None:
@@ -140,12 +141,12 @@ def run_supervised(options: PeersLogOptions) -> None:
     directory = keeper.directory
     with storage_errors(directory.path, "lock"):
         was_supervised = directory.supervised.exists()
-        is_only = lock(directory.supervised, _LOCK_S, creates=True) is not None
+        has_lock = lock(directory.supervised, _LOCK_S, creates=True) is not None
         try:
-            if not (is_only and keeper.open(_TAKEOVER_S)):
+            if not (has_lock and keeper.open(_TAKEOVER_S)):
                 raise ConfigError(f"a keeper already runs in {directory.path}")
         except BaseException:
-            if is_only and not was_supervised:  # applications have to go on starting the keeper
+            if has_lock and not was_supervised:  # applications have to go on starting the keeper
                 directory.supervised.unlink()
             raise
 
@@ -168,7 +169,7 @@ def _run_for_workers(options: PeersLogOptions, digest: str) -> None:
     if os.fork():
         os._exit(0)
     os.chdir("/")
-    os.dup2(sys.stdout.fileno(), sys.stderr.fileno())  # the application waits for the pipe's end
+    os.dup2(sys.stdout.fileno(), sys.stderr.fileno())  # the application waits until stderr closes
     try:
         keeper.run(_rotating(keeper.directory.path / "keeper.log"))
     except Exception:

@@ -1,4 +1,6 @@
-"""Keeps a keeper running for as long as this process lives; stores open and close too often.
+"""Keeps a keeper running for as long as this process lives.
+
+The keeper follows the process and not a store, because stores open and close too often.
 
 The process locks a file that is named after its settings. A keeper stops when no process has its
 settings any more, so a restart of the application also brings a new list, secret or etcd.
@@ -38,7 +40,7 @@ logger = logging.getLogger("dengine_sm.log")
 
 
 def keep_member(options: PeersLogOptions, secret: Secret) -> PeersLogOptions:
-    """Check the option `data`, and start the keeper if this process may; return `me` filled in."""
+    """Check `data`, start the keeper if this process may, and return the options with `me` set."""
     directory = directory_of(options)
     options = on_this_host(options)
     if not directory.is_owned():
@@ -58,7 +60,7 @@ def keep_member(options: PeersLogOptions, secret: Secret) -> PeersLogOptions:
 
 
 def why_not_started(options: PeersLogOptions) -> str:
-    """Return why this process starts no keeper although its URL has `data`; else nothing."""
+    """Return why this process starts no keeper although its URL has `data`; otherwise empty."""
     if options.data is None:
         return ""
     directory = Directory(options.data)
@@ -98,7 +100,7 @@ class _Launcher:
         self._failure = ""
 
     def start(self, secret: Secret, record: Record | None) -> None:
-        """Make the first attempt, which raises `ConfigError` for wrong settings, and watch."""
+        """Start the keeper, and a thread that restarts it; wrong settings raise `ConfigError`."""
         with self._starting:
             if self._is_watching:
                 return
@@ -165,7 +167,7 @@ class _Launcher:
             self._start_keeper()
 
     def _start_keeper(self) -> None:
-        ended = subprocess.run(  # noqa: S603 - our own module
+        result = subprocess.run(  # noqa: S603 - our own module
             [_interpreter(), "-P", "-m", _KEEPER, self._settings, self._digest],
             # The application may have added the folder of its packages to its own path.
             env=os.environ | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))},
@@ -174,9 +176,11 @@ class _Launcher:
             stderr=subprocess.PIPE,
             start_new_session=True,
         )
-        if ended.returncode:
-            text = ended.stderr.decode(errors="replace").strip() or f"exit code {ended.returncode}"
-            raise ConfigError(text) if ended.returncode == os.EX_CONFIG else StorageError(text)
+        if result.returncode:
+            text = (
+                result.stderr.decode(errors="replace").strip() or f"exit code {result.returncode}"
+            )
+            raise ConfigError(text) if result.returncode == os.EX_CONFIG else StorageError(text)
 
 
 def _interpreter() -> str:

@@ -20,7 +20,10 @@ _LOOK_S = 1.0
 
 
 class Listener:
-    """Greets for a member. The constructor raises `ConfigError` unless all three ports are free."""
+    """Serves the greetings of a member's keeper.
+
+    The constructor raises `ConfigError` unless all three ports of the host are free.
+    """
 
     def __init__(self, options: PeersLogOptions, member: OwnMember) -> None:
         self._options = options
@@ -45,7 +48,7 @@ class Listener:
             ) from None
 
     async def serve(self) -> NoReturn:
-        """Greet until this is cancelled."""
+        """Send the greeting to each client, until this task is cancelled."""
         member = self._member
         context = member.secret.server_context(member.names)
         while True:
@@ -57,19 +60,19 @@ class Listener:
         obstacle = ""
         while True:
             await asyncio.sleep(_LOOK_S)
-            old = self._member.ip
-            if options.bind or not is_gone(old):
+            old_ip = self._member.ip
+            if options.bind or not is_gone(old_ip):
                 obstacle = ""
                 continue
 
             try:
-                new = await asyncio.to_thread(next_ip, options, old)
-                if new != old:
-                    return await self._move_to(new)
+                new_ip = await asyncio.to_thread(next_ip, options, old_ip)
+                if new_ip != old_ip:
+                    return await self._move_to(new_ip)
             except ConfigError as exc:
                 if str(exc) != obstacle:
                     text = "%s: its address %s is gone, and its keeper waits for another: %s"
-                    logger.warning(text, options.me, old, exc)
+                    logger.warning(text, options.me, old_ip, exc)
                 obstacle = str(exc)
 
     async def _move_to(self, ip: str) -> None:

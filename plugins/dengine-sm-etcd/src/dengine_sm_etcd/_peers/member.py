@@ -61,8 +61,8 @@ class OwnMember:
     """The member of this host. The constructor checks the settings, and writes nothing.
 
     Args:
-        options: with `me`.
-        directory: the one that they name.
+        options: those of the log, with `me` filled in.
+        directory: the directory that the option `data` names.
     """
 
     def __init__(self, options: PeersLogOptions, directory: Directory) -> None:
@@ -184,7 +184,7 @@ class OwnMember:
                 await self._run_etcd(program.resuming(self._host))
 
     def _refuse_old_copy(self) -> NoReturn:
-        # The record keeps the verdict, because at a later start all who know may be silent.
+        # The record keeps the verdict: at a later start, the hosts that know it may all be silent.
         with suppress(StorageError):
             self._store(attrs.evolve(self._record, is_rolled_back=True))
 
@@ -249,11 +249,11 @@ class OwnMember:
 
     async def _prepare(self) -> None:
         """Create a founder's WAL under a CA that nobody trusts, so that it cannot vote yet."""
-        new = self._directory.new_member
-        remove_directory(new)
-        anywhere = f"https://{joined(self.ip, 0)}"
+        new_directory = self._directory.new_member
+        remove_directory(new_directory)
+        any_port = f"https://{joined(self.ip, 0)}"
         launch = self._launch(program.founding(self._record.founders))
-        launch = attrs.evolve(launch, data=new, client_url=anywhere, raft_url=anywhere)
+        launch = attrs.evolve(launch, data=new_directory, client_url=any_port, raft_url=any_port)
 
         async with self._running(launch, Secret([new_line()])) as etcd:
             while not self._names_all_founders():
@@ -261,17 +261,22 @@ class OwnMember:
                     raise _StartError(etcd.cause)
                 await asyncio.sleep(_PREPARE_POLL_S)
 
-        sync_tree(new)
+        sync_tree(new_directory)
         remove_directory(self._directory.member)  # of an earlier attempt; it has no WAL
-        new.rename(self._directory.member)
+        new_directory.rename(self._directory.member)
         sync_path(self._directory.path)
 
     def _names_all_founders(self) -> bool:
-        """Tell whether the new WAL has its first entries; etcd answers no call without a leader."""
+        """Tell whether the new WAL has its first entries, which name the founders.
+
+        This reads the file, because etcd answers no call while it has no leader.
+        """
         for path in wal_files(self._directory.new_member):
             with path.open("rb") as file:
                 entries = file.read(_FIRST_ENTRIES_BYTES)
-            return all(url_of(one, Port.RAFT).encode() in entries for one in self._record.founders)
+            return all(
+                url_of(host, Port.RAFT).encode() in entries for host in self._record.founders
+            )
         return False
 
     async def _run_etcd(self, origin: Sequence[str]) -> None:
@@ -339,7 +344,8 @@ class OwnMember:
             if is_old_copy(self._record.disk_id, self._counts.known, answers):
                 self._refuse_old_copy()
 
-            # Only a used disk id is replaced if the counts are lost together with the WAL.
+            # Count up only under a used disk id: only such an id is replaced if the counts are
+            # lost together with the WAL.
             votes = self._record.has_run and await self._cluster.votes(self._host)
             await self._counts.update(answers.values(), votes=votes)
             await asyncio.sleep(began_s + (_COUNT_S if votes else _IDLE_S) - loop.time())

@@ -23,7 +23,7 @@ _LOOPBACK_OF = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - only if bin
 
 def _hosts(given: Iterable[str] | str) -> tuple[str, ...]:
     listed = given.split(",") if isinstance(given, str) else given
-    return tuple(sorted(normalized(one) for one in listed if one.strip()))
+    return tuple(sorted(normalized(host) for host in listed if host.strip()))
 
 
 def _host(given: str) -> str:
@@ -69,9 +69,9 @@ class PeersLogOptions:
     def __attrs_post_init__(self) -> None:
         if len(self.hosts) not in SIZES:
             raise ValueError(f"expected three or five hosts, observed {len(self.hosts)}")
-        for one, other in combinations(self.hosts, 2):
-            if name_of(one) == name_of(other) and abs(port_of(one) - port_of(other)) < len(Port):
-                raise ValueError(f"{one} and {other} overlap: a host uses three ports in a row")
+        for host, other in combinations(self.hosts, 2):
+            if name_of(host) == name_of(other) and abs(port_of(host) - port_of(other)) < len(Port):
+                raise ValueError(f"{host} and {other} overlap: a host uses three ports in a row")
 
         if not 0 < len(self.name) <= 254 or "@" in self.name:
             raise ValueError("name: expected 1 to 254 characters, and no '@'")
@@ -100,11 +100,11 @@ def start_timeout_s(options: PeersLogOptions) -> float | None:
 
 def url_options(url: str) -> dict[str, object]:
     """Return the options that a URL stands for, or raise a `ValueError` that does not quote it."""
-    found = _URL.fullmatch(url)
-    if not found:
+    match = _URL.fullmatch(url)
+    if not match:
         raise ValueError(f"expected {_FORM}, without a login or '#'")
 
-    hosts, path, query = found.groups("")
+    hosts, path, query = match.groups("")
     options: dict[str, object] = {"hosts": [*_hosts(hosts)]}
     if name := _decoded(path).strip("/"):
         options["name"] = name

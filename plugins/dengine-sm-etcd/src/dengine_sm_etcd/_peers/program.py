@@ -89,15 +89,15 @@ def before_upgrade(minor: int) -> str:
 
 def program_path() -> str:
     """Return the path of etcd, or raise `ConfigError`."""
-    if found := shutil.which("etcd"):
-        return os.path.abspath(found)
+    if path := shutil.which("etcd"):
+        return os.path.abspath(path)
     raise ConfigError(f"the log peers needs the program etcd on each host: {_INSTALL}")
 
 
 def program_at(path: str) -> Program:
     """Ask etcd for its version; raise `ConfigError` unless that is safe to use."""
     try:
-        shown = subprocess.run(  # noqa: S603 - the user's etcd
+        printed = subprocess.run(  # noqa: S603 - the user's etcd
             [path, "--version"],
             env=_environment(),
             stdout=subprocess.PIPE,
@@ -105,24 +105,27 @@ def program_at(path: str) -> Program:
             timeout=_VERSION_S,
         ).stdout.decode(errors="replace")
     except OSError as exc:
-        shown = str(exc)
+        printed = str(exc)
     except subprocess.TimeoutExpired:
-        shown = "no answer"
+        printed = "no answer"
 
-    found = re.search(r"etcd Version: (3\.(\d+)\.(\d+))", shown)
-    if not found:
-        raise ConfigError(f"{path} does not run as etcd 3 ({shown.strip()!r:.200}); {_INSTALL}")
+    match = re.search(r"etcd Version: (3\.(\d+)\.(\d+))", printed)
+    if not match:
+        raise ConfigError(f"{path} does not run as etcd 3 ({printed.strip()!r:.200}); {_INSTALL}")
 
-    version = 3, int(found[2]), int(found[3])
+    version = 3, int(match[2]), int(match[3])
     if version in _CORRUPTING:
-        raise ConfigError(f"{path} is etcd {found[1]}, which can corrupt data; {_INSTALL}")
+        raise ConfigError(f"{path} is etcd {match[1]}, which can corrupt data; {_INSTALL}")
     if version < _OLDEST:
-        raise ConfigError(f"{path} is etcd {found[1]}, expected 3.4.23 or newer; {_INSTALL}")
+        raise ConfigError(f"{path} is etcd {match[1]}, expected 3.4.23 or newer; {_INSTALL}")
     return Program(path, version)
 
 
 def _environment() -> dict[str, str]:
-    """Leave out the variables of other etcd servers, and proxies, which etcd would use for Raft."""
+    """Return the environment for etcd, without the variables of other etcd servers.
+
+    The proxy variables are left out too, because etcd would use them for Raft.
+    """
     return {
         name: value
         for name, value in os.environ.items()
@@ -139,7 +142,7 @@ class Launch:
     data: Path
     client_url: str
     raft_url: str
-    """With `client_url`, where it listens."""
+    """The member listens on this URL for Raft, and on `client_url` for clients."""
     quota_bytes: int
     origin: Sequence[str]
     """The flags of `founding`, `joining`, `resuming` or `alone`."""
@@ -162,7 +165,7 @@ def joining(hosts: Iterable[str]) -> list[str]:
 
 
 def resuming(host: str) -> list[str]:
-    """Return the flags of a member with a WAL. If that has just vanished, they make etcd fail."""
+    """Return the flags of a member with a WAL. If the WAL has just vanished, etcd then fails."""
     return joining([host])
 
 
@@ -172,7 +175,7 @@ def alone(host: str) -> list[str]:
 
 
 def _cluster_of(hosts: Iterable[str]) -> str:
-    return "--initial-cluster=" + ",".join(f"{one}={url_of(one, Port.RAFT)}" for one in hosts)
+    return "--initial-cluster=" + ",".join(f"{host}={url_of(host, Port.RAFT)}" for host in hosts)
 
 
 def _command(launch: Launch, files: PemFiles) -> list[str]:
@@ -227,7 +230,7 @@ def _command(launch: Launch, files: PemFiles) -> list[str]:
 
 
 class Etcd:
-    """A process of etcd, and what its output says about its end."""
+    """A process of etcd, whose output is read to learn why it has ended."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self._process = process
@@ -236,15 +239,15 @@ class Etcd:
         self._last = ""
         self._is_disk_full = False
         self.is_removed = False
-        """Whether the cluster has refused it as a removed member."""
+        """Whether the cluster has refused this member because it was removed."""
         self.is_rolled_back = False
-        """Whether it lacks entries that it has acknowledged."""
+        """Whether the member lacks entries that it has acknowledged."""
         self.ended = asyncio.create_task(self._follow())
         """Gives the exit code, which is negative after a signal."""
 
     @property
     def cause(self) -> str:
-        """The message with which it has ended."""
+        """The message with which the process has ended."""
         if self._is_disk_full:  # the last line may name only the torn record that it cannot repair
             return "its disk is full: no space left on device"
         return " ".join((self._fatal or self._last).split())[:_LONGEST_CAUSE] or "no message"
@@ -278,7 +281,7 @@ class Etcd:
             self._fatal = self._last
 
     async def terminate(self) -> None:
-        """Ask it to stop, and wait briefly; it would wait long for its clients' watches."""
+        """Send SIGTERM, and wait only briefly; etcd would wait long for its clients' watches."""
         with suppress(ProcessLookupError):
             self._process.terminate()
         await asyncio.wait([self.ended], timeout=_STOP_S)
@@ -308,7 +311,7 @@ async def running(launch: Launch, files: PemFiles, *locks: int) -> AsyncIterator
 
 
 def _bound_to(parent: int) -> Callable[[], None]:
-    """Return a `preexec_fn` that ends a child with its parent, even one that has just died."""
+    """Return a `preexec_fn` that ends a child with its parent, even if the parent has just died."""
     ask_for_signal = signal_at_parent_death(signal.SIGKILL)
 
     def bind() -> None:

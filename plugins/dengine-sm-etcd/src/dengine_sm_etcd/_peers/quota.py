@@ -1,4 +1,4 @@
-"""Frees a member that has reached its quota. Until then, etcd's alarm refuses all writes."""
+"""Frees space on a member that has reached its quota, where etcd's alarm refuses all writes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Quota:
         """False from an attempt to defragment a full member until that member has room again."""
 
     async def has_room(self) -> bool:
-        """Call `make_room`, and check by a defragmentation that a refusing member is really full.
+        """Call `make_room`; if the member still refuses writes, defragment it to see if it is full.
 
         etcd counts the pages that a compaction has freed only after later writes, and its alarm
         prevents those. A defragmentation stops the member, so it is not repeated while the member
@@ -93,4 +93,4 @@ async def make_room(cluster: Cluster, host: str, quota_bytes: int) -> bool:
 
 
 def _has_alarm(errors: Iterable[str]) -> bool:
-    return any("NOSPACE" in one for one in errors)
+    return any("NOSPACE" in error for error in errors)

@@ -48,7 +48,7 @@ def salvage(
         tell: shows the progress.
 
     Raises:
-        CalledProcessError: that command has failed, and has printed why.
+        CalledProcessError: `dengine-sm backup` has failed, and has printed why.
     """
     directory = directory_of(options)
     if not directory.has_wal():
@@ -66,7 +66,7 @@ def salvage(
 
         tell("reading the log from the copy")
         host = _free_address()
-        size_bytes = sum(one.stat().st_size for one in copy.rglob("*"))
+        size_bytes = sum(path.stat().st_size for path in copy.rglob("*"))
         launch = Launch(
             program=installed,
             host=host,

@@ -40,7 +40,7 @@ except ModuleNotFoundError as exc:
 _PURPOSE = b"dengine-sm peers/1 CA"
 _MOST_BYTES = 1024
 _FEWEST_DIGITS = 8
-"""A random line has fewer different digits than this once in 10**19 times."""
+"""The fewest different digits in a line. A random line has fewer only once in 10**19 times."""
 # Whoever has the secret can sign a new certificate, so an expiry would only depend on the clocks.
 _VALID_FROM = datetime(1970, 1, 1, tzinfo=UTC)
 _VALID_UNTIL = datetime(9999, 12, 31, tzinfo=UTC)
@@ -100,7 +100,7 @@ class Secret:
             yield PemFiles(authorities_fd, own_fd)
 
     def _trusted(self) -> bytes:
-        return b"".join(_certificate(one, one, ()) for one in self._keys)
+        return b"".join(_certificate(key, key, ()) for key in self._keys)
 
     def _new_identity(self, names: Sequence[str]) -> tuple[bytes, bytes]:
         """Return a new certificate and its key, both as PEM."""
@@ -148,7 +148,9 @@ def warning_on_mode(path: Path | None) -> str:
 
     # A container cannot see the directory of a file that is mounted alone, as Compose does it.
     target = path.resolve()
-    if _is_mounted(target) or not all(one.stat().st_mode & stat.S_IXOTH for one in target.parents):
+    if _is_mounted(target) or not all(
+        folder.stat().st_mode & stat.S_IXOTH for folder in target.parents
+    ):
         return ""
 
     if status.st_uid == os.geteuid():
@@ -165,10 +167,10 @@ def warning_on_mode(path: Path | None) -> str:
 
 def _is_mounted(path: Path) -> bool:
     """Tell whether a file is a mount point; `os.path.ismount` misjudges files of an overlay."""
-    escaped = re.sub(rb"[ \t\n\\]", lambda found: b"\\%03o" % found[0][0], bytes(path))
+    escaped = re.sub(rb"[ \t\n\\]", lambda match: b"\\%03o" % match[0][0], bytes(path))
     with suppress(OSError):
         mounts = Path("/proc/self/mountinfo").read_bytes().splitlines()
-        return any(one.split(b" ")[4] == escaped for one in mounts)
+        return any(mount.split(b" ")[4] == escaped for mount in mounts)
     return False
 
 

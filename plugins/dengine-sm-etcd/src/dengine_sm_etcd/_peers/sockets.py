@@ -13,7 +13,10 @@ from dengine_sm_etcd._peers.addresses import is_gone
 
 _ESTABLISHED = "01"
 _STUCK_FROM = 5
-"""Unanswered attempts in a row. They take 6 s or more, and the next one is as far away."""
+"""How many unanswered attempts in a row make a connection count as stuck.
+
+They take 6 s or more, and TCP waits as long again before its next attempt.
+"""
 
 
 class Connection(NamedTuple):
@@ -45,10 +48,14 @@ def stuck_connections(pid: int) -> dict[Connection, int]:
     The kernel acknowledges for a slow or paused process too, so only a lost path or host counts.
     """
     try:
-        found = backlogs(pid)
+        by_connection = backlogs(pid)
     except (OSError, ValueError):  # a sandbox may hide the tables, or show other columns
         return {}
-    return {key: one.size_bytes for key, one in found.items() if one.is_stuck}
+    return {
+        connection: backlog.size_bytes
+        for connection, backlog in by_connection.items()
+        if backlog.is_stuck
+    }
 
 
 def backlogs(pid: int) -> dict[Connection, Backlog]:
@@ -59,21 +66,24 @@ def backlogs(pid: int) -> dict[Connection, Backlog]:
         rows += (process / "net/tcp6").read_text().splitlines()[1:]
 
     # The tables have the sockets of all processes, and those that an ended process has left.
-    own = _open_files(process)
-    found = {}
+    open_files = _open_files(process)
+    by_connection = {}
     for row in rows:
         _, local, remote, state, queues, _, retransmissions, _, probes, inode, *_ = row.split()
-        if state == _ESTABLISHED and f"socket:[{inode}]" in own:
+        if state == _ESTABLISHED and f"socket:[{inode}]" in open_files:
             connection = Connection(_port_in(local), _ip_in(remote), _port_in(remote))
-            # Data that has no route, as after a change of address, is probed for instead.
+            # For data without a route, as after a change of address, TCP counts probes instead.
             attempts = max(int(retransmissions, 16), int(probes))
             size_bytes = int(queues.partition(":")[0], 16)
-            found[connection] = Backlog(size_bytes, attempts, _is_lost(_ip_in(local)))
-    return found
+            by_connection[connection] = Backlog(size_bytes, attempts, _is_lost(_ip_in(local)))
+    return by_connection
 
 
 def _is_lost(ip: str) -> bool:
-    """The tables omit the scope of a link-local address, without which it cannot be tested."""
+    """Tell whether this host has lost an IP address; a link-local one never counts as lost.
+
+    The tables omit the scope of a link-local address, without which it cannot be tested.
+    """
     return not ip_address(ip).is_link_local and is_gone(ip)
 
 

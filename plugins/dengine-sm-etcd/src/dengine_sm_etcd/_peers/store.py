@@ -22,13 +22,16 @@ from dengine_sm_etcd._peers.secret import read_secret
 from dengine_sm_etcd._store import EtcdStore
 
 _CHUNK_BYTES = 128 << 10
-"""Of a snapshot. A member keeps its last few thousand writes in memory, whatever their size."""
+"""The largest chunk of a snapshot.
+
+It is small because a member keeps its last few thousand writes in memory, whatever their size.
+"""
 _SMALL_QUOTA_BYTES = 128 << 20
 _WATCH_S = 5.0
 _GREETING_S = 60.0
-"""How long the greeting of a healthy host holds. Each one costs the event loop a TLS handshake."""
+"""How long a healthy host's greeting is reused. Each one costs the event loop a TLS handshake."""
 _ANSWER_S = 1.5
-"""Less than a health check waits for the node's status."""
+"""How long a host may take to answer; less than a health check waits for the node's status."""
 
 logger = logging.getLogger("dengine_sm.log")
 
@@ -70,7 +73,9 @@ class PeersStore(EtcdStore):
 
     def _new_endpoints(self) -> list[Endpoint]:
         addresses = self._client_addresses()
-        return [_PeerEndpoint(one, self._options, self._secret.context) for one in addresses]
+        return [
+            _PeerEndpoint(address, self._options, self._secret.context) for address in addresses
+        ]
 
     async def open(self, identity: str) -> Identity:
         """Start this host's keeper if that is this process's job, and open the log."""
@@ -81,11 +86,11 @@ class PeersStore(EtcdStore):
         self._cluster = Cluster(self._peers, self._secret, _ANSWER_S, _GREETING_S)
         self._follows = asyncio.Event()
         try:
-            found = await super().open(identity)
+            log_identity = await super().open(identity)
         except StoreUnavailableError as exc:
             await self._survey("waits for a majority of its hosts")
             text = problems(self._hosts) or str(exc)
-            if 2 * sum(one.state == "foreign" for one in self._hosts) > len(self._hosts):
+            if 2 * sum(host.state == "foreign" for host in self._hosts) > len(self._hosts):
                 raise ConfigError(
                     f"{self.name}: {text}. Use the same list as these hosts, and a copy of their "
                     "secret_file. A keeper reads that file only when it starts"
@@ -94,10 +99,10 @@ class PeersStore(EtcdStore):
 
         self._hosts = []
         self._warning = ""
-        return found
+        return log_identity
 
     async def close(self) -> None:
-        """Disconnect; the keeper follows the process, and stays."""
+        """Disconnect. The keeper stays, because it runs for as long as this process does."""
         watching = self._watching
         self._watching = None
         try:
@@ -129,8 +134,9 @@ class PeersStore(EtcdStore):
         while True:
             await self._survey("needs attention")
 
-            # A start first downloads its snapshot from whichever member has answered. Otherwise all
-            # starts would load the leader, and depend on its copy, whose chunks have no checksums.
+            # A starting node first downloads its snapshot from whichever member has answered.
+            # Otherwise all starts would load the leader, and depend on its copy, whose chunks have
+            # no checksums.
             with suppress(TimeoutError):
                 async with asyncio.timeout(_WATCH_S):
                     await self._follows.wait()
@@ -144,9 +150,9 @@ class PeersStore(EtcdStore):
         return await super().read(after)
 
     async def _choose_member(self) -> None:
-        """Use the leader, to which the others would forward each call; but avoid damage."""
-        voters = [one for one in self._hosts if one.listed and one.votes]
-        for voter in sorted(voters, key=lambda one: one.state != "leader"):
+        """Use the leader, to which the others would forward each call; but skip damaged members."""
+        voters = [status for status in self._hosts if status.listed and status.votes]
+        for voter in sorted(voters, key=lambda status: status.state != "leader"):
             address = route_to(voter.host, self._peers)
             if address not in self._copies.damaged:
                 await self._open_link.prefer(address)
@@ -154,10 +160,10 @@ class PeersStore(EtcdStore):
 
     async def _survey(self, headline: str) -> None:
         """Ask all hosts; log their problems once, unless they are gone by the next survey."""
-        earlier = {one.host for one in self._hosts if one.problem}
+        earlier = {status.host for status in self._hosts if status.problem}
         self._hosts = await self._ask_hosts()
 
-        lasting = problems(one for one in self._hosts if one.host in earlier)
+        lasting = problems(status for status in self._hosts if status.host in earlier)
         if lasting and lasting != self._warning:
             logger.warning("%s %s: %s", self.name, headline, lasting)
         elif self._warning and not problems(self._hosts):
@@ -166,7 +172,7 @@ class PeersStore(EtcdStore):
 
     async def _ask_hosts(self) -> list[HostStatus]:
         assert self._cluster is not None
-        return [self._with_advice(one) for one in await self._cluster.survey()]
+        return [self._with_advice(status) for status in await self._cluster.survey()]
 
     def _with_advice(self, status: HostStatus) -> HostStatus:
         is_own = status.host == self._peers.me
@@ -176,7 +182,7 @@ class PeersStore(EtcdStore):
 
     def count_missing(self) -> int:
         """Return how many listed hosts and other voters did not vote at the latest survey."""
-        return sum(not one.votes for one in self._hosts)
+        return sum(not status.votes for status in self._hosts)
 
     async def measure_space(self) -> Space:
         """Compare the size of a member with its quota."""
@@ -186,8 +192,8 @@ class PeersStore(EtcdStore):
         """Add the state of each host, and a warning if one needs attention."""
         described = {"log": "peers", **await super().describe()}
         hosts = self._hosts or await self._ask_hosts()
-        described["hosts"] = {one.host: one.state for one in hosts}
-        described["missing_members"] = sum(not one.votes for one in hosts)
+        described["hosts"] = {status.host: status.state for status in hosts}
+        described["missing_members"] = sum(not status.votes for status in hosts)
         if warning := problems(hosts):
             described["warning"] = warning
         return described

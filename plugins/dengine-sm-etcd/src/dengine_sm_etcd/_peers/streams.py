@@ -1,4 +1,4 @@
-"""Notices when only a restart gives a member working Raft streams soon.
+"""Notices when a member's Raft streams are stuck, so that only a restart repairs them soon.
 
 From 3.5 on, etcd does not apply its read timeout to the streams that it has dialled. So no member
 replaces a silent stream, and the sender waits for TCP's next retransmission. That takes up to two
@@ -24,10 +24,10 @@ _LOOK_S = 0.5
 
 
 class StreamWatch:
-    """Applies `rules.reason_to_restart` to one process of a member after another.
+    """Applies `rules.reason_to_restart` to a member, and remembers the member's earlier restarts.
 
     Args:
-        options: with `me`.
+        options: those of the log, with `me` filled in.
         cluster: carries the greetings.
         health: tells whether the member has voted at the keeper's last check.
     """
@@ -51,8 +51,10 @@ class StreamWatch:
                 self._has_voted_since = True
                 continue
 
-            found = await asyncio.to_thread(stuck_connections, pid)
-            stuck = {one: stuck.get(one, size) for one, size in found.items()}
+            stuck_now = await asyncio.to_thread(stuck_connections, pid)
+            stuck = {
+                connection: stuck.get(connection, size) for connection, size in stuck_now.items()
+            }
             if not stuck:
                 continue
 
@@ -78,7 +80,7 @@ class StreamWatch:
             host=self._host,
             etcd_minor=etcd_minor,
             votes=votes,
-            stuck={one: size for one, size in before.items() if one in after},
+            stuck={connection: size for connection, size in before.items() if connection in after},
             others=answers,
             addresses=addresses,
             restarts=self._restarts,
@@ -88,7 +90,10 @@ class StreamWatch:
 
 
 async def _addresses_of(host: str) -> list[str]:
-    """Look up a host that has just answered, which reuses the answer of a slow name server."""
+    """Return the IP addresses of a host that has just answered; none if the lookup fails.
+
+    If the name server is slow, this reuses the answer that the greeting got from it.
+    """
     with suppress(OSError):
         return await lookups.addresses_of(name_of(host))
     return []

@@ -32,7 +32,7 @@ _THEN_REPAIR = (
 
 
 class Span(NamedTuple):
-    """The part of etcd's history that a hash covers. Hashes of unequal spans say nothing."""
+    """The part of etcd's history that a hash covers. Only hashes of equal spans are comparable."""
 
     compact_revision: int
     revision: int
@@ -50,11 +50,11 @@ class Comparison:
     """Which members have the same data."""
 
     revision: int | None
-    """At which the members were compared; None unless at least two were."""
+    """The revision at which the members were compared; None unless at least two were."""
     groups: list[list[str]]
     """The hosts that agree with each other, the largest group first."""
     not_compared: dict[str, str]
-    """The reason for each other host."""
+    """For each host that is in no group, the reason why it was not compared."""
 
     @property
     def result(self) -> str:
@@ -74,8 +74,8 @@ class Comparison:
 
 
 def compared(answers: Mapping[str, Digest | str]) -> Comparison:
-    """Compare the digests of the most common span; a text is the reason for a missing digest."""
-    spans = Counter(one.span for one in answers.values() if isinstance(one, Digest))
+    """Compare the digests of the most common span; a string is the reason for a missing digest."""
+    spans = Counter(answer.span for answer in answers.values() if isinstance(answer, Digest))
     common = next((span for span, count in spans.most_common(1) if count > 1), None)
 
     by_hash = defaultdict(list)
@@ -100,8 +100,8 @@ def compared(answers: Mapping[str, Digest | str]) -> Comparison:
 
 async def verify(cluster: Cluster, hosts: Sequence[HostStatus]) -> Comparison:
     """Compare the members that vote, with retries; return the most telling attempt."""
-    voting = [one.host for one in hosts if one.votes]
-    absent = {one.host: _NO_VOTE for one in hosts if not one.votes}
+    voting = [status.host for status in hosts if status.votes]
+    absent = {status.host: _NO_VOTE for status in hosts if not status.votes}
 
     attempts = []
     for _ in range(_ROUNDS):
@@ -110,14 +110,14 @@ async def verify(cluster: Cluster, hosts: Sequence[HostStatus]) -> Comparison:
             break
         await asyncio.sleep(_PAUSE_S)
 
-    return max(attempts, key=lambda one: (len(one.groups), -len(one.not_compared)))
+    return max(attempts, key=lambda attempt: (len(attempt.groups), -len(attempt.not_compared)))
 
 
 async def _round(cluster: Cluster, voting: list[str], absent: dict[str, str]) -> list[Comparison]:
     # An idle cluster may be compacted up to its newest revision. If a request named that one, etcd
     # would refuse it, or answer from a cache.
     current = await _digests(cluster, voting, _CURRENT)
-    revisions = {one.span.revision for one in current.values() if isinstance(one, Digest)}
+    revisions = {answer.span.revision for answer in current.values() if isinstance(answer, Digest)}
     if len(revisions) < 2:
         return [compared(current | absent)]
 
