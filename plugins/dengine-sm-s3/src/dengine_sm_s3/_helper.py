@@ -45,8 +45,8 @@ def send(peer: socket.socket, words: list[Any], data: bytes = b"") -> None:
 
 def receive(peer: socket.socket) -> tuple[list[Any], bytes]:
     """Return the next message; raise `ConnectionError` if the other process has ended."""
-    head, data = _SIZES.unpack(_exactly(peer, _SIZES.size))
-    return json.loads(_exactly(peer, head)), _exactly(peer, data)
+    head_size, data_size = _SIZES.unpack(_exactly(peer, _SIZES.size))
+    return json.loads(_exactly(peer, head_size)), _exactly(peer, data_size)
 
 
 def _exactly(peer: socket.socket, size: int) -> bytes:
@@ -60,7 +60,7 @@ def _exactly(peer: socket.socket, size: int) -> bytes:
 
 
 def _open(scheme: str, bucket: str, prefix: str, is_plain: bool) -> Any:
-    """Return a store; a plain one sends no checksums and no bulk deletes."""
+    """Return a store of obstore; with `is_plain`, it sends no checksums and no bulk deletes."""
     from obstore.store import AzureStore, GCSStore, S3Store
 
     # The parent limits the time, and the node retries; these retries only hide a single hiccup.
@@ -70,11 +70,13 @@ def _open(scheme: str, bucket: str, prefix: str, is_plain: bool) -> Any:
     for option in _CLIENT_OPTIONS:
         if value := os.environ.get(_VARIABLE_PREFIXES[scheme] + option.upper()):
             client[option] = value
+
     backoff = {"init_backoff": timedelta(seconds=0.05), "max_backoff": timedelta(seconds=0.2)}
     retry = {"max_retries": 1, "retry_timeout": timedelta(seconds=2), "backoff": backoff}
     options: Any = {"prefix": prefix or None, "client_options": client, "retry_config": retry}
     if scheme != "s3":
         return (GCSStore if scheme == "gs" else AzureStore)(bucket, **options)
+
     if bundle := os.environ.get("AWS_CA_BUNDLE"):
         with open(bundle, "rb") as file:
             client["root_certificate"] = file.read()
@@ -91,7 +93,7 @@ def _perform(store: Any, action: str, name: str, data: bytes) -> Iterator[bytes]
         try:
             put()
         except Exception as exc:
-            # MinIO drops a connection after it has refused a write, and obstore repeats no create.
+            # MinIO drops a connection after it has refused a write, and obstore retries no create.
             if "error sending request" not in str(exc):
                 raise
             put()
@@ -102,8 +104,8 @@ def _perform(store: Any, action: str, name: str, data: bytes) -> Iterator[bytes]
         folder = name.rpartition("/")[0]
         offset = data.decode()
         for page in store.list(folder or None, offset=offset or None, chunk_size=1000):
-            names = [one["path"] for one in page]
-            yield "".join(f"{one}\n" for one in names if one.startswith(name)).encode()
+            names = [metadata["path"] for metadata in page]
+            yield "".join(f"{path}\n" for path in names if path.startswith(name)).encode()
             if names and names[-1][: len(name)] > name and names == sorted(names):
                 return
     else:
@@ -132,13 +134,17 @@ def _serve(parent: socket.socket, store_of: Callable[[bool], Any], ended: thread
 def _main() -> None:
     # A service manager signals all processes at once, and the parent still has entries to ship.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    sockets = [socket.socket(fileno=int(one)) for one in sys.argv[1:]]
+
+    sockets = [socket.socket(fileno=int(argument)) for argument in sys.argv[1:]]
     sockets[0].setblocking(True)
-    (parent_id, sys.path[:], *place), _ = receive(sockets[0])
-    store_of, ended = cache(partial(_open, *place)), threading.Event()
-    for one in sockets:
-        threading.Thread(target=_serve, args=(one, store_of, ended), daemon=True).start()
-    # A fork that skips Python's hooks keeps the sockets open, so their end would not be enough.
+    (parent_id, sys.path[:], *location), _ = receive(sockets[0])
+
+    store_of, ended = cache(partial(_open, *location)), threading.Event()
+    for connection in sockets:
+        threading.Thread(target=_serve, args=(connection, store_of, ended), daemon=True).start()
+
+    # A fork that skips Python's hooks keeps the sockets open, so waiting for them to close would
+    # not be enough.
     while os.getppid() == parent_id and not ended.wait(1):
         pass
     os._exit(0)  # threads may be inside obstore

@@ -25,16 +25,21 @@ _ABSENT = ".absent"
 _REQUESTS_AT_ONCE = 16
 _NO_BUCKET = "NoSuchBucket|ContainerNotFound"
 _REFUSED = re.compile("status code: 40[13]|InvalidCertificate")
-"""The failures that end a start at once. A missing bucket is none: another job may be creating it.
+"""The failures that end a start at once.
+
+A missing bucket is not among them, because another job may be creating it.
 """
 _SLOWEST_BYTES_PER_S = 128 << 10
 _SECRET_VARIABLE = re.compile("(?i)(AWS|AZURE|GOOGLE)_.*(KEY|SECRET|TOKEN|ACCOUNT$)")
 _UNKNOWN_REQUEST = re.compile(r"the server answered (400|405|501)(?!.*\((\w*Digest|\w*Mismatch)\))")
-"""How a server refuses a checksum or a bulk delete that it does not have; no damage in transit."""
+"""Matches a server's refusal of a checksum or bulk delete that it does not support.
+
+It does not match a report of damage in transit.
+"""
 
 
 class _Helper:
-    """A helper process, and its sockets; each carries one request at a time."""
+    """A helper process and its sockets. Each socket carries one request at a time."""
 
     def __init__(self, settings: Settings) -> None:
         self.owner = os.getpid()
@@ -42,9 +47,9 @@ class _Helper:
         with ExitStack() as theirs, ExitStack() as ours:
             descriptors = []
             for _ in range(_REQUESTS_AT_ONCE):
-                one, other = socket.socketpair()
-                self.idle.append(ours.enter_context(one))
-                descriptors.append(theirs.enter_context(other).fileno())
+                our_end, their_end = socket.socketpair()
+                self.idle.append(ours.enter_context(our_end))
+                descriptors.append(theirs.enter_context(their_end).fileno())
 
             self.process = subprocess.Popen(  # noqa: S603 - this package's own program
                 [_python(), "-P", _helper.__file__, *map(str, descriptors)],
@@ -61,8 +66,8 @@ class _Helper:
         self.release = weakref.finalize(self, _release, self.owner, self.process, [*self.idle])
         self.release.atexit = False  # a node that closes at exit still uploads
         _all_helpers().add(self)
-        place = [settings.scheme, settings.bucket, settings.prefix]
-        _helper.send(self.idle[0], [self.owner, [*map(str, sys.path)], *place])
+        location = [settings.scheme, settings.bucket, settings.prefix]
+        _helper.send(self.idle[0], [self.owner, [*map(str, sys.path)], *location])
 
     def is_usable(self) -> bool:
         return self.owner == os.getpid() and self.process.poll() is None
@@ -79,7 +84,10 @@ class _Helper:
 
 @cache
 def _all_helpers() -> weakref.WeakSet[_Helper]:
-    """Return the helpers. A fork releases them, or its greenlets would take their answers."""
+    """Return the set of all helpers, which the child of a fork releases.
+
+    Otherwise the child's copies of greenlets would take the answers that the parent waits for.
+    """
     helpers: weakref.WeakSet[_Helper] = weakref.WeakSet()
     os.register_at_fork(after_in_child=lambda: [helper.release() for helper in helpers])
     return helpers
@@ -132,7 +140,9 @@ class ObjectStoreTarget:
         if not (listed or self._has_listed):
             self._require_storage()
         self._has_listed = True
-        return sorted(one for one in listed.split("\n") if one > after and "/." not in f"/{one}")
+        return sorted(
+            name for name in listed.split("\n") if name > after and "/." not in f"/{name}"
+        )
 
     def delete(self, name: str) -> None:
         with suppress(ObjectMissingError):
@@ -158,7 +168,11 @@ class ObjectStoreTarget:
                 self._helpers.pop().kill()
 
     def _create(self, name: str, data: bytes = b"") -> None:
-        """Object Lock requires a checksum, and some servers refuse one; keep to what has worked."""
+        """Create an object, with or without a checksum, whichever has worked last.
+
+        Object Lock requires a checksum, and some servers refuse one. So a request that the server
+        does not understand is repeated the other way.
+        """
         has_checksums = self._has_checksums
         try:
             self._request("create", name, data, is_plain=not has_checksums)
@@ -181,7 +195,10 @@ class ObjectStoreTarget:
             )
 
     def _require_storage(self) -> None:
-        """Refuse a server that answers every request with a page: that parses as an empty list."""
+        """Refuse a server that answers every request with a web page, which looks like no objects.
+
+        Such a page parses as an empty list, so this reads an object that does not exist.
+        """
         try:
             self._request("read", _ABSENT)
         except StorageError:
@@ -224,7 +241,7 @@ class ObjectStoreTarget:
             while (message := _helper.receive(peer))[0] == ["more"]:
                 parts.append(message[1])
         except BaseException:
-            helper.kill()  # nothing else ends the request; the callers of the others retry
+            helper.kill()  # nothing else ends the request; the callers of its other requests retry
             peer.close()
             raise
 
@@ -233,7 +250,7 @@ class ObjectStoreTarget:
 
     def _take_socket(self) -> tuple[_Helper, socket.socket]:
         with self._locks.setdefault(os.getpid(), threading.Lock()):
-            self._helpers = [one for one in self._helpers if one.is_usable()]
+            self._helpers = [helper for helper in self._helpers if helper.is_usable()]
             for helper in self._helpers.copy():
                 with suppress(IndexError):
                     return helper, helper.idle.pop()
@@ -242,7 +259,10 @@ class ObjectStoreTarget:
             return helper, peer
 
     def _reason(self, text: str) -> str:
-        """Shorten obstore's message. The body of an answer may repeat the request's credentials."""
+        """Shorten obstore's message, and remove secrets from it.
+
+        The body of an answer may repeat the request's credentials.
+        """
         if status := re.search(r"status code: (\d{3}[\w ]*)", text):
             code = re.search(r"<Code>(\w+)</Code>", text)
             reason = f"the server answered {status[1]}" + (f" ({code[1]})" if code else "")
@@ -250,6 +270,7 @@ class ObjectStoreTarget:
             causes = re.findall(r'(?:message|error): "(.*)"', text)[-1:]
             reason = ": ".join([text.partition("\n")[0], *causes])
             reason = re.sub(r"(?<=://)[^\s/]*@|\?\S+", "", reason)
+
         for variable, value in self._settings.environment.items():
             if len(value) > 3 and _SECRET_VARIABLE.match(variable):
                 reason = reason.replace(value, "***")
@@ -257,19 +278,20 @@ class ObjectStoreTarget:
 
 
 def _offset(prefix: str, after: str) -> str:
-    """Return a name that obstore accepts, shortly before the first one that is wanted."""
+    """Return where a listing starts: a name that obstore accepts, just before the wanted ones."""
     before = prefix[:-1]
     if re.fullmatch("[1-9b-z]", prefix[-1:]):
         before += chr(ord(prefix[-1]) - 1) + "zz"
-    found = re.match(r"([\w-][\w.-]*/?)*", max(before, after), re.ASCII)
-    offset = found[0].rstrip("/") if found else ""
+    match = re.match(r"([\w-][\w.-]*/?)*", max(before, after), re.ASCII)
+    offset = match[0].rstrip("/") if match else ""
     return offset if offset > prefix.rpartition("/")[0] else ""
 
 
 def _error_class(scheme: str, action: str, kind: str, text: str) -> type[StorageError]:
     if kind == "AlreadyExistsError" and "ConditionalRequestConflict" not in text:
         return ObjectExistsError  # after that conflict, neither writer may have succeeded
-    # A proxy whose server is down may answer 404 too, so only the store's own word counts.
+
+    # A proxy whose server is down may answer 404 too, so only the store's own error code counts.
     is_missing = "NoSuchKey" in text if scheme == "s3" else not re.search(_NO_BUCKET, text)
     if kind == "FileNotFoundError" and action in ("read", "delete") and is_missing:
         return ObjectMissingError

@@ -59,21 +59,24 @@ def _parameters(scheme: str, query: str) -> dict[str, str]:
 
 def _s3_environment(parameters: dict[str, str]) -> dict[str, str]:
     # Environment files leave empty values and line ends, which obstore would take literally.
-    found = {name: value for name, value in os.environ.items() if not name.startswith("AWS_")}
-    found |= {
+    variables = {name: value for name, value in os.environ.items() if not name.startswith("AWS_")}
+    variables |= {
         name: value.strip()
         for name, value in os.environ.items()
         if name.startswith("AWS_") and value.strip()
     }
-    if "AWS_PROFILE" in found and "AWS_ACCESS_KEY_ID" not in found:
+    if "AWS_PROFILE" in variables and "AWS_ACCESS_KEY_ID" not in variables:
         raise ValueError(f"AWS_PROFILE is set, but profiles are not supported; {_NO_SECRETS}")
 
-    endpoints = [parameters.get("endpoint"), *(found.pop(one, "") for one in _ENDPOINT_VARIABLES)]
+    endpoints = [
+        parameters.get("endpoint"),
+        *(variables.pop(name, "") for name in _ENDPOINT_VARIABLES),
+    ]
     if endpoint := next(filter(None, endpoints), ""):
         if not re.fullmatch(r"(?i)https?://[^\s@?#/][^\s@?#]*", endpoint):
             raise ValueError("endpoint: expected https://HOST[:PORT] or http://, without a user")
-        found["AWS_ENDPOINT_URL"] = endpoint.rstrip("/")
+        variables["AWS_ENDPOINT_URL"] = endpoint.rstrip("/")
 
     if "region" in parameters:
-        found["AWS_REGION"] = parameters["region"]
-    return found
+        variables["AWS_REGION"] = parameters["region"]
+    return variables
