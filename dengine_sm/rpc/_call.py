@@ -31,9 +31,9 @@ class Later:
     """An answer that is made when a future is done, without the cost of a task.
 
     Args:
-        future: what the answer waits for. It is cancelled when the client gives up.
-        answer: gets the future when it is done, and makes the answer. If it has to wait again, it
-            returns an awaitable.
+        future: the future that the answer waits for. It is cancelled when the client gives up.
+        answer: gets the future when it is done, and returns the answer. If the answer needs another
+            wait, this function returns an awaitable.
     """
 
     __slots__ = ("answer", "future")
@@ -235,7 +235,7 @@ class Call(Stream):
         if type(answer) is bytes:
             self._answer(answer, request)
         else:
-            self.run(answer)  # type: ignore[arg-type]  # no bytes, so awaitable
+            self.run(answer)  # type: ignore[arg-type]  # not bytes, so it is awaitable
 
     def run(self, work: Awaitable[bytes | None]) -> None:
         """Await a handler's work in the background, and refuse the call at its deadline."""
@@ -250,8 +250,8 @@ class Call(Stream):
             self._task = loop.create_task(self._await(work))
 
         if self._deadline is not None and self._timer is None and self in self.connection.running:
-            late = RpcError(Status.DEADLINE_EXCEEDED, "the call's time is over")
-            self._timer = loop.call_at(self._deadline, self.refuse, late)
+            timeout_error = RpcError(Status.DEADLINE_EXCEEDED, "the call's time is over")
+            self._timer = loop.call_at(self._deadline, self.refuse, timeout_error)
 
     def _answer_later(self, future: asyncio.Future[Any]) -> None:
         self.connection.running.discard(self)
@@ -330,7 +330,7 @@ class Call(Stream):
             self.begin()
             if self.gzip:
                 message = pack(message, gzip=True)
-            else:  # to copy a large message would take long
+            else:  # the prefix goes separately, because copying a large message takes long
                 self.connection.send(self, PREFIX.pack(False, len(message)))
             self.connection.send(self, message)
             self._end(_TRAILERS)

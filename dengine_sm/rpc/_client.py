@@ -1,4 +1,8 @@
-"""A gRPC client."""
+"""A gRPC client.
+
+A *tick* is a connection's check of its timeouts, which runs once a second. An idle connection
+*naps*: it skips its ticks for `_NAP_S`.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +82,7 @@ def parse_response(headers: Sequence[tuple[bytes, bytes]]) -> Response:
 def _is_tls_refusal(error: Exception | None) -> bool:
     """Tell whether either side has refused the other's certificate, or the server has no TLS."""
     signs = "CERTIFICATE", "UNKNOWN_CA", "WRONG_VERSION_NUMBER"
-    return isinstance(error, ssl.SSLError) and any(one in str(error) for one in signs)
+    return isinstance(error, ssl.SSLError) and any(sign in str(error) for sign in signs)
 
 
 class ClientCall(Stream):
@@ -131,15 +135,14 @@ class ClientCall(Stream):
         elif ended or not headers.http_status.startswith(("200", "1")):  # 1xx precede a response
             text = f"HTTP status {headers.http_status} and no gRPC status"
             # A rate limit refuses before forwarding; a 5xx may come after the server has acted.
-            kind = NotSentError if headers.http_status == "429" else RpcError
-            self.error = kind(_OF_HTTP.get(headers.http_status, Status.UNKNOWN), text)
+            error_class = NotSentError if headers.http_status == "429" else RpcError
+            self.error = error_class(_OF_HTTP.get(headers.http_status, Status.UNKNOWN), text)
         else:
             return
 
         self.is_received = True
         if not self._is_ended:
             self.connection.reset(self.id, ErrorCode.CANCEL)
-
         self.connection.close_stream(self)
 
     def refuse(self, error: RpcError) -> None:
@@ -150,8 +153,8 @@ class ClientCall(Stream):
     def closed(self, reason: FrameError | None) -> None:
         """Store why the stream broke as the call's error, and free the memory of its answers."""
         if reason is not None:
-            kind = NotSentError if reason.code == ErrorCode.REFUSED_STREAM else RpcError
-            self.error = kind(Status.UNAVAILABLE, str(reason))
+            error_class = NotSentError if reason.code == ErrorCode.REFUSED_STREAM else RpcError
+            self.error = error_class(Status.UNAVAILABLE, str(reason))
         super().closed(reason)
 
 
@@ -161,8 +164,8 @@ class ClientConnection(Connection[Response]):
     preface = _frames.PREFACE
     _is_malformed = False  # whether the server has sent something that is no valid frame
     has_tls = False  # whether a handshake has completed
-    is_spent = False  # whether it has used its last stream id
-    _loss: Exception | None = None  # the error with which it has ended
+    is_spent = False  # whether the connection has used its last stream id
+    _loss: Exception | None = None  # the error with which the connection has ended
 
     def __init__(self, limits: Limits, total: Total, address: str) -> None:
         super().__init__(limits, total, parse_response)
@@ -181,8 +184,8 @@ class ClientConnection(Connection[Response]):
     def abort_after_handshake(self) -> None:
         """End a cancelled attempt to connect.
 
-        After a handshake, the event loop would wait for the server's goodbye. uvloop cannot close
-        meanwhile.
+        After a TLS handshake, the event loop would wait for the server's part of the TLS shutdown,
+        and uvloop cannot close during that wait.
         """
         if self.has_tls:
             self.abort()
@@ -190,8 +193,8 @@ class ClientConnection(Connection[Response]):
     async def require_open(self) -> None:
         """Raise an `OSError` with the cause if a new connection has ended before its first call.
 
-        That happens while the attempts at a name's addresses are decided, and `connection_lost`
-        then has no call to give the cause to.
+        A connection can end that early while `dial` still chooses among the addresses of a host
+        name. `connection_lost` then has no call to give the cause to.
         """
         if not self.is_closing:
             return
@@ -303,10 +306,10 @@ class ClientConnection(Connection[Response]):
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail all calls. If the server has never answered, find out whether TLS is the cause."""
         self._loss = exc
-        was_left = self.is_draining
+        was_draining = self.is_draining
         self.is_draining = True
 
-        if self.is_greeted or was_left:
+        if self.is_greeted or was_draining:
             self._end_calls(exc)
         elif self._is_malformed:
             self._end_calls(ConnectionError(_NOT_HTTP2))
@@ -317,8 +320,8 @@ class ClientConnection(Connection[Response]):
                     call.refuse(NotSentError(Status.UNAVAILABLE, text, is_lasting=True))
             self._end_calls(ConnectionError(text))
         elif self.streams:
-            # A server that expects TLS hangs up without a word. So does a proxy, such as Docker's
-            # for a published port, while its server is starting.
+            # A server that expects TLS hangs up without sending anything. So does a proxy, such as
+            # Docker's for a published port, while its server is starting.
             self.is_closing = True
             self._asking = self.loop.create_task(expects_tls(self._address))
             self._asking.add_done_callback(self._end_unanswered_calls)
@@ -326,7 +329,7 @@ class ClientConnection(Connection[Response]):
             self._end_calls(exc)
 
     def abort(self) -> None:
-        """Close the connection at once, and let no call wait for the question about TLS."""
+        """Close the connection at once; no call waits to learn whether the server expects TLS."""
         super().abort()
         if self._asking is not None:
             self._asking.cancel()
@@ -361,11 +364,12 @@ class ClientConnection(Connection[Response]):
 
 
 class Channel:
-    """Calls a server, over one connection that is opened when needed, and again when it broke.
+    """Calls a server over one connection, which is opened on demand and reopened after a failure.
 
     If a call times out or is cancelled while the server is silent, later calls use a new
-    connection: TCP needs minutes to notice that a NAT has dropped the old one. They also do when
-    the connection has used all its stream ids. The calls under way go on in both cases.
+    connection: TCP needs minutes to notice that a NAT has dropped the old one. Later calls also use
+    a new connection when the old one has used all its stream ids. The calls under way go on in both
+    cases.
 
     Args:
         address: `HOST:PORT`, or `unix:/PATH`.
@@ -498,8 +502,8 @@ class Channel:
                 raise RpcError(Status.UNAVAILABLE, f"connection lost: {_HUNG_UP}") from None
 
             text = f"no answer of {self.address} within {seconds:.3g} s"
-            kind = RpcError if started else NotSentError
-            raise kind(Status.DEADLINE_EXCEEDED, text) from None
+            error_class = RpcError if started else NotSentError
+            raise error_class(Status.DEADLINE_EXCEEDED, text) from None
         finally:
             for call in started:
                 call.cancel()
@@ -526,8 +530,8 @@ class Channel:
                 if self._is_closed:
                     await self.close()
         except OSError as exc:
-            unnamed = "it takes too long" if isinstance(exc, TimeoutError) else _HUNG_UP
-            text = f"cannot connect to {self.address!r}: {str(exc) or unnamed}"
+            default_cause = "it takes too long" if isinstance(exc, TimeoutError) else _HUNG_UP
+            text = f"cannot connect to {self.address!r}: {str(exc) or default_cause}"
             raise NotSentError(Status.UNAVAILABLE, text, is_lasting=_is_tls_refusal(exc)) from exc
 
         if self._is_closed:

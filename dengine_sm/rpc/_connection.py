@@ -1,4 +1,9 @@
-"""An HTTP/2 connection: reading and writing frames, flow control, and the limit on floods."""
+"""An HTTP/2 connection: reading and writing frames, flow control, and the limit on floods.
+
+A *nuisance* is a frame that carries no call's data, such as a ping; see `Limits.nuisances`. While a
+connection is *corked*, `write` only buffers its frames. A *draining* connection takes no new
+streams, and closes when its open streams have ended.
+"""
 
 from __future__ import annotations
 
@@ -61,21 +66,25 @@ class Connection(asyncio.Protocol, Generic[H]):
         """The seconds for which the peer has read none of the data that waits to be sent."""
         self.late: dict[Stream, None] = {}
         """The unary calls whose long answers are put off until the peer has read other answers."""
+
         self._headers = _frames.HeaderReader(parse, limits.header_bytes)
         self._rest = b""
         self._block = b""  # the beginning of a header block that CONTINUATION frames complete
         self._block_flags = self._block_stream = 0
         self._received = 0  # bytes received since the peer's window was renewed
+
         self.window = WINDOW  # what we may send, on all streams together
         self.peer_window = WINDOW  # what the peer lets each new stream send
         self._ready: deque[Stream] = deque()
         self.cut_off: deque[int] = deque(maxlen=100)
         """The ids of streams that this side ended first. The peer may still send frames for them.
         """
+
         self._output: list[bytes | memoryview] = []
         self._pong = b""  # the answer to a ping, which goes with the next output
         self._pong_timer: asyncio.TimerHandle | None = None
         self._is_corked = self._is_flushing = False
+
         self.is_paused = self.is_draining = self.is_closing = False
         self.is_greeted = False
         """Whether the peer has sent its settings, which may be empty."""
@@ -117,11 +126,11 @@ class Connection(asyncio.Protocol, Generic[H]):
 
         self.silent_s = 0.0
         buffer = self._rest + data if self._rest else data
-        at = 0
+        offset = 0
         size = len(buffer)
         self._is_corked = True
-        while (start := at + _HEAD_BYTES) <= size and not self.is_closing:
-            word, flags, stream_id = _unpack_head(buffer, at)
+        while (start := offset + _HEAD_BYTES) <= size and not self.is_closing:
+            word, flags, stream_id = _unpack_head(buffer, offset)
             length = word >> 8
             kind = word & 0xFF
             end = start + length
@@ -142,9 +151,9 @@ class Connection(asyncio.Protocol, Generic[H]):
             except FrameError as exc:
                 self._fail(exc)
 
-            at = end
+            offset = end
 
-        self._rest = buffer[at:]
+        self._rest = buffer[offset:]
         self._is_corked = False
         if self._output:
             self.flush()
@@ -377,8 +386,8 @@ class Connection(asyncio.Protocol, Generic[H]):
 
             self._transport.write(output)
             if self.is_paused:
-                kept = self._transport.get_write_buffer_size()
-                if kept > self.limits.output_bytes:
+                buffered_bytes = self._transport.get_write_buffer_size()
+                if buffered_bytes > self.limits.output_bytes:
                     self._transport.abort()
 
     def reset(self, stream_id: int, code: int) -> None:
@@ -443,7 +452,7 @@ class Connection(asyncio.Protocol, Generic[H]):
         self.pump()
 
     def finish(self, stream: Stream, ending: bytes) -> None:
-        """Send the frames that end a stream, behind its data."""
+        """Send the frames that end a stream, after its data."""
         if stream.unsent:
             stream.ending = ending
         else:
@@ -513,7 +522,7 @@ class Connection(asyncio.Protocol, Generic[H]):
                     stream.unsent = memoryview(bytes(stream.unsent))
                 self._make_ready(stream)
             else:
-                self.drop_unsent(stream)  # an empty view keeps all its bytes
+                self.drop_unsent(stream)  # even an empty view keeps the whole message in memory
                 stream.wake()
                 if stream.ending:
                     self.finish(stream, stream.ending)

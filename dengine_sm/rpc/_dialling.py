@@ -16,7 +16,7 @@ P = TypeVar("P", bound=asyncio.Protocol)
 
 _ASK_S = 2.0
 _TLS_RECORDS = b"\x15", b"\x16"
-"""The first byte of an alert, and that of a handshake."""
+"""The first byte of a TLS alert record, and the first byte of a TLS handshake record."""
 
 
 async def dial(
@@ -47,7 +47,7 @@ async def dial(
 
     if path:
         return await attempt(path)
-    return await lookups.race(_name_in(address), attempt, lambda made: made[0].abort())
+    return await lookups.race(_name_in(address), attempt, lambda connected: connected[0].abort())
 
 
 def _name_in(address: str) -> str:
@@ -55,7 +55,7 @@ def _name_in(address: str) -> str:
 
 
 class _Reading(asyncio.StreamReaderProtocol):
-    """Has a reader of its own, which the end of another attempt's connection does not affect."""
+    """A protocol with its own reader, which the end of another attempt to connect cannot affect."""
 
     def __init__(self) -> None:
         self.reader = asyncio.StreamReader()

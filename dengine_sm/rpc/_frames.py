@@ -86,7 +86,7 @@ def header_frames(stream_id: int, block: bytes, flags: int) -> bytes:
     """Return a header block as HEADERS and as many CONTINUATION frames as it needs."""
     if len(block) <= MAX_FRAME:
         return frame(HEADERS, flags | END_HEADERS, stream_id, block)
-    parts = [block[at : at + MAX_FRAME] for at in range(0, len(block), MAX_FRAME)]
+    parts = [block[offset : offset + MAX_FRAME] for offset in range(0, len(block), MAX_FRAME)]
     return (
         frame(HEADERS, flags, stream_id, parts[0])
         + b"".join(frame(CONTINUATION, 0, stream_id, part) for part in parts[1:-1])

@@ -57,23 +57,23 @@ class Listener:
         """Listen, and return the port; an empty host stands for all interfaces.
 
         Raises:
-            OSError: the address is not ours, or in use.
+            OSError: the address does not belong to this host, or is in use.
             OverflowError: the port is out of range.
         """
-        found = await self._loop.getaddrinfo(
+        address_infos = await self._loop.getaddrinfo(
             host or None, 0, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
-        found = [one for one in found if _is_supported(one[0])] or found
+        address_infos = [info for info in address_infos if _is_supported(info[0])] or address_infos
         try:
-            for family, _, _, _, (address, _, *scope) in dict.fromkeys(found):
-                place = address, port, *scope
-                one = uninherited(
-                    partial(socket.create_server, place, family=family, backlog=_BACKLOG)
+            for family, _, _, _, (address, _, *scope) in dict.fromkeys(address_infos):
+                socket_address = address, port, *scope
+                listening = uninherited(
+                    partial(socket.create_server, socket_address, family=family, backlog=_BACKLOG)
                 )
-                self._sockets.append(one)
-                one.setblocking(False)
-                self._resume(one)
-                port = one.getsockname()[1]
+                self._sockets.append(listening)
+                listening.setblocking(False)
+                self._resume(listening)
+                port = listening.getsockname()[1]
         except BaseException:
             self.close()
             raise
@@ -88,9 +88,9 @@ class Listener:
     def close(self) -> None:
         """Stop listening, and end the handshakes that are under way."""
         while self._sockets:
-            one = self._sockets.pop()
-            self._loop.remove_reader(one.fileno())
-            one.close()
+            listening = self._sockets.pop()
+            self._loop.remove_reader(listening.fileno())
+            listening.close()
         for task in self._connecting:
             task.cancel()
 

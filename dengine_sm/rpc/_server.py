@@ -64,8 +64,8 @@ class ServerConnection(Connection[Request]):
             raise FrameError(ErrorCode.PROTOCOL_ERROR, "a request without a method", stream_id)
 
         # Cancelled calls count until their handlers have ended.
-        most = self.limits.streams
-        if len(self.streams) >= most or len(self.running) >= most:
+        max_streams = self.limits.streams
+        if len(self.streams) >= max_streams or len(self.running) >= max_streams:
             self.annoyed()
             raise FrameError(ErrorCode.REFUSED_STREAM, "too many calls", stream_id)
 
@@ -165,7 +165,7 @@ class Server:
         """Listen.
 
         Raises:
-            OSError: the address is not ours, or in use.
+            OSError: the address does not belong to this host, or is in use.
         """
         host, _, port = self.address.rpartition(":")
         if self._ssl_context is not None:
@@ -211,9 +211,14 @@ class Server:
         self.memory.offer()
         for connection in list(self.connections):
             connection.tick()
-        stalled = [one for one in self.connections if one.stalled_s > self.limits.unread_s]
-        if sum(one.unsent_bytes for one in stalled) > self.limits.output_bytes // 4:
-            max(stalled, key=lambda one: one.unsent_bytes).abort()
+
+        stalled = [
+            connection
+            for connection in self.connections
+            if connection.stalled_s > self.limits.unread_s
+        ]
+        if sum(connection.unsent_bytes for connection in stalled) > self.limits.output_bytes // 4:
+            max(stalled, key=lambda connection: connection.unsent_bytes).abort()
 
     def make_room(
         self, sender: ServerConnection | Http1Connection, size: int, stream: Stream | None = None
@@ -227,6 +232,7 @@ class Server:
         limit = self.limits.output_bytes
         if unsent > limit and unsent - self._oversized_bytes() > limit:
             max(self.connections, key=self.backlog_bytes).abort()
+
         if size > limit // 4:
             rest = sender if isinstance(sender, Http1Connection) else stream
             present = self._present_oversized()
@@ -239,14 +245,16 @@ class Server:
 
         An answer counts until its last byte is sent, because its unsent rest keeps it in memory.
         """
-        one = self._oversized
-        if one is not None and not (one.sender in self.connections and one.unsent_bytes):
+        oversized = self._oversized
+        if oversized is not None and not (
+            oversized.sender in self.connections and oversized.unsent_bytes
+        ):
             self._oversized = None
         return self._oversized
 
     def _oversized_bytes(self) -> int:
-        one = self._present_oversized()
-        return 0 if one is None else one.unsent_bytes
+        oversized = self._present_oversized()
+        return 0 if oversized is None else oversized.unsent_bytes
 
     def backlog_bytes(self, connection: ServerConnection | Http1Connection | _Door) -> int:
         """Return the unsent bytes of a connection, without those of the oversized answer."""
@@ -262,11 +270,14 @@ class Server:
         while True:
             # Sleep before looking, so that an answer that a handler has just returned is seen.
             await asyncio.sleep(0.05)
-            one = self._present_oversized()
-            if one is None:
+            oversized = self._present_oversized()
+            if oversized is None:
                 return
-            if one.sender.stalled_s > self.limits.unread_s or time.monotonic() > one.deadline:
-                one.sender.abort()
+            if (
+                oversized.sender.stalled_s > self.limits.unread_s
+                or time.monotonic() > oversized.deadline
+            ):
+                oversized.sender.abort()
 
     def forget(self, connection: ServerConnection | Http1Connection | _Door) -> None:
         """Take note that a connection is closed."""

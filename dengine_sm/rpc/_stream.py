@@ -113,25 +113,25 @@ class Stream:
                 self.message_received(data[_PREFIX_BYTES:])
             return
 
-        at = 0
+        offset = 0
         size = len(data)
         need = PREFIX.size
-        while size - at >= PREFIX.size and not self.is_closed:
-            is_compressed, length = PREFIX.unpack_from(data, at)
+        while size - offset >= PREFIX.size and not self.is_closed:
+            is_compressed, length = PREFIX.unpack_from(data, offset)
             need = PREFIX.size + length
             if not self._is_let_in:
-                self._let_in(length, need - (size - at))
-            if need > size - at or self.is_closed:
+                self._let_in(length, need - (size - offset))
+            if need > size - offset or self.is_closed:
                 break
 
             self._is_let_in = False
-            message = data[at + PREFIX.size : at + need]
-            at += need
+            message = data[offset + PREFIX.size : offset + need]
+            offset += need
             need = PREFIX.size
             self.message_received(self._unpack(message) if is_compressed else message)
 
-        if at < size:
-            self._parts, self._have, self._need = [data[at:]], size - at, need
+        if offset < size:
+            self._parts, self._have, self._need = [data[offset:]], size - offset, need
             self._age_s = 0
 
     @property
@@ -225,6 +225,7 @@ class Stream:
         held = min(len(message) + _OVERHEAD, self._held)
         self._held -= held
         self.connection.memory.release(held)
+
         room = self.read_ahead_bytes - self._queued
         if not (self.is_received or self.is_closed) and 2 * self.window < room:
             self.connection.widen(self, room)

@@ -41,12 +41,12 @@ def connect(path: str) -> socket.socket:
 
 @contextmanager
 def _new_socket() -> Iterator[socket.socket]:
-    one = uninherited(lambda: socket.socket(socket.AF_UNIX))
+    sock = uninherited(lambda: socket.socket(socket.AF_UNIX))
     try:
-        one.setblocking(False)
-        yield one
+        sock.setblocking(False)
+        yield sock
     except BaseException:
-        one.close()
+        sock.close()
         raise
 
 
@@ -68,12 +68,12 @@ def _shortened(path: str) -> Iterator[str]:
 
     base = tempfile.gettempdir()
     base = base if len(os.fsencode(base)) < _LONGEST_PATH_BYTES - 40 else "/tmp"  # noqa: S108  # mkdtemp is safe there
-    aside = tempfile.mkdtemp(dir=base)  # a TemporaryDirectory would be deleted by a forked child
+    link_dir = tempfile.mkdtemp(dir=base)  # a TemporaryDirectory would be deleted by a forked child
     try:
-        os.symlink(directory, f"{aside}/d")
+        os.symlink(directory, f"{link_dir}/d")
         try:
-            yield f"{aside}/d/{name}"
+            yield f"{link_dir}/d/{name}"
         finally:
-            os.unlink(f"{aside}/d")
+            os.unlink(f"{link_dir}/d")
     finally:
-        os.rmdir(aside)
+        os.rmdir(link_dir)

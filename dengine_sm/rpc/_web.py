@@ -198,6 +198,7 @@ class Http1Connection:
         self.stalled_s = self.stalled_s + 1 if before == self.unsent_bytes > 0 else 0
         if self.stalled_s > self._limits.idle_s:
             self.abort()
+
         has_left = self._reader.at_eof() or self._reader.exception() is not None
         if has_left:  # the client may have left before the handler began
             self._client_left()
@@ -216,7 +217,6 @@ class Http1Connection:
                 while self._http.our_state is h11.IDLE and not self._is_leaving:
                     async with asyncio.timeout(self._limits.idle_s):
                         request = await self._read()
-
                     if request is None:
                         break
 
