@@ -100,7 +100,7 @@ class PageCounter:
     def recall(self, rows: Rows, state: State, request: Range, first: bytes) -> int | None:
         """Return the count of a range whose first stored key is `first`; None if it is unknown."""
         digest = _digest(first, request.end)
-        revision = request.revision or state.revision
+        revision = _revision_read(state, request)
         if count := self._counts.get((digest, revision)):
             return count.keys
 
@@ -116,7 +116,7 @@ class PageCounter:
 
         Most clients continue with the key `following`, but some ask for the last key again.
         """
-        revision = request.revision or state.revision
+        revision = _revision_read(state, request)
         for first, keys in ((last, left + 1), (following, left)):
             digest = _digest(first, request.end)
             count = _Count(revision, keys)
@@ -130,6 +130,11 @@ class PageCounter:
         """
         for name, count in self._noted.items():
             self._counts.add(name, count)
+
+
+def _revision_read(state: State, request: Range) -> int:
+    """Return the revision that a request reads; until the first compaction, -1 acts as 0 does."""
+    return request.revision if request.revision > 0 else state.revision
 
 
 def _digest(first: bytes, end: bytes) -> bytes:

@@ -361,3 +361,12 @@ async def test_a_machine_that_was_pickled_before_its_start_counts_pages(tmp_path
 
     assert [machine.range(page).count for page in (FIRST_PAGE, SECOND_PAGE)] == [30, 20]
     machine.stop()
+
+
+async def test_a_negative_revision_counts_the_newest_keys(machine):
+    await apply(machine, *puts(30))
+    machine.range(attrs.evolve(FIRST_PAGE, revision=-1))
+
+    await apply(machine, Delete(b"k/020"))
+
+    assert machine.range(attrs.evolve(SECOND_PAGE, revision=-1)).count == 19
