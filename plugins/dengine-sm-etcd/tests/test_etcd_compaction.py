@@ -16,6 +16,7 @@ from etcd_machinery import ask, members, one_member, skip_without_etcd, until
 from dengine_sm import NodeBuilder
 from dengine_sm._admin.purge import purge
 from dengine_sm.config import HistorySection
+from dengine_sm.errors import CommitLogError
 from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import Delete, Put, encode_command
 from dengine_sm.log.store import Place, StoreUnavailableError
@@ -216,3 +217,23 @@ async def test_a_purge_erases_a_long_history_while_a_compaction_is_under_way(
         await purge(node)
 
         assert b"erased@example.org" not in await oldest_readable_values(store)
+
+
+@pytest.mark.slow
+async def test_a_purge_fails_if_its_compaction_gets_no_answer(member, tmp_path, monkeypatch):
+    call = Link.call
+
+    async def lose_compactions(link, request):
+        if isinstance(request, pb.CompactionRequest) and request.revision > 0:
+            raise StoreUnavailableError("no answer")
+        return await call(link, request)
+
+    monkeypatch.setattr(Link, "call", lose_compactions)
+    config = member.config(tmp_path, prefix=f"/{tmp_path.name}/", compact=True)
+
+    async with NodeBuilder(config).build() as node:
+        with pytest.raises(CommitLogError, match=r"not purged yet.*no answer"):
+            await purge(node)
+
+        monkeypatch.setattr(Link, "call", call)
+        await purge(node)

@@ -489,7 +489,11 @@ class EtcdStore:
 
     async def erase_trimmed(self) -> None:
         """Compact for a purge, even if other hosts' uploads make the history look long."""
-        await self._try_to_compact()
+        try:
+            await self._compact()
+        except StoreUnavailableError as exc:
+            text = f"the log is not purged yet, as etcd was not compacted ({exc}); repeat it"
+            raise CommitLogError(text) from exc
 
     async def _compact_if_due(self, deleted_pages: range, retained_pages: int) -> None:
         if not (self._options.compact and self._has_deleted):
