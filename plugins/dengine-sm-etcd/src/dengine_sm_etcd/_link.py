@@ -27,12 +27,15 @@ from dengine_sm_etcd._identity import Answer, Home, Survey
 _STALL_S = 0.2
 _PROBE_PAUSE_S = 0.03
 _GRACE_S = 0.5
-"""By how much the member in use may answer later than another."""
+"""How much later than another member the one in use may answer a probe, and still be kept."""
 _SEARCH_S = 2.0
 _PROBE_S = 4.0
-"""It includes connecting, so the link never waits for the long pauses between TCP's later SYNs."""
+"""The timeout of a probe.
+
+It includes connecting, so the link never waits for the long pauses between TCP's later SYNs.
+"""
 _CALL_S = 8.0
-"""Longer than etcd's own timeout, whose message says more."""
+"""The timeout of a call. It is longer than etcd's own timeout, whose message says more."""
 _RETURN_S = 60.0
 """How long `prefer` avoids a member that has failed; it may answer probes and nothing else."""
 
@@ -48,7 +51,7 @@ class Link:
     """
 
     def __init__(self, endpoints: Iterable[Endpoint], head_key: bytes) -> None:
-        self._endpoints = {one.address: one for one in endpoints}
+        self._endpoints = {endpoint.address: endpoint for endpoint in endpoints}
         self._head_request = pb.RangeRequest(key=head_key)
         self._home = Home(0, b"")
         self.current: Endpoint | None = None
@@ -57,7 +60,7 @@ class Link:
         self._failed_term = 0
         self._term = 0
         self._calls: dict[asyncio.Timeout, float] = {}
-        """Those under way, with when they began; the oldest first."""
+        """The timers of the calls under way, each with its start time; the oldest comes first."""
         self._probes: dict[Endpoint, asyncio.Task[Answer | CommitLogError]] = {}
         self._stream: ClientCall | None = None
         self._watchdog: asyncio.Task[None] | None = None
@@ -67,13 +70,13 @@ class Link:
         """Choose the cluster, and return the value of its head key; empty if it has no log.
 
         Args:
-            identity: of the log that the node has data of; may be empty.
+            identity: that of the log of which the node has data; may be empty.
         """
 
         def is_expected(home: Home | None) -> bool:
             return home is not None and bool(home.head) and identity.encode() in home.head
 
-        survey = await self._survey(lambda found: is_expected(found.majority()))
+        survey = await self._survey(lambda so_far: is_expected(so_far.majority()))
         self._home = survey.first_home(identity)
         self._use(*self._member(survey))
         if not (survey.majority() or await self._accounts_for_all(survey)):
@@ -89,15 +92,18 @@ class Link:
     async def _accounts_for_all(self, survey: Survey) -> bool:
         """Tell whether the endpoints that have not answered can be taken for the same cluster."""
         # Members that came back empty with the default flags all have the same IDs.
-        members = {one.member_id for one in survey.answers.values() if one.home == self._home}
+        member_ids = {
+            answer.member_id for answer in survey.answers.values() if answer.home == self._home
+        }
         silent = survey.outcomes.keys() - survey.answers.keys()
-        if not silent or survey.is_majority(len(members)):
+        if not silent or survey.is_majority(len(member_ids)):
             return True
+
         with suppress(CommitLogError):
-            for one in (await self.call(pb.MemberListRequest())).members:
-                addresses = {url.lower().rpartition("://")[2] for url in one.clientURLs}
+            for member in (await self.call(pb.MemberListRequest())).members:
+                addresses = {url.lower().rpartition("://")[2] for url in member.clientURLs}
                 # A member that has answered elsewhere may advertise the address of another server.
-                if one.ID not in members or addresses & survey.answers.keys():
+                if member.ID not in member_ids or addresses & survey.answers.keys():
                     silent -= addresses
         return not silent
 
@@ -113,7 +119,7 @@ class Link:
         """Disconnect; calls under way fail."""
         self._is_closed = True
         self._use(None)
-        if tasks := [one for one in (self._watchdog, *self._probes.values()) if one is not None]:
+        if tasks := [task for task in (self._watchdog, *self._probes.values()) if task is not None]:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
@@ -130,7 +136,7 @@ class Link:
         """
         endpoint = await self._choose()
         loop = asyncio.get_running_loop()
-        alarm = loop.call_later(_STALL_S, self._suspect)
+        stall_alarm = loop.call_later(_STALL_S, self._suspect)
         try:
             async with asyncio.timeout(_CALL_S) as timer:
                 self._calls[timer] = loop.time()
@@ -138,7 +144,7 @@ class Link:
                     response = await endpoint.call(request)
                 finally:
                     del self._calls[timer]
-                    alarm.cancel()
+                    stall_alarm.cancel()
         except TimeoutError:
             if timer.when():  # else it was given up, and the link has moved on already
                 self._disconnect(endpoint)
@@ -176,8 +182,8 @@ class Link:
         first = await self._choose()
         yield await read(first)
 
-        others = [one for one in self._endpoints.values() if one is not first]
-        pending = {asyncio.create_task(read(one)) for one in others}
+        others = [endpoint for endpoint in self._endpoints.values() if endpoint is not first]
+        pending = {asyncio.create_task(read(endpoint)) for endpoint in others}
         try:
             while pending:
                 done, pending = await asyncio.wait(pending, return_when="FIRST_COMPLETED")
@@ -207,7 +213,7 @@ class Link:
             raise StoreUnavailableError("the connection is closed", is_in_doubt=False)
 
     async def watch(self, request: Any) -> ClientCall:
-        """Start the only watch; it ends when the link leaves its member."""
+        """Start a watch in place of any earlier one; it ends when the link leaves its member."""
         endpoint = await self._choose()
         try:
             async with asyncio.timeout(_SEARCH_S):
@@ -218,7 +224,6 @@ class Link:
 
         if self._stream is not None:
             self._stream.cancel()
-
         self._stream = call
         if endpoint is not self.current:
             call.cancel()
@@ -305,14 +310,17 @@ class Link:
     def _members(self, survey: Survey) -> list[tuple[Endpoint, int]]:
         """Return the endpoints that may be used, each with its term."""
         return [
-            (self._endpoints[address], one.term)
-            for address, one in survey.answers.items()
-            if one.home.cluster_id == self._home.cluster_id
-            and self._home.head in (b"", one.home.head)
+            (self._endpoints[address], answer.term)
+            for address, answer in survey.answers.items()
+            if answer.home.cluster_id == self._home.cluster_id
+            and self._home.head in (b"", answer.home.head)
         ]
 
     def _member(self, survey: Survey) -> tuple[Endpoint, int]:
-        return max(self._members(survey), key=lambda one: (one[1], one[0] is self.current))
+        return max(
+            self._members(survey),
+            key=lambda candidate: (candidate[1], candidate[0] is self.current),
+        )
 
     async def _survey(self, is_enough: Callable[[Survey], object]) -> Survey:
         """Probe all endpoints, until there are enough answers or the time is over."""
@@ -336,7 +344,7 @@ class Link:
 
                 await asyncio.sleep(_PROBE_PAUSE_S)
 
-        pending = {asyncio.create_task(ask(one)) for one in self._endpoints.values()}
+        pending = {asyncio.create_task(ask(endpoint)) for endpoint in self._endpoints.values()}
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_SEARCH_S):
@@ -352,7 +360,7 @@ class Link:
         return survey
 
     async def _probed(self, endpoint: Endpoint) -> Answer | CommitLogError:
-        """Return the outcome of a probe, unless the link is closed, which cancels the probe."""
+        """Return the outcome of a probe; raise if the link is closed, which cancels the probe."""
         self._require_open()
         probe = self._probe(endpoint)
         await asyncio.wait([probe])
@@ -360,7 +368,10 @@ class Link:
         return probe.result()
 
     def _probe(self, endpoint: Endpoint) -> asyncio.Task[Answer | CommitLogError]:
-        """Return the endpoint's only probe. It outlives its callers, so it does time out."""
+        """Return the endpoint's probe that is under way, or start one.
+
+        The probe outlives its callers, so that it reaches its timeout even if they give up earlier.
+        """
         if endpoint not in self._probes or self._probes[endpoint].done():
             self._probes[endpoint] = asyncio.create_task(self._run_probe(endpoint))
         return self._probes[endpoint]
@@ -374,7 +385,10 @@ class Link:
         return await self._read_head(endpoint)
 
     async def _replace_connection(self, endpoint: Endpoint) -> Answer | CommitLogError:
-        """Probe the successor of a spent connection, which keeps its calls and the watch."""
+        """Probe the successor of a connection that has used all its stream ids.
+
+        The spent connection keeps its calls and the watch.
+        """
         spent = endpoint.channel.spent_connections
         outcome = await self._read_head(endpoint)
         if isinstance(outcome, Answer) and outcome.home == self._home:

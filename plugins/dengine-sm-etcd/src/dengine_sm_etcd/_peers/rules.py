@@ -1,6 +1,9 @@
 """Decides whether a host founds, joins, resumes or waits. An empty disk never inherits a vote.
 
-Three facts make that so, wherever a keeper is killed and whichever files are lost:
+A *disk id* is a random name of a member's directory. The *founders* are the hosts that began the
+cluster, each with the disk id that it had then.
+
+Three facts protect the votes, wherever a keeper is killed and whichever files are lost:
 
 1. An operator allows one set of founders. Either one write stores them and uses up the `init`, or
    the code that was given to `found` names exactly their disks.
@@ -64,7 +67,7 @@ class View:
     members: Mapping[str, Member] | None
     """The members by host, as a majority has confirmed them; None without a majority."""
     voting: Collection[str]
-    """The other hosts that have just shown that they vote; only a host that may join asks."""
+    """The other hosts that have just shown that they vote; empty unless this host may join."""
     counts: Mapping[str, int]
     """The counts by disk id that the keeper knew before it asked the others."""
     codes: Collection[str]
@@ -81,14 +84,14 @@ class StreamView:
     stuck: Mapping[Connection, int]
     """The member's connections that TCP did not deliver, both before and after the greetings.
 
-    Each has the bytes that waited when the keeper first saw it stuck.
+    The value is how many bytes were waiting when the keeper first saw the connection stuck.
     """
     others: Answers
     """The answer of each other listed host."""
     addresses: Mapping[str, Collection[str]]
     """The IP addresses of each host that has answered."""
     restarts: int
-    """The `restarts_in_vain` before the last restart for this cause, and that one."""
+    """The value of `restarts_in_vain` before the last restart for this cause, plus one."""
     since_restart_s: float
     has_voted_since: bool
 
@@ -110,14 +113,14 @@ class Step(Enum):
 
 @attrs.frozen
 class Store:
-    """Write the record durably, before anyone is told of it."""
+    """The step that writes the record durably, before any other host is told of it."""
 
     record: Record
 
 
 @attrs.frozen
 class Wait:
-    """Start nothing, and look again."""
+    """The step that starts nothing; the keeper reports the reason, and decides again later."""
 
     reason: str
 
@@ -143,19 +146,21 @@ def decide(view: View) -> Step | Store | Wait:
 
 
 def _greetings(answers: Answers) -> list[Greeting]:
-    return [one for one in answers.values() if isinstance(one, Greeting)]
+    return [answer for answer in answers.values() if isinstance(answer, Greeting)]
 
 
 def _is_init_used_up(view: View) -> bool:
     """Tell whether the directory is a copy from before the founding that its `init` allowed."""
     record = view.record
-    founded_on = [one.founders.get(record.host) for one in _greetings(view.others)]
+    founded_on = [greeting.founders.get(record.host) for greeting in _greetings(view.others)]
     return record.may_found and record.disk_id in founded_on
 
 
 def is_old_copy(disk_id: str, counts: Mapping[str, int], others: Answers) -> bool:
     """Tell whether another keeper knows a higher count of a disk than its own keeper does."""
-    return any(_is_behind(disk_id, counts, one.counts or {}) for one in _greetings(others))
+    return any(
+        _is_behind(disk_id, counts, greeting.counts or {}) for greeting in _greetings(others)
+    )
 
 
 def _is_behind(disk_id: str, counts: Mapping[str, int], witnessed: Mapping[str, int]) -> bool:
@@ -165,17 +170,19 @@ def _is_behind(disk_id: str, counts: Mapping[str, int], witnessed: Mapping[str, 
 def _find_cluster(view: View) -> Store | Wait:
     record = view.record
     greetings = _greetings(view.others)
-    for one in greetings:
-        if one.founders:
-            return Store(attrs.evolve(record, founders=one.founders, init=""))
+    for greeting in greetings:
+        if greeting.founders:
+            return Store(attrs.evolve(record, founders=greeting.founders, init=""))
 
     if obstacles := _obstacles_to_founding(view.others, view.hosts, view.etcd_minor):
         return Wait(f"it has no data yet, and waits for {obstacles}")
 
-    if founder := next((one.host for one in greetings if one.may_found), ""):
+    if founder := next((greeting.host for greeting in greetings if greeting.may_found), ""):
         return Wait(f"it waits until {founder} has founded the cluster")
 
-    founders = {record.host: record.disk_id} | {one.host: one.disk_id for one in greetings}
+    founders = {record.host: record.disk_id} | {
+        greeting.host: greeting.disk_id for greeting in greetings
+    }
     code = code_of(founders)
     if not record.may_found and code not in view.codes:
         return Wait(
@@ -199,13 +206,13 @@ def obstacle_to_code(code: str, hosts: tuple[str, ...], answers: Answers) -> str
     if obstacles := _obstacles_to_founding(answers, hosts, etcd_minor):
         return f"it needs {obstacles}"
 
-    for one in greetings:
-        if one.founders and code_of(one.founders) != code:
+    for greeting in greetings:
+        if greeting.founders and code_of(greeting.founders) != code:
             return (
-                f"{one.host} knows of a cluster already; see 'dengine-sm peers status URL'. For a "
-                "new cluster, stop all keepers, and start them on other, empty directories"
+                f"{greeting.host} knows of a cluster already; see 'dengine-sm peers status URL'. "
+                "For a new cluster, stop all keepers, and start them on other, empty directories"
             )
-    if code != code_of({one.host: one.disk_id for one in greetings}):
+    if code != code_of({greeting.host: greeting.disk_id for greeting in greetings}):
         return (
             "the code is not that of the hosts' present disks. Check the volumes, and see "
             "'dengine-sm peers status URL'"
@@ -236,7 +243,11 @@ def _obstacle_to_founding(answer: Greeting | Silence, hosts: tuple[str, ...], mi
 
 def warning_on_founders(record: Record, others: Answers) -> str:
     """Return a warning if another keeper belongs to a second cluster with the same secret."""
-    hosts = [one.host for one in _greetings(others) if one.founders not in ({}, record.founders)]
+    hosts = [
+        greeting.host
+        for greeting in _greetings(others)
+        if greeting.founders not in ({}, record.founders)
+    ]
     if not (record.founders and hosts):
         return ""
     return (
@@ -246,12 +257,19 @@ def warning_on_founders(record: Record, others: Answers) -> str:
 
 
 def _adopt_voters_founders(view: View) -> Store | Wait | None:
-    """An empty disk may have got its founders from a host of an earlier cluster."""
-    voting = [one for one in _greetings(view.others) if one.founders and one.host in view.voting]
-    for one in voting:
-        if one.founders != voting[0].founders:
+    """Take over the founders that the voting hosts name, or wait if those hosts disagree.
+
+    An empty disk may have got its founders from a host of an earlier cluster.
+    """
+    voting = [
+        greeting
+        for greeting in _greetings(view.others)
+        if greeting.founders and greeting.host in view.voting
+    ]
+    for greeting in voting:
+        if greeting.founders != voting[0].founders:
             return Wait(
-                f"it cannot join, because {voting[0].host} and {one.host} vote with different "
+                f"it cannot join, because {voting[0].host} and {greeting.host} vote with different "
                 "founders. List only the hosts of one cluster"
             )
 
@@ -261,19 +279,19 @@ def _adopt_voters_founders(view: View) -> Store | Wait | None:
 
 
 def _wait_for_others(view: View) -> Wait | None:
-    for one in _greetings(view.others):
+    for greeting in _greetings(view.others):
         # That keeper may have started its member while this one was silent.
-        if one.has_member and _is_behind(one.disk_id, one.counts or {}, view.counts):
+        if greeting.has_member and _is_behind(greeting.disk_id, greeting.counts or {}, view.counts):
             return Wait(
-                f"it waits until {one.host} has stopped its member, which runs on an old copy of "
-                "its disk; if this lasts, stop that host's keeper"
+                f"it waits until {greeting.host} has stopped its member, which runs on an old copy "
+                "of its disk; if this lasts, stop that host's keeper"
             )
 
-        minor = one.etcd_version[1]
-        if one.has_member and view.etcd_minor > minor + 1:
+        minor = greeting.etcd_version[1]
+        if greeting.has_member and view.etcd_minor > minor + 1:
             return Wait(
-                f"it has etcd 3.{view.etcd_minor}, but {one.host} runs 3.{minor}; no minor release "
-                f"can be skipped, so bring all hosts to 3.{minor + 1} first"
+                f"it has etcd 3.{view.etcd_minor}, but {greeting.host} runs 3.{minor}; no minor "
+                f"release can be skipped, so bring all hosts to 3.{minor + 1} first"
             )
     return None
 
@@ -322,7 +340,7 @@ def _wait_for_list(view: View, members: Mapping[str, Member]) -> Wait | None:
 
 
 def _with_list(hosts: tuple[str, ...], answers: Answers) -> set[str]:
-    return {one.host for one in _greetings(answers) if one.hosts == hosts}
+    return {greeting.host for greeting in _greetings(answers) if greeting.hosts == hosts}
 
 
 def reason_to_restart(view: StreamView) -> str:
@@ -330,7 +348,7 @@ def reason_to_restart(view: StreamView) -> str:
     if view.votes or view.since_restart_s < restart_wait_s(restarts_in_vain(view)):
         return ""
 
-    minors = [view.etcd_minor, *(one.etcd_version[1] for one in _greetings(view.others))]
+    minors = [view.etcd_minor, *(greeting.etcd_version[1] for greeting in _greetings(view.others))]
     if max(minors) < _WAITS_FOR_TCP_FROM:
         return ""
 
@@ -355,31 +373,33 @@ def restarts_in_vain(view: StreamView) -> int:
 
 
 def restart_wait_s(restarts: int) -> int:
-    """Return the least time between the last of some restarts in vain and the next."""
+    """Return the least time from the last restart to the next, after so many restarts in vain."""
     if not restarts:
         return 0
     return min(_FIRST_RESTART_WAIT_S << (restarts - 1), _LONGEST_RESTART_WAIT_S)
 
 
 def _reachable_receivers(view: StreamView) -> set[str]:
-    """Name the other ends of stuck Raft connections, unless they may all be hosts that are down."""
+    """Return the other ends of stuck Raft connections, unless all may be hosts that are down."""
     own_port = port_of(view.host, Port.RAFT)
-    streams = {one.remote_ip for one in view.stuck if one.local_port == own_port}
+    stream_ips = {
+        connection.remote_ip for connection in view.stuck if connection.local_port == own_port
+    }
     # A member sends on the streams that the others have dialled. After a restart it may have none
     # for minutes, and then it sends on connections of its own.
-    dialled = {(one.remote_ip, one.remote_port) for one in view.stuck}
+    dialled = {(connection.remote_ip, connection.remote_port) for connection in view.stuck}
 
     hosts = {
         host
         for host, ips in view.addresses.items()
-        if any(ip in streams or (ip, port_of(host, Port.RAFT)) in dialled for ip in ips)
+        if any(ip in stream_ips or (ip, port_of(host, Port.RAFT)) in dialled for ip in ips)
     }
     if hosts:
         return hosts
 
     # Behind NAT or after a change of address, a stream's address is not that of its host's name.
-    silent = len(view.others) - len(_greetings(view.others))
-    return streams if len(streams) > silent else set()
+    silent_count = len(view.others) - len(_greetings(view.others))
+    return stream_ips if len(stream_ips) > silent_count else set()
 
 
 def voters_of(members: Mapping[str, Member]) -> set[str]:
@@ -398,11 +418,11 @@ def obstacle_to_removal(
     """Return why an operator may not remove the member of a host; empty if nothing forbids it.
 
     Args:
-        host: whose member is to be removed.
+        host: the host whose member is to be removed.
         hosts: the list in the operator's URL.
-        members: as a majority has confirmed them.
+        members: the members, as a majority has confirmed them.
         voting: the hosts that vote now.
-        answers: of the keepers of all members.
+        answers: the answers of the keepers of all members.
     """
     if host not in members:
         return f"{host} is no member; the members are {','.join(sorted(members))}"
@@ -441,5 +461,5 @@ def _between_sizes(voters: set[str]) -> str:
 
 
 def difference(members: Mapping[str, Member], hosts: tuple[str, ...]) -> str:
-    """Describe a list of hosts that is not the cluster's."""
+    """Describe how the list of hosts in a URL differs from the cluster's members."""
     return f"the members are {','.join(sorted(members))}, but its URL lists {','.join(hosts)}"
