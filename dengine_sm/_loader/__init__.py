@@ -12,8 +12,8 @@
 The result is the `MachineSource` of `source.py`. `backup_target.py` loads a backup target.
 `named_class.py` tells MODULE:CLASS from the name of a backend, for `check` and the kit.
 `origins.py` remembers the version of each plugin, and `outage.py` notices a database that is down.
-`exits.py` turns a plugin's `sys.exit()` during a check into an error. `start_timeout.py` asks a
-log's plugin how long a start may wait.
+`exits.py` turns a plugin's `sys.exit()` into an error where it would end a check as a success.
+`start_timeout.py` asks a log's plugin how long a start may wait.
 
 The checks take milliseconds and find gross mistakes; the conformance kit finds the others.
 """

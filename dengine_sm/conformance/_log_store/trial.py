@@ -322,7 +322,9 @@ def own(records: Iterable[Record]) -> list[Record]:
 
 
 def probe(subject: StoreSubject) -> list[str]:
-    """Check that two scratch names give two new logs, without writing; return the names.
+    """Create two scratch logs, check that they are new and distinct, and return their names.
+
+    Nothing is written to the logs.
 
     Raises:
         ConfigError: the servers refuse, a log is not new, or both names select one log.

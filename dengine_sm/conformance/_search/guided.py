@@ -234,7 +234,7 @@ class GuidedSearch:
                 if key not in self._histories or len(kept) < self._histories[key][1]:
                     self._histories[key] = kept, len(kept), last
 
-            # Any other step changes nothing, so kept histories leave it out.
+            # Any other step changes nothing, so a kept history can have it only as its last step.
             if is_command or (is_accepted and step.kind in sources):
                 kept.append(last)
                 wait_ms, previous = 0, hash((*counts,))
