@@ -29,6 +29,8 @@ def _is_from_handler(error: BaseException) -> bool:
     """
     for (outer, _), (inner, _) in pairwise(walk_tb(error.__traceback__)):
         for value in inner.f_locals.values():
-            if value is outer or (type(value) is tuple and any(one is outer for one in value[:4])):
+            if value is outer or (
+                type(value) is tuple and any(item is outer for item in value[:4])
+            ):
                 return True
     return False
