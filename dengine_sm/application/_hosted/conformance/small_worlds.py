@@ -53,7 +53,7 @@ _RARITY_EXPONENT = -0.5
 """Rarity falls with the square root of how often two moves in a row have run the same lines."""
 
 _LEAST_WEIGHT = 0.02
-"""The weight that each command has in every world."""
+"""The least weight of a command or a wait; each world adds a random amount to it."""
 _WEIGHT_OF_WAITS = 0.4
 """The factor by which a wait is less likely than a command."""
 _CHANCES_OF_A_RUN = 0, 0.4, 0.6

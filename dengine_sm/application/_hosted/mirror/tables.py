@@ -77,10 +77,10 @@ class MirroredField:
 
         sort_key = field.kind == "Table" and field.key_shape
         self.salt = os.urandom(32) if sort_key and may_be_masked(sort_key) else b""
-        """The salt for hashing the `_id` of a `Table` with secret keys; otherwise empty.
+        """The salt for hashing the `_id` of a `Table` whose keys may be secret; otherwise empty.
 
-        The place of an item in a `Table` is its key, so it must not be shown. The salt is never
-        stored, because guesses of a key could then be tested.
+        The place of an item in a `Table` is its key, so a secret one must not be shown. The salt is
+        never stored, because guesses of a key could then be tested.
         """
         self._prefix, self._start = self._origin()
 
