@@ -61,11 +61,11 @@ _KINDS = "log", "mark", "state"
 _RECORD = struct.Struct(">BQ")
 """The kind, and the writer's time in milliseconds; the data follows."""
 _REQUEST_BYTES = 16 << 10
-"""More than what a request has beside a record's data."""
+"""An upper bound for the bytes of a request other than the record's data."""
 _READ_BYTES = 4 << 20
 _READ_RECORDS = 1000
 _TRIMMED_PAGES = 64
-"""In one request; a long one would hold up all users of etcd."""
+"""The most pages that one request deletes; a long request would hold up all users of etcd."""
 _WAIT_S = 1.0
 _MEMBER_TTL_S = 3
 _COMPACT_S = 300.0
@@ -117,7 +117,7 @@ class _Watch:
         return records
 
     def _collect(self, events: Sequence[Any], records: list[Any]) -> bool:
-        """Add the records of events; tell whether none is missing."""
+        """Append the records in the events to `records`; return False if a record is missing."""
         for event in events:
             entry = event.kv
             record = self._record
@@ -139,7 +139,10 @@ class EtcdStore:
     """One log under one prefix."""
 
     snapshot_share = 1 / 5
-    """Of the quota. It has to hold three snapshots, and a quarter of it is for records."""
+    """A snapshot's share of the quota.
+
+    The quota has to hold three snapshots, and a quarter of it is for records.
+    """
     _cannot_compact = "cannot compact etcd, as log.options.compact asks: %s"
     _when_damaged = (
         "Compare the members with 'etcdctl endpoint hashkv', and replace the damaged one"
@@ -204,7 +207,7 @@ class EtcdStore:
         """Delete keys, also in a full etcd; return how many there were."""
         try:
             response = await self._change(pb.RequestOp(request_delete_range=request))
-        except NoSpaceError:  # it refuses a transaction, but no single deletion
+        except NoSpaceError:  # a full etcd refuses a transaction, but accepts a plain deletion
             await self._head(Place())
             return int((await self._open_link.call(request)).deleted)
         return int(response.responses[0].response_delete_range.deleted)
@@ -215,7 +218,7 @@ class EtcdStore:
         return [Endpoint(url, options, tls) for url in options.endpoints]
 
     async def open(self, identity: str) -> Identity:
-        """Find a member, and there the log; make it for a new node."""
+        """Connect to a member and find the log; create the log if this is a new node."""
         self._link = Link(self._new_endpoints(), self._head_key)
         self._watch, self._lease, self._compacted_s = None, 0, time.monotonic()
         # A caller that only asks which log there is gives an identity that no log can have.
@@ -229,14 +232,14 @@ class EtcdStore:
             await self._open_link.call(
                 pb.TxnRequest(compare=[unused], success=[_put(self._head_key, value)])
             )
-            if not (found := (await self._range(self._head_key)).kvs):
+            if not (entries := (await self._range(self._head_key)).kvs):
                 raise CommitLogError(
                     f"etcd has keys that begin with {self._root.decode()!r}, but no log there; "
                     "they were left unchanged. Choose another log.options.prefix",
                     is_lasting=True,
                 )
 
-            self._open_link.expect(head := found[0].value)
+            self._open_link.expect(head := entries[0].value)
 
         if not head:
             raise MissingLogError(
@@ -294,10 +297,10 @@ class EtcdStore:
         return last, response.header.revision
 
     async def _listing(self, page: int, last: int, revision: int) -> list[Any]:
-        """Return the keys that a page had at a revision; none if it was trimmed."""
+        """Return the keys that a page had at a revision; none if the page was trimmed."""
         entries = await self._page(page, keys_only=True, max_mod_revision=revision)
         expected = min(_PAGE, last - page * _PAGE)
-        # It may have been filled and trimmed since that revision.
+        # The page may have been filled and trimmed since that revision.
         if len(entries) != expected and (
             entries or (await self._head(Place()))[0] < (page + 1) * _PAGE
         ):
@@ -308,7 +311,7 @@ class EtcdStore:
         return entries
 
     async def _check(self, after: Place) -> tuple[int, int]:
-        """Return what `_head` does, and compare the tag of the place."""
+        """Return the result of `_head`, and check that the record at `after` has the same tag."""
         watch = self._watch
         is_followed = watch is not None and watch.place == after
         last, revision = await self._head(after)
@@ -321,7 +324,7 @@ class EtcdStore:
         return last, revision
 
     async def append(self, key: int, kind: str, data: bytes, after: Place) -> int:
-        """Store a record in the last page, once it is certain that no full page has it."""
+        """Store a record in the last page, once it is certain that no full page has the record."""
         name = b"%016x-%d" % (key, len(data))
         page = after.position // _PAGE
         value = _RECORD.pack(_KINDS.index(kind), time.time_ns() // 1_000_000) + data
@@ -339,6 +342,7 @@ class EtcdStore:
             # the four round trips of `_find`.
             is_near_end = page == after.position // _PAGE < (after.position + _UNREAD) // _PAGE
             counts = [_count(path), _count(*self._page_range(page))] if is_near_end else []
+
             try:
                 response = await self._change(*puts, only_if=conditions, otherwise=counts)
             except NoSpaceError:  # also the answer to the write that crosses the quota
@@ -353,7 +357,7 @@ class EtcdStore:
                 return int(response.responses[1].response_put.prev_kv.version)
 
             # STORE-2: a page that is full without the key can never get it, from any attempt.
-            if [one.response_range.count for one in response.responses] == [0, _PAGE]:
+            if [answer.response_range.count for answer in response.responses] == [0, _PAGE]:
                 page += 1
                 continue
 
@@ -372,7 +376,8 @@ class EtcdStore:
                     raise PurgedError(f"the records after {after.position} were trimmed")
                 return page * _PAGE + keys.index(path) + 1, last_page
 
-        # Only now: the oldest page goes first, so if it is still there, none was missed above.
+        # This check comes last. The oldest page is trimmed first, so if it is still there, the
+        # loop has missed no page.
         start, end = self._page_range(first_page)
         if first_page < last_page and not (await self._range(start, end, count_only=True)).count:
             raise PurgedError(f"the records after {after.position} were trimmed")
@@ -412,7 +417,7 @@ class EtcdStore:
             last, revision = await self._check(after)
             if last > after.position:
                 entries = await self._read_page(after, last, revision)
-                # The watch cannot wait for a read that finds nothing, which a busy log never has.
+                # Start the watch now, because on a busy log no read ever comes back empty.
                 if after.position + len(entries) == last:
                     await self._start_watch(Place(last, _tag_and_size(entries[-1])[0]), revision)
                 return entries
@@ -427,7 +432,7 @@ class EtcdStore:
                 self._stop_watching()
             return []
 
-        if records and not watch.is_direct:  # they may continue a restored log
+        if records and not watch.is_direct:  # a proxy's records may continue a restored log
             await self._check(after)
         return records
 
@@ -507,7 +512,7 @@ class EtcdStore:
             await self._try_to_compact()
 
     async def _is_compacting(self) -> bool:
-        """Tell whether the member in use is still at a compaction, whichever program has asked."""
+        """Tell whether the member in use is still compacting, whichever program has asked it to."""
         # This request changes nothing, but etcd answers it only after all earlier compactions.
         request = pb.CompactionRequest(revision=-1, physical=True)
         wait_s = min(_IDLE_S, self._options.timeout_s / 2)  # the trim itself must not time out
@@ -558,18 +563,18 @@ class EtcdStore:
         return await self._blobs.estimate_bytes(Blob(*reference))
 
     async def trim_blobs(self, reference: Any) -> None:
-        """Delete the blobs that began earlier."""
+        """Delete the blobs whose upload began before that of the given blob."""
         await self._blobs.trim(Blob(*reference))
         await self._compact_if_due(deleted_pages=range(0), retained_pages=0)
 
     async def read_manifest(self) -> tuple[bytes, int]:
         """Return the manifest and its version."""
-        found = (await self._range(self._root + b"manifest")).kvs
+        entries = (await self._range(self._root + b"manifest")).kvs
         await self._head(Place())
-        return (found[0].value, found[0].version) if found else (b"", 0)
+        return (entries[0].value, entries[0].version) if entries else (b"", 0)
 
     async def swap_manifest(self, data: bytes, version: int) -> None:
-        """Set the manifest, if it has a version."""
+        """Replace the manifest; do nothing unless it still has the given version."""
         key = self._root + b"manifest"
         await self._change(_put(key, data), only_if=[pb.Compare(key=key, version=version)])
 
@@ -603,7 +608,7 @@ class EtcdStore:
             limit = self._options.quota_bytes
             setting = f"{setting}, going by the option quota_bytes"
         # etcd reuses the free pages of its file, but not while the alarm is raised.
-        is_full = any("NOSPACE" in one for one in status.errors)
+        is_full = any("NOSPACE" in error for error in status.errors)
         return Space(max(status.dbSize, limit) if is_full else status.dbSizeInUse, limit, setting)
 
     async def describe(self) -> Mapping[str, Any]:
@@ -615,7 +620,9 @@ class EtcdStore:
             status = await link.call(pb.StatusRequest())
             members = (await link.call(pb.MemberListRequest())).members
             described |= {
-                "leader": next((one.name for one in members if status.leader == one.ID), ""),
+                "leader": next(
+                    (member.name for member in members if status.leader == member.ID), ""
+                ),
                 "version": status.version,
                 "size_bytes": status.dbSize,
                 "size_in_use_bytes": status.dbSizeInUse,
