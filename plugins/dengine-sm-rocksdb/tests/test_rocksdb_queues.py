@@ -112,6 +112,16 @@ def test_the_last_row_may_directly_follow_the_stuck_job(engine):
     assert scan_queue(engine) == left
 
 
+def test_the_sample_keeps_only_the_beginning_of_a_long_key(monkeypatch):
+    monkeypatch.setattr(_deletes, "_ONE_IN", 1)
+    monkeypatch.setattr(_deletes, "_FEW_KEYS", 0)
+    deletes = RecentDeletes()
+
+    deletes.note_write({b"k" * 100_000: None})
+
+    assert deletes.after_a_few(b"") == b"k" * 512
+
+
 def test_the_sample_forgets_the_keys_that_were_deleted_first(monkeypatch):
     monkeypatch.setattr(_deletes, "_ONE_IN", 1)
     monkeypatch.setattr(_deletes, "_FEW_KEYS", 0)

@@ -12,6 +12,8 @@ _ONE_IN = 32
 """The sample has one in so many deleted keys. A hash chooses them, so no pattern of writes can."""
 _MOST_KEYS = 16_384
 """The sample stands for the last 500,000 deletes, which is more than a memtable holds."""
+_KEY_BYTES = 512
+"""The sample keeps only so many bytes of a key, which limits its memory to about 10 MiB."""
 _FEW_KEYS = 8
 """So many keys of the sample stand for 256 deleted rows, which are cheap in either direction."""
 
@@ -32,7 +34,7 @@ class RecentDeletes:
         """Add a share of the keys that a write deletes."""
         for key, value in rows.items():
             if value is None and crc32(key) % _ONE_IN == 0:
-                self._add(key)
+                self._add(key[:_KEY_BYTES])
 
     def after_a_few(self, start: bytes) -> bytes | None:
         """Return a key that lies a few deleted rows after `start`, or None if fewer follow."""
