@@ -638,8 +638,8 @@ class RecordDecoder:
     def _read_state(self, record: Record) -> None:
         """Note what a `state` record says; the module's docstring lists the kinds.
 
-        In the record of a snapshot, `topic` is the log index and `value` is the checksum. In all
-        other records, `topic` is a text that names the kind.
+        In the record of a snapshot, `topic` is the log index or its complement (see `pack_state`),
+        and `value` is the checksum. In all other records, `topic` is a text that names the kind.
         """
         try:
             node, topic, value = decode(record.data)

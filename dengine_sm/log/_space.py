@@ -1,7 +1,6 @@
 """Warns before a store is full, and deletes the history that is not retained to make room.
 
 History is usually deleted after a new snapshot. A full store has no room for a snapshot, and may
-not even take a lower retention or a shorter manifest. So this module deletes first, and needs no
 not even accept a lower retention or a shorter manifest. So this module deletes first, and needs no
 write. It keeps the retained history, the two newest published snapshots, and the log after the
 older one; `StoreFullError.is_of_records` describes the one exception.
