@@ -97,7 +97,8 @@ def _opener(destination: str, schema: str | None) -> Callable[[], Database]:
 def _paced(reports: Iterator[Report], limit_s: float) -> Iterator[Report]:
     """Yield the reports, and pause after each.
 
-    While writes keep failing, the pause grows to at most 16 times the duration of an attempt.
+    While writes keep failing, the pause grows to at most 16 times the duration of an attempt, which
+    counts as at least `_RETRY_S`.
     """
     failures = 0
     began_s = time.monotonic()
