@@ -173,7 +173,7 @@ def general_warning(method: Migration) -> str:
 
 
 def _contains(data: object, texts: set[str], lengths: set[int]) -> bool:
-    """Tell whether a scalar contains any of `texts`, in a time independent of their number."""
+    """Tell whether a scalar contains any of `texts`, in one pass for each of their `lengths`."""
     if type(data) is bytes:
         data = data.decode(errors="replace")
     elif type(data) is int and data >= _LONG_NUMBER:

@@ -163,10 +163,10 @@ def outcomes_of(
         outcome = (
             keys_or_error
             if type(keys_or_error) is str
-            else [*map(number_of, keys_or_error)]
+            else [*map(number_of, keys_or_error)]  # type: ignore[arg-type]  # keys
             if number_of
             else True
-        )  # type: ignore[arg-type]  # keys
+        )
         if timer:
             timers.append((seed[1], timer, outcome))
         else:

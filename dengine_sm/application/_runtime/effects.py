@@ -10,7 +10,7 @@ A turn is the time during which one node holds the write lease; see `write_lease
 
 An effect's *base* is the id of the last effect in the state on which it was evaluated. An effect is
 accepted if its base is the id of the effect that was accepted last, and it is no other node's turn.
-A node whose effect is rejected is queued for a turn. The parts together are `[rows, notes]`;
+A node whose effect fails that test is queued for a turn. The parts together are `[rows, notes]`;
 applying ignores the notes, which say what was called.
 
 Effects are applied only after the switch, the entry that ends the logged calls of format 1. The

@@ -63,7 +63,7 @@ def is_tombstone(data: object) -> bool:
 
 
 def from_before(record: str, field: str, migration: str) -> MovedFieldError:
-    """Return the error for a record from before a migration, which lacks a field that it fills."""
+    """Return the error for a record from before a migration, with no value for a filled field."""
     return MovedFieldError(
         f"this {record} is from before the migration {migration}, and has no value for {field}; "
         + REMEDY

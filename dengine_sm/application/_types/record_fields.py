@@ -74,9 +74,9 @@ def lost_fields(old: Type, new: Type) -> Iterator[tuple[RecordField, Structure]]
 
 
 def _counterparts(old: Type, new: Type) -> list[tuple[Structure, Structure]]:
-    """Pair each outermost record of `old` with its namesake in `new`, or else with all of them.
+    """Pair each outermost record of `old` with its namesake among those of `new`.
 
-    Only the outermost records of `new` count.
+    A record without a namesake is paired with every outermost record of `new`.
     """
     successors = records_in(new)
     return [

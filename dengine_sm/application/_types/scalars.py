@@ -28,7 +28,7 @@ _INTEGER_LIMIT = 10**_INTEGER_DIGITS
 
 
 def with_class(value: Any) -> str:
-    """Show a refused value, and name its class unless the `repr` already shows it."""
+    """Show a refused value, and name its class unless that is obvious from the `repr`."""
     text = f"{value!r:.80}"
     cls = type(value)
     if cls.__module__ == "builtins" or IS_REPLAYING.get():

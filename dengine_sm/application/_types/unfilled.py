@@ -11,7 +11,8 @@ class UnfilledError(Exception):
 class Unfilled:
     """Stands for the value of a field that has none yet; it can only be copied to the same place.
 
-    Any other use calls `on_use`, and raises `UnfilledError`.
+    An operator, a conversion or a public attribute calls `on_use`, and raises `UnfilledError`. A
+    use that calls no method, such as `is None`, is not noticed here.
     """
 
     __slots__ = ("_on_use",)
