@@ -1,8 +1,8 @@
 """Runs statements on the primary, and finds the new primary after a promotion.
 
 A *probe* connects to one address of a server and asks whether that server is the primary. A server
-is *fenced* if it was made read-only with `default_transaction_read_only`, and *deposed* if another
-server of the same system has a higher timeline.
+is *fenced* if it was made read-only with `default_transaction_read_only`, and not just for one role
+or URL. It is *deposed* if another server of the same system has a higher timeline.
 """
 
 from __future__ import annotations
