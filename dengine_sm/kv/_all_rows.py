@@ -45,7 +45,7 @@ def _history_rows(rows: Rows, state: State) -> Iterator[tuple[bytes, bytes]]:
 
 
 def _all_rows(rows: Rows, state: State) -> Iterator[Iterator[tuple[bytes, bytes]]]:
-    """Yield the three ranges of all rows; each scan begins when the one before has ended."""
+    """Yield a scan for each of the three key ranges; each begins when the previous one ends."""
     yield scan_all(rows, b"", HISTORY)
     yield _history_rows(rows, state)
     yield scan_all(rows, AFTER_HISTORY, None)
@@ -55,17 +55,16 @@ def complete_rows(rows: Rows) -> Iterator[Block]:
     """Yield all rows in key order, in blocks; equal states give equal blocks.
 
     Raises:
-        CorruptionError: rows are missing or repeated; known only at the end.
+        CorruptionError: rows are missing or repeated, which is known only at the end.
     """
     state = State.unpack(rows.get(STATE))
     kinds: Counter[bytes] = Counter()
     count = leased = 0
 
     for keys, values in in_order(blocks_of(chain.from_iterable(_all_rows(rows, state)))):
-        first = bisect_left(keys, USER)
-        kinds.update(key[:2] for key in keys[:first])
-
-        leases = [*map(_lease_field, values[first:])]
+        first_user_row = bisect_left(keys, USER)
+        kinds.update(key[:2] for key in keys[:first_user_row])
+        leases = [*map(_lease_field, values[first_user_row:])]
         count += len(leases)
         leased += len(leases) - leases.count(_NO_LEASE)
         yield keys, values

@@ -5,9 +5,9 @@ once a chunk's history exceeds 16 MiB, its rows are written ahead, one at a time
 and `STATE` still change in one last write, and readers ignore the history above the revision of
 `STATE`, so the chunk stays atomic.
 
-Rows that were written ahead in vain are deleted before their revision is used again: after an
-undone transaction, after a failed or cancelled chunk, and at a start. Overwriting them would not
-do, because a replay may divide the same records into other rows.
+If rows were written ahead for changes that never take effect, they are deleted before their
+revision is used again: after an undone transaction, after a failed or cancelled chunk, and at a
+start. Overwriting them is not enough, because a replay may divide the same records into other rows.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Store(Protocol):
 
     @property
     def pack(self) -> Pack:
-        """Makes a row of the history from its columns."""
+        """The function that makes a row of the history from its columns."""
 
     def scan(self, start: bytes, stop: bytes, /) -> Iterator[tuple[bytes, bytes]]:
         """Yield rows from before the chunk; those that were written ahead may be among them."""
@@ -81,7 +81,7 @@ class ChunkHistory:
         self._number = -1
 
     def add_change(self, state: State, stored: bytes, before: bytes | None) -> None:
-        """Record a key's previous row; the first change of a revision raises that of `state`."""
+        """Record a key's previous row; a revision's first change increments `state.revision`."""
         if self._number < 0:
             state.revision += 1
         self._number += 1
@@ -145,7 +145,7 @@ class ChunkHistory:
 
     def _write_ahead(self) -> None:
         """Write the rows that are still held, one at a time. They are the chunk's last rows."""
-        held = takewhile(lambda one: one[1] is not None, reversed(self._rows.items()))
+        held = takewhile(lambda item: item[1] is not None, reversed(self._rows.items()))
         for key, row in [*held][::-1]:
             self._store.write_ahead({key: row})
             self._rows[key] = None
@@ -156,16 +156,16 @@ class ChunkHistory:
 
     def roll_back(self, savepoint: Savepoint) -> None:
         """Drop the records that were added after a savepoint, also from the store."""
-        in_vain: dict[bytes, bytes | None] = {}
+        deletions: dict[bytes, bytes | None] = {}
         while len(self._rows) > savepoint.row_count:
             key, row = self._rows.popitem()
             if row is None:
-                in_vain[key] = None
+                deletions[key] = None
 
         self._chunk_bytes = savepoint.chunk_bytes
         self._pending = savepoint.pending
-        if in_vain:
-            self._store.write_ahead(in_vain)
+        if deletions:
+            self._store.write_ahead(deletions)
 
     def discard(self) -> None:
         """Drop all records of a chunk that has failed."""
@@ -195,11 +195,11 @@ class ChunkHistory:
         return rows
 
     def _trim(self, stop: bytes) -> list[bytes]:
-        """Return the keys of some rows before `stop`, which is the oldest that readers need."""
+        """Return the keys of some rows before `stop`, the oldest key that readers still need."""
         # The limit grows with the chunk, or large chunks would add more rows than they delete.
-        most = _TRIMMED_ROWS + len(self._rows)
-        stored = [key for key, _ in islice(self._scan_stored(self.trimmed, stop), most)]
-        self.trimmed = stored[-1] if len(stored) == most else stop
+        most_rows = _TRIMMED_ROWS + len(self._rows)
+        stored = [key for key, _ in islice(self._scan_stored(self.trimmed, stop), most_rows)]
+        self.trimmed = stored[-1] if len(stored) == most_rows else stop
 
         return stored + [key for key in self._rows if key < stop]
 

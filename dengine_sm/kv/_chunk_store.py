@@ -16,7 +16,7 @@ from dengine_sm.storage.engine import View
 T = TypeVar("T")
 
 _BYTES_OF_A_ROW = 16 << 10
-"""A scanned row counts once more for each this many bytes."""
+"""A scanned row counts as one more row for each multiple of this size in its value."""
 
 
 class LongChunkError(Exception):
@@ -123,7 +123,7 @@ class LongChunkStore(ChunkStore):
             self._storage.fail(exc, rows)
 
     def take_back(self) -> None:
-        """Wait for the execution's end, and delete the rows that it has written ahead, once."""
+        """Wait for the execution to end, and delete what it has written ahead, if not yet done."""
         with self._in_use:
             self._is_abandoned = True
             if self._keys_ahead:

@@ -389,13 +389,13 @@ def _check(name: str, value: Any, accepted: Any, default: Any) -> None:
     """Raise an error if a field does not accept a value."""
     if isinstance(accepted, list):
         if type(value) is not tuple or not {*map(type, value)} <= {*accepted}:
-            expected = " or ".join(one.__name__ for one in accepted)
+            expected = " or ".join(cls.__name__ for cls in accepted)
             raise TypeError(f"{name}: expected a tuple of {expected}, observed {value!r:.80}")
     elif accepted and isinstance(accepted[0], str):
         if value not in accepted:
             raise ValueError(f"{name}: expected one of {accepted}, observed {value!r:.80}")
     elif type(value) not in accepted:
-        expected = " or ".join(one.__name__ for one in accepted)
+        expected = " or ".join(cls.__name__ for cls in accepted)
         raise TypeError(f"{name}: expected {expected}, observed {value!r:.80}")
     elif type(value) is int and not (default != 0) <= value < 1 << 63:
         least = int(default != 0)
@@ -427,12 +427,14 @@ def _from_array(array: Any, classes: Iterable[type], level: int) -> Any:
         raise ValueError("an unknown number, or too many fields")
 
     defaults = _DEFAULTS[command]
-    for at, value in enumerate(fields):
-        if isinstance(accepted[at], list) and type(value) is list:
-            fields[at] = tuple(_from_array(part, accepted[at], level + 1) for part in value)
+    for position, value in enumerate(fields):
+        if isinstance(accepted[position], list) and type(value) is list:
+            fields[position] = tuple(
+                _from_array(part, accepted[position], level + 1) for part in value
+            )
         elif type(value) is list:
-            fields[at] = _from_array(value, accepted[at], level + 1)
-        _check(command.__name__, fields[at], accepted[at], defaults[at])
+            fields[position] = _from_array(value, accepted[position], level + 1)
+        _check(command.__name__, fields[position], accepted[position], defaults[position])
 
     if fields and fields[-1] == defaults[len(fields) - 1]:
         raise ValueError("the last field has its default")
@@ -469,7 +471,7 @@ def _changes(operations: Iterable[Operation]) -> tuple[set[bytes], list[Delete]]
     Raise `_KeyIsChangedTwiceError` if a key is put twice, or is both put and deleted.
     """
     puts: set[bytes] = set()
-    deletes = [one for one in operations if isinstance(one, Delete)]
+    deletes = [operation for operation in operations if isinstance(operation, Delete)]
     deleted = _Ranges()
     deleted.add(deletes)
 
@@ -479,18 +481,18 @@ def _changes(operations: Iterable[Operation]) -> tuple[set[bytes], list[Delete]]
                 raise _KeyIsChangedTwiceError
             puts.add(key)
 
-    for one in operations:
-        if isinstance(one, Transaction):
-            success, deletes_then = _changes(one.success)
-            failure, deletes_else = _changes(one.failure)
+    for operation in operations:
+        if isinstance(operation, Transaction):
+            success, deletes_then = _changes(operation.success)
+            failure, deletes_else = _changes(operation.failure)
             add(success)
             add(failure - success)  # only one of the lists is executed
             deleted.add(deletes_then + deletes_else)
             deletes += deletes_then + deletes_else
 
-    for one in operations:
-        if isinstance(one, Put):
-            add([one.key])
+    for operation in operations:
+        if isinstance(operation, Put):
+            add([operation.key])
 
     return puts, deletes
 
@@ -507,7 +509,9 @@ class _Ranges:
         self._ends: list[bytes] = []
 
     def add(self, deletes: Iterable[Delete]) -> None:
-        for start, end in sorted((one.key, one.end or one.key + b"\0") for one in deletes):
+        for start, end in sorted(
+            (delete.key, delete.end or delete.key + b"\0") for delete in deletes
+        ):
             if start < end:
                 first = bisect_left(self._ends, start)
                 stop = bisect_right(self._starts, end)
@@ -516,12 +520,12 @@ class _Ranges:
                 self._starts[first:stop], self._ends[first:stop] = [joined_start], [joined_end]
 
     def __contains__(self, key: bytes) -> bool:
-        at = bisect_right(self._starts, key)
-        return at > 0 and key < self._ends[at - 1]
+        position = bisect_right(self._starts, key)
+        return position > 0 and key < self._ends[position - 1]
 
 
 def is_in_range(key: bytes, start: bytes, end: bytes) -> bool:
-    """Tell whether a range, given as in `Range`, has a key."""
+    """Tell whether `key` lies in a range, whose `end` is as in `Range`."""
     if not end:
         return key == start
     return start <= key and (end == b"\0" or key < end)
@@ -532,7 +536,7 @@ class PlainPuts:
     """The key and value of each put without options, by its place in a list of commands."""
 
     keys: list[Any]
-    """The key of each command; None for a command that is no put without options."""
+    """The key of each command; None for any command other than a put without options."""
     values: list[bytes]
     longest_key: int
     longest_value: int
@@ -543,7 +547,7 @@ _COLUMNS_PAY = 8
 
 
 def plain_puts(commands: Sequence[bytes]) -> PlainPuts:
-    """Find the puts without options, which are most of all commands."""
+    """Decode the puts without options, which are the most common commands."""
     size = len(commands[0])
     if (
         len(commands) >= _COLUMNS_PAY
@@ -557,8 +561,8 @@ def plain_puts(commands: Sequence[bytes]) -> PlainPuts:
         key_end = key_at + key_size
         joined = b"".join(commands)
         if all(
-            joined[at::size] == joined[at : at + 1] * len(commands)
-            for at in (*range(key_at), *range(key_end, value_at))
+            joined[offset::size] == joined[offset : offset + 1] * len(commands)
+            for offset in (*range(key_at), *range(key_end, value_at))
         ):
             layout = f"{key_at}x{key_size}s{value_at - key_end}x{value_size}s"
             fields = [*struct.unpack(layout * len(commands), joined)]
@@ -576,7 +580,7 @@ def plain_puts(commands: Sequence[bytes]) -> PlainPuts:
 
 
 def _plain_put(command: bytes) -> tuple[bytes, bytes] | None:
-    """Return key and value of a put without options; None for all else.
+    """Return the key and the value of a put without options; None for any other command.
 
     This reads the deterministic encoding byte by byte, in a quarter of the time of
     `decode_command`. Every unusual command is left to `decode_command`.

@@ -21,7 +21,7 @@ Deadline: TypeAlias = tuple[int, bytes]
 
 _NO_DEADLINE: Deadline = (NEVER, b"")
 _PAGE_ROWS = 128
-"""How many deadlines a scan reads; it may have to pass the deleted rows at the index's end."""
+"""How many deadlines a scan reads; it may have to skip the deleted rows at the index's end."""
 _MOST_REMEMBERED = 256
 
 
@@ -48,7 +48,7 @@ class DeadlineQueue:
 
     Args:
         stored: the rows from before the chunk.
-        known: what the previous chunk knew of their deadlines.
+        known: what the previous chunk knew of the deadlines in those rows.
     """
 
     def __init__(self, stored: Rows, known: KnownDeadlines) -> None:

@@ -51,24 +51,24 @@ class _EarlierRows:
 
 
 def at_revision(rows: Rows, history: HistoryRows, state: State, request: Range) -> tuple[Rows, int]:
-    """Return the rows of a request's range at its revision, and the store's changes since then.
+    """Return the rows of a request's range at its revision, and the number of all later changes.
 
     One revision can hold more than fits in memory, so most of its values stay in the history until
     they are read. All other revisions together are limited by `history_bytes`.
     """
     start, stop = stored_range(request.key, request.end)
     earlier: dict[bytes, bytes | Place | None] = {}
-    later = revision_bytes = 0
+    later_changes = revision_bytes = 0
 
     for revision, number, stored, before in records_since(history, state, request.revision + 1):
-        later += 1
+        later_changes += 1
         if number == 0:
             revision_bytes = 0
         if stored < start or (stop is not None and stored >= stop) or stored in earlier:
             continue
 
         revision_bytes += len(before or b"")
-        is_left = before is not None and revision_bytes > LARGE_REVISION_BYTES
-        earlier[stored] = Place(revision, number, stored) if is_left else before
+        stays_in_history = before is not None and revision_bytes > LARGE_REVISION_BYTES
+        earlier[stored] = Place(revision, number, stored) if stays_in_history else before
 
-    return _EarlierRows(rows, history, earlier), later
+    return _EarlierRows(rows, history, earlier), later_changes

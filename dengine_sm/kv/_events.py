@@ -126,7 +126,7 @@ class _Page:
         return revision > self._changes[-1].revision
 
     def _settle(self, stored: bytes, row: bytes | None) -> bool:
-        """Note the row that a key's last change has left; tell whether the page has that change."""
+        """Complete a key's last change with the row that it left; tell whether the page has one."""
         change = self._latest.pop(stored, None)
         if change is None:
             return False
@@ -182,7 +182,9 @@ def _in_range(
     records: Iterable[NumberedRecord], key: bytes, end: bytes
 ) -> Iterator[NumberedRecord]:
     start, stop = stored_range(key, end)
-    return (one for one in records if start <= one[2] and (stop is None or one[2] < stop))
+    return (
+        record for record in records if start <= record[2] and (stop is None or record[2] < stop)
+    )
 
 
 def events_page(
@@ -212,7 +214,7 @@ def events_page(
 def few_events(
     rows: Rows, state: State, revision: int, key: bytes, end: bytes
 ) -> list[Event] | None:
-    """Return a range's changes from a revision on; None if the store's are many or large.
+    """Return a range's changes from a revision on; None if the store has had many or large ones.
 
     Raises:
         Refused: the history does not reach back so far.
@@ -242,7 +244,10 @@ def history_reader(rows: Rows, state: State, revision: int) -> ReadPrevious:
 
 
 def completed(events: Sequence[Event], read: ReadPrevious, max_bytes: int) -> list[Event]:
-    """Return about `max_bytes` of the first of one revision's events, none of them abridged."""
+    """Return the first events of one revision, until about `max_bytes` of values are restored.
+
+    None of the returned events is abridged: `read` supplies the missing previous values.
+    """
     whole: list[Event] = []
 
     for event in events:

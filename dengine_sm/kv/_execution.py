@@ -112,7 +112,7 @@ _NEW = HEADER.pack(0, 0, 1, 0)[8:]
 
 
 class Applied(NamedTuple):
-    """What a machine knows of its stored state between two chunks. Nothing in it ever changes."""
+    """What a machine knows of its stored state between two chunks. Its parts are never modified."""
 
     state: State
     state_row: bytes | None
@@ -175,8 +175,8 @@ class Execution:
     """Executes one chunk on top of a state, and leaves the changes in `rows`.
 
     Reads look at the changes first and at the engine second, so that an entry sees what the earlier
-    entries of its chunk did (APPLY-4). Only a large history is written meanwhile, which no reader
-    sees; see `_chunk_history.py`.
+    entries of its chunk did (APPLY-4). Nothing is written during the execution, except the rows of
+    a large history, which no reader sees yet; see `_chunk_history.py`.
 
     Args:
         store: has the rows from before the chunk; `run` closes it.
@@ -190,11 +190,13 @@ class Execution:
         self.rejected: set[int] = set()
         self.applied = base
         """Describes the state that the machine has once `rows` are written."""
+
         self._store = store
         self._patched = Patched(store, self.rows)
         self._get = self._patched.get
         self._history = ChunkHistory(store, base.state.revision, base.trimmed)
         self._deadlines = DeadlineQueue(store, base.deadlines)
+
         self._left = 0
         """The number of bytes that the current transaction may still return."""
         self._rows_read = 0
@@ -259,7 +261,6 @@ class Execution:
             self._history.end_revision()
             if payloads[position]:
                 self._execute(payloads[position], position)
-
             self._history.limit(self.state, self.state.revision)
             position += 1
 
@@ -272,7 +273,7 @@ class Execution:
         if self._deadlines.next_due_ms <= state.elapsed_ms:
             self._expire(_EXPIRE_PER_ENTRY)
 
-    # Puts without options. They are most of all commands, so several are executed at a time.
+    # Puts without options. Most commands are such puts, so several are executed at a time.
 
     def _end_of_puts(self, puts: PlainPuts, times: list[tuple[int, int]], start: int) -> int:
         """Find the consecutive puts from `start` on that `_put_many` can execute in one step.
@@ -291,14 +292,17 @@ class Execution:
         if not all(run := keys[start:stop]) and None in run:  # `all` is the faster test
             stop = keys.index(None, start)
         if due_ms < NEVER:
-            stop = next((at for at in range(start + 1, stop) if times[at][1] >= due_ms), stop)
+            stop = next(
+                (position for position in range(start + 1, stop) if times[position][1] >= due_ms),
+                stop,
+            )
 
-        most_key = limits.max_key_bytes
-        most_value = limits.max_value_bytes
-        if puts.longest_key > most_key or puts.longest_value > most_value:
-            for at in range(start, stop):
-                if len(keys[at]) > most_key or len(values[at]) > most_value:
-                    return at
+        max_key_bytes = limits.max_key_bytes
+        max_value_bytes = limits.max_value_bytes
+        if puts.longest_key > max_key_bytes or puts.longest_value > max_value_bytes:
+            for position in range(start, stop):
+                if len(keys[position]) > max_key_bytes or len(values[position]) > max_value_bytes:
+                    return position
 
         return stop
 
@@ -306,8 +310,8 @@ class Execution:
         """Execute consecutive puts without options, and read their old rows together.
 
         The effect is that of calling `_set` for each put. `position` is the place of the first put
-        in the chunk. The result is the number of executed puts, which are only the first ones if
-        the old rows are large.
+        in the chunk. Return the number of executed puts: if the old rows are large, only the first
+        puts are executed.
         """
         state = self.state
         if min(keys) < PLAIN:
@@ -332,13 +336,14 @@ class Execution:
     ) -> dict[bytes, bytes] | None:
         """Return the new rows for many puts at once, or None if they have to be made one by one.
 
-        That is the case for only a few keys, and if a key has a lease or changes twice in the
-        chunk.
+        The result is None if there are only a few keys, or if a key has a lease or changes twice in
+        the chunk.
         """
         if len(keys) < _COLUMNS_PAY or len(distinct := {*keys}) < len(keys):
             return None
         if not self.rows.keys().isdisjoint(distinct):
             return None
+
         headers: Iterable[bytes] | None = map(_NEW_HEADER.pack, revisions, repeat(_NEW))
         if any(before):
             rows = before if all(before) else [row or b"" for row in before]
@@ -363,16 +368,16 @@ class Execution:
         pack = HEADER.pack
         unpack = HEADER.unpack_from
         puts = zip(revisions, keys, values, before, strict=True)
-        for at, (revision, stored, value, row) in enumerate(puts):
+        for position, (revision, stored, value, row) in enumerate(puts):
             if stored in rows:
-                before[at] = row = rows[stored]
+                before[position] = row = rows[stored]
             if row is None:
                 rows[stored] = pack(revision, 0, 1, 0) + value
                 continue
-            changed, age, version, lease = unpack(row)
+            mod_revision, age, version, lease = unpack(row)
             if lease:
                 self._detach(lease, stored)
-            rows[stored] = pack(revision, revision - changed + age, version + 1, 0) + value
+            rows[stored] = pack(revision, revision - mod_revision + age, version + 1, 0) + value
 
     def _execute(self, data: bytes, position: int) -> None:
         """Decode and execute one command of any kind, and record its result at `position`."""
@@ -462,17 +467,18 @@ class Execution:
         session = lease_bytes(-command.session_id)
         self._expire_lease(session)
         row = self._get(LEASE + session)
-        newest = [] if row is None else decode_prefix(row)[2:]
-        if not newest or command.sequence < newest[0]:
-            return False, SEQUENCE_PASSED if newest else SESSION_UNKNOWN
+        # A session's row ends with the sequence, the success and the value of its newest command.
+        last_run = [] if row is None else decode_prefix(row)[2:]
+        if not last_run or command.sequence < last_run[0]:
+            return False, SEQUENCE_PASSED if last_run else SESSION_UNKNOWN
 
-        if command.sequence > newest[0]:
+        if command.sequence > last_run[0]:
             self._left = _KEPT_ANSWER_BYTES
-            newest = [command.sequence, *self._attempt(command.command)]
+            last_run = [command.sequence, *self._attempt(command.command)]
             self._end_lease(session)
-            self._begin_lease(session, _SESSION_MS, *newest)
+            self._begin_lease(session, _SESSION_MS, *last_run)
 
-        return newest[1], newest[2]
+        return last_run[1], last_run[2]
 
     # Keys
 
@@ -483,24 +489,25 @@ class Execution:
         """
         row = self._get(stored)
         self._history.add_change(self.state, stored, row)
+
         revision = self.state.revision
-        changed = revision
+        mod_revision = revision
         age = 0
         version = 0
-        before = 0
+        old_lease = 0
         if row is not None:
-            changed, age, version, before = HEADER.unpack_from(row)
+            mod_revision, age, version, old_lease = HEADER.unpack_from(row)
         if value is None:
             value = (row or b"")[HEADER_BYTES:]
         if lease is None:
-            lease = before
+            lease = old_lease
 
-        if lease != before:
-            self._detach(before, stored)
+        if lease != old_lease:
+            self._detach(old_lease, stored)
             if lease:
                 self.rows[ATTACHED + lease_bytes(lease) + stored] = b""
 
-        header = HEADER.pack(revision, revision - changed + age, version + 1, lease)
+        header = HEADER.pack(revision, revision - mod_revision + age, version + 1, lease)
         self.rows[stored] = header + value
         self.state.keys += row is None
         return row
@@ -597,15 +604,15 @@ class Execution:
                 return self._delete_range(operation)
             case Range():
                 self._check_rows_read()
-                answer, left, count = read_range(
+                answer, bytes_left, count = read_range(
                     self._patched, self._history, self.state, operation, self._left
                 )
                 self._rows_read += count
-                self._spend(self._left - left + RECORD_BYTES * len(answer.entries))
+                self._spend(self._left - bytes_left + RECORD_BYTES * len(answer.entries))
                 return answer
 
     def _delete_range(self, delete: Delete) -> DeleteAnswer:
-        """Delete each row as the scan passes it, so that the values need not fit in memory."""
+        """Delete each row as the scan reaches it, so that the values need not fit in memory."""
         count = 0
         previous: list[KeyValue] = []
         for stored, row in rows_in(self._patched, delete.key, delete.end):
@@ -695,11 +702,11 @@ class Execution:
     def _revoke(self, lease: bytes) -> None:
         """End a lease, and delete its keys in one revision."""
         attached = ATTACHED + lease
-        for row, _ in list(self._patched.scan(attached, after(attached))):
-            stored = row[len(attached) :]
-            before = self._get(stored)
-            assert before is not None
-            self._delete(stored, before)
+        for attachment, _ in list(self._patched.scan(attached, after(attached))):
+            stored = attachment[len(attached) :]
+            row = self._get(stored)
+            assert row is not None
+            self._delete(stored, row)
         self._end_lease(lease)
 
     # Expiry. Each entry ends a limited number of the leases that are due. Its command also ends
@@ -707,9 +714,9 @@ class Execution:
 
     def _expire(self, most: int) -> None:
         """End leases that are due, the earliest first, until `most` leases and keys are gone."""
-        least = self.state.keys + self.state.leases - most
+        stop_at_count = self.state.keys + self.state.leases - most
         while (due := self._deadlines.first(self._get))[0] <= self.state.elapsed_ms:
-            if self.state.keys + self.state.leases <= least:
+            if self.state.keys + self.state.leases <= stop_at_count:
                 break
 
             self._deadlines.drop_first()
@@ -734,13 +741,14 @@ class Execution:
         if self._ranges > _SEARCHED_RANGES:
             self._expire(NEVER)
             return
+
         leases = (HEADER.unpack_from(row)[3] for _, row in rows_in(self._patched, key, end))
         for lease in dict.fromkeys(filter(None, leases)):
             self._expire_lease(lease_bytes(lease))
 
 
 def _latest(times: list[tuple[int, int]]) -> tuple[int, int]:
-    """Return the latest clock time and the latest elapsed time; either may go back in a log."""
+    """Return the latest clock time and the latest elapsed time; in a log, either may decrease."""
     if times[0] == times[-1] and times.count(times[0]) == len(times):
         return times[0]
     return max(map(operator.itemgetter(0), times)), max(map(operator.itemgetter(1), times))

@@ -109,7 +109,7 @@ class HistoryRow:
 
 
 def packable(revisions: list[int], keys: list[bytes], before: list[bytes | None]) -> object:
-    """Return the columns of some records as a row of the history has them; see `HistoryRow`."""
+    """Return the columns of some records in the form that is stored; see `HistoryRow`."""
     first = revisions[0]
     are_consecutive = revisions[-1] + 1 - first == len(keys)  # no revision is without a record
     return (
@@ -134,8 +134,8 @@ def _stored_records(rows: HistoryRows, state: State, revision: int) -> Iterator[
     if revision > state.revision:
         return iter(())
 
-    found = rows.scan(history_key(max(revision, 0)), history_key(state.revision + 1))
-    return chain.from_iterable(_records_in(row, revision) for _, row in found)
+    history_rows = rows.scan(history_key(max(revision, 0)), history_key(state.revision + 1))
+    return chain.from_iterable(_records_in(row, revision) for _, row in history_rows)
 
 
 def records_since(rows: HistoryRows, state: State, revision: int) -> Iterator[NumberedRecord]:
@@ -148,7 +148,7 @@ def records_since(rows: HistoryRows, state: State, revision: int) -> Iterator[Nu
 
 
 def columns_since(rows: HistoryRows, state: State, revision: int) -> Iterator[Columns]:
-    """Yield the records of `records_since` in the groups at which `HistoryRow.add` is full."""
+    """Yield the records of `records_since` in groups, split where `HistoryRow.add` ends a row."""
     records = _stored_records(rows, state, revision)
     while True:
         revisions: list[int] = []
@@ -182,9 +182,9 @@ class Place(NamedTuple):
 
 
 class PreviousRows:
-    """Reads previous rows that a reader has left in the history, because they are too many.
+    """Reads previous rows that a reader has left in the history, because they are too many to hold.
 
-    For each revision, it keeps only the history's row that it has read last. So the places of one
+    For each revision, only the history row that was read last is cached. So the places of one
     revision are best read in order, but those of several revisions may alternate.
     """
 
@@ -204,11 +204,11 @@ class PreviousRows:
 
     def _rows_near(self, place: Place) -> dict[bytes, bytes]:
         """Return the previous rows of a revision that share a row of the history with a place."""
-        found = self._rows.scan(history_key(place.revision, place.number), AFTER_HISTORY)
+        history_rows = self._rows.scan(history_key(place.revision, place.number), AFTER_HISTORY)
         return {
             stored: before
-            for _, row in islice(found, 1)
+            for _, row in islice(history_rows, 1)
             for revision, stored, before in _records_in(row, place.revision)
-            # A transaction can change a key twice, and the second record is no `Place`.
+            # A transaction can change a key twice, and a `Place` names only the first record.
             if revision == place.revision and before is not None and revision_in(before) < revision
         }

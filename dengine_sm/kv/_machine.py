@@ -94,12 +94,12 @@ _STORED_PURGE_KEY = stored_key(PURGE_KEY)
 
 @attrs.define
 class _Purges:
-    """What a machine has seen of purges. It is no part of the state."""
+    """What a machine has seen of purges. This is kept in memory, outside the replicated state."""
 
     known_since: int = 0
     """The revision of the state that the machine has opened or installed."""
     latest: int = 0
-    """The revision at which a purge has last changed its key."""
+    """The revision at which a purge last changed `PURGE_KEY`."""
 
 
 @attrs.frozen
@@ -407,8 +407,10 @@ class KeyValueStateMachine(MachineOnEngine):
                     f"max_key_bytes = {longest} on the present backend first, or choose another"
                 )
 
-        new = attrs.evolve(limits, **changes)
-        return None if new == limits else encode_command(Configure(*attrs.astuple(new)))
+        new_limits = attrs.evolve(limits, **changes)
+        return (
+            None if new_limits == limits else encode_command(Configure(*attrs.astuple(new_limits)))
+        )
 
     # Reading
 
@@ -454,9 +456,9 @@ class KeyValueStateMachine(MachineOnEngine):
             stop = after(stored_key(prefix)) if prefix else None
             rows = islice(live.scan(max(start, USER), stop), limit)
             entries = ((user_key(key), row[HEADER_BYTES:]) for key, row in rows)
-            found = tuple(entries if max_bytes is None else _up_to(max_bytes, entries))
+            page = tuple(entries if max_bytes is None else _up_to(max_bytes, entries))
             is_cut = next(rows, None) is not None
-            return ScanResult(found, state.last_applied, is_cut, state.revision)
+            return ScanResult(page, state.last_applied, is_cut, state.revision)
 
     def len(self) -> int:
         """Count the user's keys."""
@@ -498,7 +500,7 @@ class KeyValueStateMachine(MachineOnEngine):
             live = self.__unexpired(view, state)
             try:
                 answer = _reads.read_transaction(
-                    lambda at: view if 0 < at < state.revision else live,
+                    lambda revision: view if 0 < revision < state.revision else live,
                     state,
                     transaction,
                     max_bytes,
@@ -513,8 +515,8 @@ class KeyValueStateMachine(MachineOnEngine):
         return answer
 
     def __page_counter(self) -> PageCounter:
-        # The counts are taken first. If they are not outdated once the view is open, then they,
-        # `__applied` and the view all belong to the same rows.
+        # The counts are read before `__applied`. If they are not outdated once the view is open,
+        # then the counts, `__applied` and the view all belong to the same rows.
         counts = self.__page_counts
         return PageCounter(counts, self.__applied)
 
@@ -532,6 +534,7 @@ class KeyValueStateMachine(MachineOnEngine):
         except BaseException:
             with self._storage.errors("read"):
                 raise
+
         if self._has_expired_keys or self._present().index != state.index:
             return None
         return state.revision, None if row is None else key_value(stored, row)
@@ -590,13 +593,14 @@ class KeyValueStateMachine(MachineOnEngine):
 
     def lease(self, lease: int) -> Lease | None:
         """Return a lease with its keys, as of the last entry applied; None if it has ended."""
-        number = lease_bytes(lease)
+        lease_id = lease_bytes(lease)
         with self._view() as (view, state):
-            row = view.get(LEASE + number)
+            row = view.get(LEASE + lease_id)
             ttl_ms, deadline_ms = decode(row)[:2] if row else (0, 0)
             if deadline_ms <= state.elapsed_ms:
                 return None
-            attached = ATTACHED + number
+
+            attached = ATTACHED + lease_id
             rows = view.scan(attached, after(attached))
             keys = tuple(user_key(key[len(attached) :]) for key, _ in rows)
             return Lease(lease, ttl_ms, deadline_ms - state.elapsed_ms, keys)
@@ -623,7 +627,7 @@ class KeyValueStateMachine(MachineOnEngine):
             with self._storage.errors("read"):
                 raise
 
-        # The rows differ from the end of a write until `apply_chunk` has noted it.
+        # The two rows differ between the end of a write and the update of `__applied`.
         applied = self.__applied
         return applied.state if row == applied.state_row else State.unpack(row)
 
@@ -655,18 +659,21 @@ class KeyValueStateMachine(MachineOnEngine):
             yield view if 0 < revision < state.revision else self.__unexpired(view, state), state
 
     def __unexpired(self, view: View, state: State) -> Rows:
-        # Looking for the view's first deadline would pass the deleted rows of all earlier ones.
+        # This uses `__applied`, because a scan for the view's first deadline would have to skip
+        # the deleted rows of all earlier deadlines.
         applied = self.__applied
         may_have_expired = applied.state.index != state.index or applied.has_expired_keys
         return Unexpired(view, state.elapsed_ms) if state.leases and may_have_expired else view
 
 
 def can_abridge(machine: object) -> TypeGuard[KeyValueStateMachine]:
-    """Tell whether `abridged_page` suits a machine; it would bypass a subclass's own events."""
+    """Tell whether `abridged_page` may be used, which would bypass overridden event methods."""
     if not isinstance(machine, KeyValueStateMachine):
         return False
 
-    methods = (getattr(one, "__func__", None) for one in (machine.events, machine.events_page))
+    methods = (
+        getattr(method, "__func__", None) for method in (machine.events, machine.events_page)
+    )
     return [*methods] == [KeyValueStateMachine.events, KeyValueStateMachine.events_page]
 
 
@@ -681,7 +688,7 @@ def abridged_page(
     """Do what `events_page` does, but leave out the previous values of a large revision.
 
     If any are left out, `copy_values` gets the events and a function that reads those values. It
-    runs within the view of the page, so that no compaction comes between the two.
+    runs while the page's view is still open, so that no compaction can drop the values first.
     """
     with machine._view() as (view, state):
         reached, events = _events.events_page(
@@ -696,7 +703,10 @@ def abridged_page(
 def completed_events(
     machine: KeyValueStateMachine, events: Sequence[Event], max_bytes: int
 ) -> list[Event]:
-    """Return about `max_bytes` of the first of one revision's events, with previous values."""
+    """Return the first events of one revision, until about `max_bytes` of values are restored.
+
+    The restored values are the previous values that `abridged_page` has left out.
+    """
     with machine._view() as (view, state):
         read = _events.history_reader(view, state, events[0].revision)
         return _events.completed(events, read, max_bytes)
@@ -705,8 +715,8 @@ def completed_events(
 def last_purge(machine: object, seen_revision: int) -> int:
     """Return the revision up to which a purge, on any host, may have erased the history; or 0.
 
-    A machine knows only of the purges that it has applied. If it has begun with a state after the
-    caller's `seen_revision`, as from another host's snapshot, that state may hide a purge.
+    A machine knows only of the purges that it has applied. If it started from a state that is newer
+    than the caller's `seen_revision`, such as another host's snapshot, that state may hide a purge.
     """
     if not isinstance(machine, KeyValueStateMachine):
         return 0
@@ -790,7 +800,7 @@ def key_value_backend(
 
 
 def _limits_in(options: object) -> KeyValueOptions:
-    """Return an engine's options as limits, also if their class has another base."""
+    """Return the limits in an engine's options, whose class may lack the base `KeyValueOptions`."""
     if isinstance(options, KeyValueOptions):
         return options
 

@@ -2,7 +2,7 @@
 
 etcd's answer to a range with a limit has the count of the whole range. The number of keys between
 two bounds at one revision never changes, so a page can derive its count from that of the page
-before it. Logged commands never come here; see `_ranges.py`.
+before it. Logged commands never use these counts; see `_ranges.py`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _GENERATION_COUNTS = 2048
 _ROWS_PER_CHANGE = 8
 """About how many rows a scan passes in the time that it takes to look up one changed key."""
 _LATEST = 0
-"""Takes the revision's place in the `_Name` of the count that a range has got last."""
+"""Stands for the revision in the `_Name` under which a range's most recent count is stored."""
 
 _Name: TypeAlias = tuple[bytes, int]
 """The digest of a range's bounds, and a revision."""
@@ -33,7 +33,7 @@ class _Count(NamedTuple):
 
 
 class PageCounts:
-    """The counts that recent pages of one state have left. It is no part of the state.
+    """Caches the counts from recent pages of one state, outside the replicated state.
 
     Any thread may use it without a lock. Each step is one operation on a dict, and a race can only
     drop counts.
@@ -65,7 +65,7 @@ class PageCounter:
     it does not matter how a client derives the start of a page from the page before it.
 
     Args:
-        counts: those of the machine's state.
+        counts: the cache for the machine's state.
         applied: what the machine knows of that state now; the view may show a later one.
     """
 
@@ -90,8 +90,8 @@ class PageCounter:
         if state.index == applied.state.index:
             return applied.has_expired_keys
 
-        # No later entry can have added an earlier deadline than this one. A scan from the very
-        # first deadline would pass the deleted rows of all leases that have ended.
+        # No later entry can have added a deadline before `earliest_ms`. A scan from the very first
+        # deadline would have to skip the deleted rows of all leases that have ended.
         earliest_ms = min(applied.deadlines.next_due_ms, applied.state.elapsed_ms)
         start = DEADLINES.key(earliest_ms, b"")
         stop = DEADLINES.key(state.elapsed_ms + 1, b"")
@@ -126,7 +126,7 @@ class PageCounter:
     def keep(self) -> None:
         """Hand the noted counts to later reads, after the view has been closed without an error.
 
-        Until then, a database server may have shown rows that have gone back in time.
+        Until then, it is not known whether a database server has shown the view outdated rows.
         """
         for name, count in self._noted.items():
             self._counts.add(name, count)
@@ -138,14 +138,14 @@ def _revision_read(state: State, request: Range) -> int:
 
 
 def _digest(first: bytes, end: bytes) -> bytes:
-    """Return a name of fixed size for a range, which keeps neither long nor purged keys alive."""
+    """Return a fixed-size name for a range, so that the cache holds no long or purged keys."""
     return sha256(len(first).to_bytes(8, "big") + first + end).digest()
 
 
 def _updated(
     count: _Count, rows: Rows, state: State, start: bytes, stop: bytes | None
 ) -> int | None:
-    """Bring a count up to the newest revision, by the changes in the history.
+    """Bring a count up to the newest revision, using the changes in the history.
 
     The result is None if the history lacks some of these changes, or if a scan would be faster.
     """

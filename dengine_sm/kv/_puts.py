@@ -33,7 +33,7 @@ def upgrade(command: bytes) -> bytes:
 
 
 def upgrade_all(commands: list[bytes]) -> list[bytes]:
-    """Re-encode the `kv/1` puts in a batch; a batch that can have none is not even decoded."""
+    """Re-encode the `kv/1` puts in a batch; a batch that cannot contain any is not decoded."""
     with suppress(IndexError):  # an empty command
         if _FOUR_ITEMS not in map(_FIRST, commands) or _NULL not in map(_LAST, commands):
             return commands

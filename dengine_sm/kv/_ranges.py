@@ -53,14 +53,14 @@ def read_range(
         had to be undone to read an earlier revision.
     """
     check_revision(request.revision, state)
-    later = 0
+    later_changes = 0
     if 0 < request.revision < state.revision:
-        rows, later = at_revision(rows, history, state, request)
+        rows, later_changes = at_revision(rows, history, state, request)
 
-    found = iter(rows_in(rows, request.key, request.end))
+    scan = iter(rows_in(rows, request.key, request.end))
     if request.count_only:
-        count = sum(1 for _ in found)
-        return RangeAnswer(state.revision, count, False, ()), max_bytes, later + count
+        count = sum(1 for _ in scan)
+        return RangeAnswer(state.revision, count, False, ()), max_bytes, later_changes + count
 
     filters = (
         (request.min_mod_revision, request.max_mod_revision, _mod_revision),
@@ -68,20 +68,25 @@ def read_range(
     )
     has_filter = any(least or most for least, most, _ in filters)
     limit = request.limit
-    is_cut_first = limit and request.sort_order == "none" and not has_filter
-    is_short = request.keys_only and request.sort_target != "value"
-    row_end = HEADER_BYTES if is_short else None
-    left = max_bytes
-    entries = []
-    for stored, row in islice(found, min(limit, 1 << 62) + 1 if is_cut_first else None):
-        entries.append(key_value(stored, row[:row_end]))
-        left -= len(stored) + len(row[:row_end])
-        if left < 0:
-            return RangeAnswer(state.revision, 0, True, ()), left, later + len(entries)
+    limits_before_sorting = limit and request.sort_order == "none" and not has_filter
+    omits_values = request.keys_only and request.sort_target != "value"
+    row_end = HEADER_BYTES if omits_values else None
 
-    count = len(entries) + sum(1 for _ in found)
+    bytes_left = max_bytes
+    entries = []
+    for stored, row in islice(scan, min(limit, 1 << 62) + 1 if limits_before_sorting else None):
+        entries.append(key_value(stored, row[:row_end]))
+        bytes_left -= len(stored) + len(row[:row_end])
+        if bytes_left < 0:
+            return (
+                RangeAnswer(state.revision, 0, True, ()),
+                bytes_left,
+                later_changes + len(entries),
+            )
+
+    count = len(entries) + sum(1 for _ in scan)
     for least, most, number_of in filters if has_filter else ():
-        entries = [one for one in entries if least <= number_of(one) <= (most or NEVER)]
+        entries = [entry for entry in entries if least <= number_of(entry) <= (most or NEVER)]
 
     if request.sort_order != "none" or request.sort_target != "key":
         entries.sort(key=SORT_KEYS[request.sort_target], reverse=request.sort_order == "descend")
@@ -90,8 +95,12 @@ def read_range(
     if more:
         del entries[limit:]
     if request.keys_only:
-        entries = [attrs.evolve(one, value=b"") for one in entries]
-    return RangeAnswer(state.revision, count, more, tuple(entries)), left, later + count
+        entries = [attrs.evolve(entry, value=b"") for entry in entries]
+    return (
+        RangeAnswer(state.revision, count, more, tuple(entries)),
+        bytes_left,
+        later_changes + count,
+    )
 
 
 _mod_revision = attrgetter("mod_revision")
@@ -112,7 +121,7 @@ def compare_rows(rows: Rows, compare: Compare) -> tuple[bool, int]:
     relation = _RELATIONS[compare.relation]
     value_of = _TARGETS[compare.target]
     compared = rows_in(rows, compare.key, compare.end)
-    found = [relation(value_of(key_value(*row)), compare.operand) for row in compared]
-    if not found:  # an absent key has no value, and 0 for all else
+    outcomes = [relation(value_of(key_value(*row)), compare.operand) for row in compared]
+    if not outcomes:  # an absent key has no value, and 0 for every other target
         return compare.target != "value" and relation(0, compare.operand), 0
-    return all(found), len(found)
+    return all(outcomes), len(outcomes)

@@ -1,7 +1,7 @@
 """Reads of the key-value state that bypass the log.
 
-`_ranges.read_range` answers the ranges of logged transactions. Its limits decide which entries are
-rejected, so they can never change; the limits here count only what is returned.
+`_ranges.read_range` answers the ranges of logged transactions. Its limits decide which log entries
+are rejected, so they must never change. The limits here count only what is returned.
 """
 
 from __future__ import annotations
@@ -50,8 +50,8 @@ def select(
 ) -> RangeAnswer:
     """Answer a `Range`. If the entries exceed `max_bytes`, return none, and set `more`."""
     if request.count_only:
-        found = rows_in(_rows_at(rows, state, request), request.key, request.end)
-        return RangeAnswer(state.revision, sum(1 for _ in found), False, ())
+        scan = rows_in(_rows_at(rows, state, request), request.key, request.end)
+        return RangeAnswer(state.revision, sum(1 for _ in scan), False, ())
     if request.sort_target == "key" and request.sort_order != "descend":
         return _select_in_key_order(rows, state, request, max_bytes, counter)
     return _select_sorted(rows, state, request, max_bytes)
@@ -61,16 +61,16 @@ def _select_in_key_order(
     rows: Rows, state: State, request: Range, max_bytes: int, counter: PageCounter
 ) -> RangeAnswer:
     """Answer a `Range` that needs no sorting; read past its limit only if its count is unknown."""
-    found = iter(rows_in(_rows_at(rows, state, request), request.key, request.end))
+    scan = iter(rows_in(_rows_at(rows, state, request), request.key, request.end))
     passes = _filter_of(request)
     row_end = HEADER_BYTES if request.keys_only else None
 
     entries: list[KeyValue] = []
     first = b""
-    passed = 0
-    for stored, row in found:
+    page_rows = 0
+    for stored, row in scan:
         first = first or stored
-        passed += 1
+        page_rows += 1
         if passes is not None and not passes((stored, row)):
             continue
 
@@ -81,15 +81,15 @@ def _select_in_key_order(
         if len(entries) == request.limit:
             break
 
-    following = next(found, None)
+    following = next(scan, None)
     if following is None:
-        return RangeAnswer(state.revision, passed, False, tuple(entries))
+        return RangeAnswer(state.revision, page_rows, False, tuple(entries))
 
     # With a filter, `more` tells whether any later row passes it.
-    scanned = passed
-    for later in chain([following], found):
+    scanned = page_rows
+    for later_row in chain([following], scan):
         scanned += 1
-        if passes is None or passes(later):
+        if passes is None or passes(later_row):
             break
     else:
         return RangeAnswer(state.revision, scanned, False, tuple(entries))
@@ -97,9 +97,9 @@ def _select_in_key_order(
     can_count = counter.can_count(rows, state, request)
     count = counter.recall(rows, state, request, first) if can_count else None
     if count is None:
-        count = scanned + sum(1 for _ in found)
+        count = scanned + sum(1 for _ in scan)
     if can_count:
-        counter.note(state, request, stored, following[0], count - passed)
+        counter.note(state, request, stored, following[0], count - page_rows)
     return RangeAnswer(state.revision, count, True, tuple(entries))
 
 
@@ -113,12 +113,12 @@ def _select_sorted(rows: Rows, state: State, request: Range, max_bytes: int) -> 
             count += 1
             yield row
 
-    found = scan()
+    counted_rows = scan()
     limit = min(request.limit or NEVER, 1 << 62)
     row_end = HEADER_BYTES if request.keys_only else None
     entries: list[KeyValue] = []
     more = False
-    for stored, row in _sorted(rows, found, request, limit + 1):
+    for stored, row in _sorted(rows, counted_rows, request, limit + 1):
         if more := len(entries) == limit:
             break
         entries.append(key_value(stored, row[:row_end]))
@@ -126,7 +126,7 @@ def _select_sorted(rows: Rows, state: State, request: Range, max_bytes: int) -> 
         if max_bytes < 0:
             return RangeAnswer(state.revision, 0, True, ())
 
-    for _ in found:
+    for _ in counted_rows:  # the count includes the rows beyond the limit
         pass
 
     return RangeAnswer(state.revision, count, more, tuple(entries))
@@ -162,9 +162,9 @@ def _sorted(
     is_descending = request.sort_order == "descend"
     rank = SORT_KEYS[request.sort_target]
     ranked = ((rank(key_value(stored, row)), stored) for stored, row in found)
-    first = heapq.nlargest if is_descending else heapq.nsmallest
+    take_first = heapq.nlargest if is_descending else heapq.nsmallest
     if request.limit:
-        chosen = first(most, ranked, key=itemgetter(0))
+        chosen = take_first(most, ranked, key=itemgetter(0))
     else:
         chosen = sorted(ranked, key=itemgetter(0), reverse=is_descending)
     return ((stored, rows.get(stored) or b"") for _, stored in chosen)
@@ -184,7 +184,7 @@ def range_page(
     else:
         return RangeAnswer(state.revision, len(entries), False, tuple(entries))
 
-    # A known count moves on with the page, because `RangeStream` counts the keys after its limit.
+    # Carry a known count over to the next page, as `RangeStream` counts the keys after its limit.
     if counter.can_count(rows, state, request):
         count = counter.recall(rows, state, request, stored_key(entries[0].key))
         if count is not None:
@@ -195,11 +195,11 @@ def range_page(
 
 def operations_in(transaction: Transaction) -> Iterator[Put | Delete | Range]:
     """Yield the operations of both branches, and those of nested transactions."""
-    for one in (*transaction.success, *transaction.failure):
-        if isinstance(one, Transaction):
-            yield from operations_in(one)
+    for operation in (*transaction.success, *transaction.failure):
+        if isinstance(operation, Transaction):
+            yield from operations_in(operation)
         else:
-            yield one
+            yield operation
 
 
 def read_transaction(

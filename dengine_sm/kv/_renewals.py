@@ -23,7 +23,7 @@ _UNCERTAIN = (0, 0)
 class Renewals:
     """Computes the answers to lease renewals that are committed but not applied; changes nothing.
 
-    A granted lease ends only by its time or by `RevokeLease`, so a renewal's outcome does not
+    A granted lease ends only when it expires or by `RevokeLease`, so a renewal's outcome does not
     depend on other commands.
 
     Args:
@@ -39,7 +39,10 @@ class Renewals:
         """The time to live and the deadline of each lease that the unapplied entries have named."""
 
     def answers(self, block: EntryBlock) -> Iterator[tuple[int, bytes]]:
-        """Yield position and value of each renewal that will succeed; blocks come in log order."""
+        """Yield the position and the result's value of each renewal that will succeed.
+
+        The caller has to pass the blocks in log order.
+        """
         for position, key in enumerate(plain_puts(block.payloads).keys):
             self._elapsed_ms = max(self._elapsed_ms, block.times[position][1])
             if key is not None:
@@ -63,6 +66,7 @@ class Renewals:
         if lease not in self._leases:
             row = self._get(LEASE + lease_bytes(lease))
             self._leases[lease] = tuple(decode_prefix(row)[:2]) if row else _UNCERTAIN
+
         ttl_ms, deadline_ms = self._leases[lease]
         if deadline_ms <= self._elapsed_ms:
             return 0

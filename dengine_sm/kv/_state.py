@@ -61,7 +61,7 @@ of new keys differ only in the revision.
 HEADER_BYTES = HEADER.size
 
 
-class Refused(Exception):  # noqa: N818  # no error of the machine
+class Refused(Exception):  # noqa: N818  # a refusal is not an error of the machine
     """A command or read that the state refuses; the reason is one of those in `_results.py`."""
 
     def __init__(self, reason: bytes) -> None:
@@ -126,7 +126,9 @@ def next_headers(rows: list[bytes], revisions: list[int]) -> tuple[bytes, ...] |
     fields = array("Q", struct.pack(layout, *rows))  # only to cut and join the columns
     # One field of all rows is read as one long integer. Adding two such integers adds the fields
     # row by row, because no field overflows.
-    changed, ages, versions, leases = (int.from_bytes(fields[at::4], "big") for at in range(4))
+    changed, ages, versions, leases = (
+        int.from_bytes(fields[field::4], "big") for field in range(4)
+    )
     if leases:
         return None
     if not all(rows):  # a new key has the age 0
@@ -134,8 +136,8 @@ def next_headers(rows: list[bytes], revisions: list[int]) -> tuple[bytes, ...] |
 
     now = _column(revisions)
     ones = int.from_bytes((1).to_bytes(8, "big") * len(rows), "big")
-    for at, column in enumerate((now, now - changed + ages, versions + ones)):
-        fields[at::4] = array("Q", column.to_bytes(8 * len(rows), "big"))
+    for field, column in enumerate((now, now - changed + ages, versions + ones)):
+        fields[field::4] = array("Q", column.to_bytes(8 * len(rows), "big"))
 
     return struct.unpack(layout, fields)
 
@@ -232,5 +234,5 @@ class Unexpired:
     def _is_due(self, key: bytes, row: bytes) -> bool:
         if key < USER or not (lease := HEADER.unpack_from(row)[3]):
             return False
-        found = self._rows.get(LEASE + lease_bytes(lease))
-        return found is None or bool(decode_prefix(found)[1] <= self._elapsed_ms)
+        lease_row = self._rows.get(LEASE + lease_bytes(lease))
+        return lease_row is None or bool(decode_prefix(lease_row)[1] <= self._elapsed_ms)
