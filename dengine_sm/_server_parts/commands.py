@@ -45,12 +45,14 @@ class Commands:
             sample = self._source.sample()
         self._has_users = offered(sample, SupportsUsers) is not None
         self._evaluates = offered(sample, SupportsEvaluation) is not None
+
         is_builtin = traits_of(sample).kind is MachineKind.KEY_VALUE
         declared = attribute(sample, "has_key_value_commands")
         self._refuses_keys = declared is False
-        # A machine that was given as an instance cannot be tried, so it gets every command.
+        # A machine that was given as an instance cannot have a trial, so it gets every command.
         is_untried = self._source.is_one_instance and not (self._evaluates or self._refuses_keys)
         self._has_keys = is_builtin or declared is True or is_untried
+
         self._is_trusted = self._has_keys or self._evaluates
         """Whether clients' commands go to the machine without a check that it understands them.
 
@@ -121,7 +123,7 @@ class Commands:
         if command == NO_USERS:  # `change_users` sends this command first
             return "" if self._has_users else "users: log in with the root_token"
 
-        # an array of five or six items
+        # A command of a `Machine` is a CBOR array of five or six items.
         if not self._evaluates and command.startswith((b"\x85", b"\x86")):
             with suppress(ValueError):
                 if names_machine(item := decode_any(command)) and item[3]:
@@ -137,8 +139,8 @@ class Commands:
     def _is_safe(self) -> bool:
         """Test on a temporary instance whether it is safe to send the machine key-value commands.
 
-        It is safe if the machine executes or rejects them. It is not if the machine raises, or
-        accepts even bytes that are no command.
+        It is safe if the machine executes or rejects them. It is unsafe if the machine raises, or
+        if it even accepts bytes that are not a command.
         """
         with suppress(Exception):
             return run_in_new_loop(self._try())
@@ -168,5 +170,6 @@ class Commands:
                 self._has_keys |= machine.get(_KEY) is not None and machine.get(b"other") is None
             if self._has_keys:
                 return True
+
         self._has_keys = any(applied) and not applied[-1]
         return not applied[-1]

@@ -1,8 +1,8 @@
 """Hands the changes of the key-value store to watchers.
 
-One delete can have more previous values than fit in memory. The feed gets its events abridged, and
-a watcher that wants those values reads them a part at a time. It reads them from a copy, which is
-made before it gets the first event; see `previous_values.py`.
+One delete can have more previous values than fit in memory. So the feed gets that delete's events
+*abridged*: without those values. A watcher that wants the values reads them a part at a time, from
+a copy that is made before the watcher gets the first event; see `previous_values.py`.
 """
 
 from __future__ import annotations
@@ -77,6 +77,7 @@ class Watcher:
         """Whether the watcher has to catch up from the history before the feed hands it changes."""
         self.was_skipped = False
         """Whether the watcher fell behind because the feed skipped revisions, not by being slow."""
+
         self.unread: deque[tuple[int, bytes]] = deque()
         """The changes that wait to be sent, each as its revision and the bytes from `encode`."""
         self._unread_bytes = 0
@@ -87,6 +88,7 @@ class Watcher:
         self._postponed_bytes = 0
         self.copies: dict[int, Copy] = {}
         """The copy of the previous values for each revision that has abridged events here."""
+
         self.wake = wake
         self.with_previous = with_previous
         self._format: object = type(self), with_previous
@@ -190,7 +192,7 @@ class _Abridged(NamedTuple):
 
     copy: Copy
     holders: Collection[Watcher]
-    """The watchers that need the copy. It has every value that they lack in the page."""
+    """The watchers that need the copy, which has every value that the page lacks for them."""
 
 
 class _Page(NamedTuple):
@@ -249,7 +251,7 @@ class Feed:
         self.revision = revision
 
     def _notice_purge(self) -> None:
-        """Close the copies of erased values; this has to precede each advance of `revision`."""
+        """Close the copies of purged values. Call this before each advance of `revision`."""
         self._copies.erase(_kv.last_purge(machine_of(self._node), self.revision))
 
     def _stop(self, failure: Exception | None) -> None:
@@ -274,7 +276,7 @@ class Feed:
         """Do what `Node.events` does, but abridge the events of a large revision.
 
         The pages are for a watcher that catches up, or else for the feed itself. A page's copy is
-        released at the next page, so a watcher has to hold it by then.
+        released when the next page is requested, so a watcher has to call `hold` before then.
         """
         key = b"" if watcher is None else watcher.key
         end = b"\0" if watcher is None else watcher.end
@@ -337,27 +339,28 @@ class Feed:
         """Hand a large batch of events to the watchers, by a binary search for each one's range.
 
         A watcher with more than `_MANY_EVENTS` changes falls behind, and reads them from the
-        history. So does a watcher that lacks values, but has come too late for the page's copy.
+        history. So does a watcher that lacks values, but came too late to share the page's copy.
         """
         revision, events, abridged = page
         keys, order = await asyncio.to_thread(_sorted_by_key, events)
         watchers = [*self._of_ranges, *chain(*self._of_keys.values())]
         encoded: defaultdict[int, dict[object, bytes]] = defaultdict(dict)
-        first = self.revision + 1
+        first_revision = self.revision + 1
         self.revision = revision
+
         for watcher in watchers:
             start, stop = _span_of(watcher, keys)
             if watcher.is_behind or watcher.revision > revision or stop <= start:
                 continue
 
             if stop - start > _MANY_EVENTS:
-                watcher.is_behind, watcher.revision = True, max(watcher.revision, first)
+                watcher.is_behind, watcher.revision = True, max(watcher.revision, first_revision)
             elif _is_late(watcher, page, order[start:stop]):
                 watcher.is_behind = True
-                watcher.revision = max(watcher.revision, first)
+                watcher.revision = max(watcher.revision, first_revision)
             else:
-                for at in sorted(order[start:stop]):
-                    watcher.receive(events[at], encoded[at])
+                for index in sorted(order[start:stop]):
+                    watcher.receive(events[index], encoded[index])
                 if abridged is not None and watcher in abridged.holders and not watcher.is_behind:
                     watcher.hold(abridged.copy)
 
@@ -372,7 +375,9 @@ class Feed:
             if self._of_ranges:
                 key = event.key
                 watchers = watchers + [
-                    one for one in self._of_ranges if is_in_range(key, one.key, one.end)
+                    watcher
+                    for watcher in self._of_ranges
+                    if is_in_range(key, watcher.key, watcher.end)
                 ]
 
             for watcher in watchers:
@@ -430,16 +435,16 @@ class Feed:
                 if abridged is not None and abridged.holders and watcher in self._with_previous:
                     watcher.hold(abridged.copy)
         except RevisionError:
-            now = await self._node.range(Range(watcher.key))
-            is_old = now.entries and now.entries[0].mod_revision < start
-            if watcher.end or not (is_old and watcher.was_skipped):
+            present = await self._node.range(Range(watcher.key))
+            is_unchanged = present.entries and present.entries[0].mod_revision < start
+            if watcher.end or not (is_unchanged and watcher.was_skipped):
                 raise
-            revision, events = now.revision, []  # the key has not changed meanwhile
+            revision, events = present.revision, []  # the key has not changed meanwhile
 
         def encode() -> tuple[list[tuple[int, bytes]], list[Event]]:
             wanted = [*filter(watcher.wants, events)]
-            whole = takewhile(lambda one: not watcher.lacks_value(one), wanted)
-            changes = [(one.revision, watcher.encode(one)) for one in whole]
+            whole = takewhile(lambda event: not watcher.lacks_value(event), wanted)
+            changes = [(event.revision, watcher.encode(event)) for event in whole]
             return changes, wanted[len(changes) :]
 
         encoded, rest = await asyncio.to_thread(encode) if len(events) > _MANY_EVENTS else encode()
@@ -449,7 +454,7 @@ class Feed:
         watcher.is_behind = watcher.revision <= self.revision
 
     async def _complete_part(self, watcher: Watcher) -> None:
-        """Queue the first of a watcher's incomplete changes, with their previous values."""
+        """Queue the next part of a watcher's incomplete changes, with their previous values."""
         events = [*islice(watcher.incomplete, _MANY_EVENTS)]
         revision = events[0].revision
 
@@ -504,7 +509,7 @@ def _sorted_by_key(events: Sequence[Event]) -> tuple[list[bytes], list[int]]:
     """Return the events' keys in sorted order, and for each key the index of its event."""
     keys = [event.key for event in events]
     order = sorted(range(len(keys)), key=keys.__getitem__)
-    return [keys[at] for at in order], order
+    return [keys[index] for index in order], order
 
 
 def _span_of(watcher: Watcher, keys: list[bytes]) -> tuple[int, int]:
@@ -535,13 +540,13 @@ def _lacking(
     watchers: set[Watcher] = set()
     lacking: dict[int, AbridgedEvent] = {}
     for watcher, indexes in offered.items():
-        for at in indexes:
-            event = events[at]
+        for index in indexes:
+            event = events[index]
             if isinstance(event, AbridgedEvent) and watcher.with_previous and watcher.wants(event):
                 watchers.add(watcher)
-                lacking[at] = event
+                lacking[index] = event
 
-    return watchers, [lacking[at] for at in sorted(lacking)]
+    return watchers, [lacking[index] for index in sorted(lacking)]
 
 
 def _is_late(watcher: Watcher, page: _Page, indexes: list[int]) -> bool:
@@ -549,5 +554,5 @@ def _is_late(watcher: Watcher, page: _Page, indexes: list[int]) -> bool:
     if page.abridged is None or watcher in page.abridged.holders:
         return False
 
-    events = (page.events[at] for at in indexes)
+    events = (page.events[index] for index in indexes)
     return any(watcher.lacks_value(event) and watcher.wants(event) for event in events)

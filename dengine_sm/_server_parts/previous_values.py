@@ -1,8 +1,8 @@
 """Copies of a large revision's previous values, which outlast a compaction of the history.
 
-Each copy is an unnamed file, so not even a kill leaves it behind. It lies in the data directory,
-because the system's temporary directory may be in memory. A watcher whose copy could not be made,
-or is closed, reads the history instead.
+Each copy is an unnamed file, so even a killed process leaves none behind. The file is in the data
+directory, because the system's temporary directory may be in memory. A watcher whose copy could not
+be made, or is closed, reads the history instead.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ logger = logging.getLogger("dengine_sm.server")
 
 
 class Copies:
-    """Knows the open copies of one feed, and decides whether another one may be made.
+    """Tracks the open copies of one feed, and decides whether another one may be made.
 
     Args:
         directory: the place for the files.
@@ -40,7 +40,7 @@ class Copies:
         self._erased_to: float = 0
 
     def admit(self, copy: Copy) -> bool:
-        """Note a copy that is about to be written, unless its revision is erased.
+        """Register a copy that is about to be written; return False if its revision is erased.
 
         Raises:
             OSError: the copies would take more than half of the room, which the node needs too.
@@ -64,7 +64,7 @@ class Copies:
             self._open.discard(copy)
 
     def erase(self, revision: float) -> None:
-        """Close the copies of all revisions up to one, and admit no more of them."""
+        """Close the copies of all revisions up to and including `revision`; admit no new ones."""
         if revision <= self._erased_to:
             return
 
@@ -82,8 +82,8 @@ class Copies:
 class Copy:
     """The previous rows of some abridged events of one revision.
 
-    Threads call `fill` and `read`, and the event loop counts the holders. The first holder is the
-    creator, which can so close the file even if it was cancelled while its thread went on.
+    Threads call `fill` and `read`, and the event loop counts the holders. The creator is the first
+    holder, so it can close the file even if it was cancelled while its thread went on.
     """
 
     def __init__(self, copies: Copies) -> None:
@@ -100,7 +100,7 @@ class Copy:
         """Held for each use of the file, whose position all readers share."""
 
     def fill(self, events: Sequence[AbridgedEvent], read: ReadPrevious) -> None:
-        """Write the previous rows of events. If the disk refuses, the copy is closed instead."""
+        """Write the previous rows of events; after an `OSError`, close the copy instead."""
         self.revision = events[0].revision
         self.size_bytes = sum(event.row_bytes for event in events)
         self._offsets = {}  # a read is repeated after a repair of the state

@@ -51,7 +51,7 @@ def adds_data(command: Command) -> bool:
         case InSession():
             return adds_data(command.command)
         case Transaction():
-            return any(isinstance(one, Put) for one in operations_in(command))
+            return any(isinstance(operation, Put) for operation in operations_in(command))
         case CompareAndSwap():
             return command.new is not None
     return isinstance(command, Put | GrantLease)
@@ -94,15 +94,15 @@ class Space:
         if self._room_bytes >= 0 and time.monotonic() < self._measured_s + _MEASURE_S:
             return
 
-        used = self._node.state_bytes()
+        used_bytes = self._node.state_bytes()
         self._measured_s = time.monotonic()
-        room = self.quota_bytes - used - size_bytes
-        self._room_bytes = room // 8  # the state grows by more than the size of a request
-        if self.quota_bytes and room < 0:
+        room_bytes = self.quota_bytes - used_bytes - size_bytes
+        self._room_bytes = room_bytes // 8  # the state grows by more than the size of a request
+        if self.quota_bytes and room_bytes < 0:
             logger.error(
                 "writes are refused: the state has %d bytes, and quota_bytes is %d; delete keys, "
                 "compact and defragment, then run 'etcdctl alarm disarm' or restart the node",
-                used,
+                used_bytes,
                 self.quota_bytes,
             )
             self.activate(self.member_id, NOSPACE)
@@ -114,7 +114,7 @@ class Space:
             self._full_at = self._node.last_applied.index
 
     def alarms(self) -> list[tuple[int, int]]:
-        """Return member id and type of each active alarm."""
+        """Return the member id and the type of each active alarm."""
         is_full = self._full_at == self._node.last_applied.index
         return [*self._raised | ({(self.member_id, NOSPACE): None} if is_full else {})]
 
@@ -129,5 +129,7 @@ class Space:
         self._raised.pop((member_id, kind), None)
         if (member_id, kind) == (self.member_id, NOSPACE):
             self._full_at = None
-        self.is_limited = self.quota_bytes > 0 or any(one == NOSPACE for _, one in self._raised)
+        self.is_limited = self.quota_bytes > 0 or any(
+            alarm_kind == NOSPACE for _, alarm_kind in self._raised
+        )
         return was_active

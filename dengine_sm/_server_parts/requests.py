@@ -9,9 +9,9 @@ from dengine_sm.users import Right
 check_again: ContextVar[Callable[[], Awaitable[None] | None]] = ContextVar(
     "check_again", default=lambda: None
 )
-"""A function that checks the current call's rights again. Lock and Campaign use it.
+"""A function that checks the current call's rights again.
 
-They may wait so long for their turn that the user's rights have changed meanwhile.
+Lock and Campaign use it, because the user's rights may change while they wait for their turn.
 """
 
 

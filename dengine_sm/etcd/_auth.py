@@ -86,6 +86,7 @@ class Auth:
         """Check a password, and return a token that all nodes accept until the password changes."""
         if not self._logins.needs_login():
             raise error(Status.FAILED_PRECONDITION, "authentication is not enabled")
+
         credentials = f"{request.name}:{request.password}".encode()
         try:
             login = await self._logins.log_in(f"Basic {base64.b64encode(credentials).decode()}")
@@ -94,6 +95,7 @@ class Auth:
                 raise
             text = "authentication failed, invalid user ID or password"
             raise error(Status.INVALID_ARGUMENT, text) from exc
+
         return await self._answer(pb.AuthenticateResponse, token=f"Bearer {login.token}")
 
     # Users
@@ -183,12 +185,12 @@ class Auth:
 
     async def RoleGet(self, request: Any) -> Any:
         """Return the permissions of a role."""
-        found = _permissions(await self._users(), request.role)
+        granted = _permissions(await self._users(), request.role)
         if request.role == ROOT:
-            found = (Permission(READ_WRITE, b"", b"\0"),)
+            granted = (Permission(READ_WRITE, b"", b"\0"),)
         permissions = [
             pb.Permission(permType=kind, key=key, range_end=end)
-            for kind, key, end in found
+            for kind, key, end in granted
             if kind != CALL
         ]
         return await self._answer(pb.AuthRoleGetResponse, perm=permissions)
@@ -209,15 +211,17 @@ class Auth:
 
     async def RoleGrantPermission(self, request: Any) -> Any:
         """Give a role a permission for a range of keys."""
-        one = request.perm
+        requested = request.perm
         if not request.HasField("perm"):
             raise error(Status.INVALID_ARGUMENT, "permission not given")
-        if not one.key or (one.range_end > b"\0" and one.range_end <= one.key):
+        if not requested.key or (
+            requested.range_end > b"\0" and requested.range_end <= requested.key
+        ):
             raise error(Status.INVALID_ARGUMENT, "invalid auth management")
 
         def change(users: Users) -> Users:
-            others = _others(users, request.name, one.key, one.range_end)
-            new = Permission(one.permType, one.key, one.range_end)
+            others = _others(users, request.name, requested.key, requested.range_end)
+            new = Permission(requested.permType, requested.key, requested.range_end)
             return users.with_role(request.name, (*others, new))
 
         return await self._change(pb.AuthRoleGrantPermissionResponse, change)
@@ -248,7 +252,7 @@ def _permissions(users: Users, role: str) -> tuple[Permission, ...]:
 
 def _others(users: Users, role: str, key: bytes, end: bytes) -> list[Permission]:
     """Return a role's permissions, except those for exactly the range from `key` to `end`."""
-    return [one for one in _permissions(users, role) if one[1:] != (key, end)]
+    return [permission for permission in _permissions(users, role) if permission[1:] != (key, end)]
 
 
 def _keep_root(users: Users, name: str) -> None:

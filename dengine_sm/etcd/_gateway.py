@@ -79,7 +79,7 @@ _JSON = {"content-type": "application/json", "cache-control": "no-store"}
 def _methods() -> Iterator[tuple[str, Any]]:
     for service in SERVICES:
         # RangeStream has no path in the gateway
-        methods = [one for one in service.methods if one.name != "RangeStream"]
+        methods = [method for method in service.methods if method.name != "RangeStream"]
         for path, method in zip(_PATHS[service.name].split(), methods, strict=True):
             yield path, method
             if path in ("lease/revoke", "lease/timetolive", "lease/leases"):
@@ -239,12 +239,12 @@ def _requests(called: Any, body: bytes) -> Iterator[bytes]:
         if body.count(b",") > _MOST_COMMAS:
             raise ValueError(f"the body has more than {_MOST_COMMAS} values")
         text = body.decode().strip() or "{}"
-        at = 0
-        while at < len(text):
-            value, end = parse(text, at)
+        offset = 0
+        while offset < len(text):
+            value, end = parse(text, offset)
             _check_bytes(called.input_type, value)
             yield ParseDict(value, new_message(), ignore_unknown_fields=True).SerializeToString()
-            at = _SPACE.match(text, end).end()  # type: ignore[union-attr]  # it always matches
+            offset = _SPACE.match(text, end).end()  # type: ignore[union-attr]  # it always matches
     except (ValueError, TypeError, RecursionError, ParseError) as exc:
         raise RpcError(Status.INVALID_ARGUMENT, str(exc)) from exc
 
@@ -257,21 +257,21 @@ def _check_bytes(kind: Any, value: Any) -> None:
     if not isinstance(value, dict):
         raise ValueError(f"expected an object for {kind.name}")
 
-    for name, found in value.items():
+    for name, given in value.items():
         field = kind.fields_by_name.get(name) or kind.fields_by_camelcase_name.get(name)
-        if field is None or found is None:
+        if field is None or given is None:
             continue
 
-        for one in found if isinstance(found, list) else [found]:
+        for item in given if isinstance(given, list) else [given]:
             if field.message_type is not None:
-                _check_bytes(field.message_type, one)
+                _check_bytes(field.message_type, item)
             elif field.type == field.TYPE_BYTES:
-                text = _LINE_BREAK.sub("", one)
+                text = _LINE_BREAK.sub("", item)
                 if not _BASE64.fullmatch(text):
                     raise ValueError(
-                        f"invalid value for bytes field {name}: {one!r:.80} is not base64"
+                        f"invalid value for bytes field {name}: {item!r:.80} is not base64"
                     )
-                if one is found:
+                if item is given:
                     value[name] = text
 
 
@@ -288,27 +288,27 @@ def _json_parts(kind: Any, data: memoryview) -> Iterator[bytes]:
         yield _dumps(_decode(kind, bytes(data)))
         return
 
-    plain = bytearray()
-    at = 0
-    inner: dict[int, list[tuple[int, int]]] = {}
-    while at < len(data):
-        first = at
-        tag, at = _varint(data, at)
-        number, at = _varint(data, at)  # etcd's messages have only varints and lengths
-        start = at
-        at = at + (number if tag & 7 else 0)
+    scalar_fields = bytearray()
+    offset = 0
+    nested_spans: dict[int, list[tuple[int, int]]] = {}
+    while offset < len(data):
+        field_start = offset
+        tag, offset = _varint(data, offset)
+        number, offset = _varint(data, offset)  # etcd's messages have only varints and lengths
+        start = offset
+        offset = offset + (number if tag & 7 else 0)
         if kind.fields_by_number[tag >> 3].message_type is None:
-            plain += data[first:at]
+            scalar_fields += data[field_start:offset]
         else:
-            inner.setdefault(tag >> 3, []).append((start, at))
+            nested_spans.setdefault(tag >> 3, []).append((start, offset))
 
-    members = _dumps(_decode(kind, bytes(plain)))[1:-1]
+    members = _dumps(_decode(kind, bytes(scalar_fields)))[1:-1]
     yield b"{" + members
-    for count, (number, places) in enumerate(sorted(inner.items())):
+    for count, (number, spans) in enumerate(sorted(nested_spans.items())):
         field = kind.fields_by_number[number]
         is_list = not field.has_presence
         yield b"," * bool(members or count) + f'"{field.name}":'.encode() + b"[" * is_list
-        for index, (start, end) in enumerate(places):
+        for index, (start, end) in enumerate(spans):
             yield b"," * (index > 0)
             yield from _json_parts(field.message_type, data[start:end])
         yield b"]" * is_list

@@ -73,13 +73,16 @@ def range_of(request: Any) -> Range:
 
 def streamed_range_of(request: Any) -> Range:
     """Convert a `RangeStream` request to a `Range`; as etcd does, refuse sorting and filters."""
-    wanted = range_of(request)
-    if wanted.sort_order != "none" and (wanted.sort_order, wanted.sort_target) != ("ascend", "key"):
+    key_range = range_of(request)
+    if key_range.sort_order != "none" and (key_range.sort_order, key_range.sort_target) != (
+        "ascend",
+        "key",
+    ):
         raise RpcError(Status.UNIMPLEMENTED, "RangeStream does not support custom sort orders")
-    mod = wanted.min_mod_revision or wanted.max_mod_revision
-    if mod or wanted.min_create_revision or wanted.max_create_revision:
+    has_mod_filter = key_range.min_mod_revision or key_range.max_mod_revision
+    if has_mod_filter or key_range.min_create_revision or key_range.max_create_revision:
         raise RpcError(Status.UNIMPLEMENTED, "RangeStream does not support revision filters")
-    return wanted
+    return key_range
 
 
 def put_of(request: Any) -> Put:
@@ -170,7 +173,7 @@ def encode_entry(one: KeyValue | None) -> bytes:
 
 
 def _key_values(entries: Iterable[KeyValue]) -> list[Any]:
-    return [key_value(one) for one in entries]
+    return [key_value(entry) for entry in entries]
 
 
 def range_chunk(answer: RangeAnswer, header: Any = None) -> Any:
@@ -187,7 +190,7 @@ def range_response(answer: RangeAnswer, header: Any = None) -> Any:
 
 def encode_range(response: Any, entries: list[KeyValue]) -> bytes:
     """Encode a `RangeResponse` together with `entries`; the list is empty afterwards."""
-    return encode_long(response, entries, lambda some: pb.RangeResponse(kvs=_key_values(some)))
+    return encode_long(response, entries, lambda part: pb.RangeResponse(kvs=_key_values(part)))
 
 
 def encode_answer(answer: Answer, header: Any) -> bytes:
@@ -203,20 +206,23 @@ def _parts(answer: Answer, header: Any) -> list[bytes]:
     match answer:
         case RangeAnswer():
             rest = pb.RangeResponse(header=header, more=answer.more, count=answer.count)
-            parts = [pb.RangeResponse(kvs=one).SerializeToString() for one in _cut(answer.entries)]
+            parts = [
+                pb.RangeResponse(kvs=messages).SerializeToString()
+                for messages in _cut(answer.entries)
+            ]
         case DeleteAnswer():
             rest = pb.DeleteRangeResponse(header=header, deleted=answer.deleted)
             parts = [
-                pb.DeleteRangeResponse(prev_kvs=one).SerializeToString()
-                for one in _cut(answer.previous)
+                pb.DeleteRangeResponse(prev_kvs=messages).SerializeToString()
+                for messages in _cut(answer.previous)
             ]
         case TransactionAnswer():
             rest = pb.TxnResponse(header=header, succeeded=answer.succeeded)
             parts = []
-            for one in answer.answers:
-                revision = 0 if isinstance(one, TransactionAnswer) else one.revision
-                inner = _parts(one, pb.ResponseHeader(revision=revision))
-                parts += _as_field(3, _as_field(_RESPONSE_FIELDS[type(one)], inner))
+            for nested in answer.answers:
+                revision = 0 if isinstance(nested, TransactionAnswer) else nested.revision
+                inner = _parts(nested, pb.ResponseHeader(revision=revision))
+                parts += _as_field(3, _as_field(_RESPONSE_FIELDS[type(nested)], inner))
         case _:
             assert isinstance(answer, PutAnswer)
             rest = pb.PutResponse(header=header, prev_kv=key_value(answer.previous))
@@ -226,7 +232,10 @@ def _parts(answer: Answer, header: Any) -> list[bytes]:
 
 
 def _cut(entries: Sequence[KeyValue]) -> Iterator[list[Any]]:
-    return (_key_values(entries[at : at + _PART_KEYS]) for at in range(0, len(entries), _PART_KEYS))
+    return (
+        _key_values(entries[start : start + _PART_KEYS])
+        for start in range(0, len(entries), _PART_KEYS)
+    )
 
 
 def _as_field(number: int, parts: list[bytes]) -> list[bytes]:

@@ -1,4 +1,4 @@
-"""Long answers of etcd's calls: made one at a time, so that their memory is bounded.
+"""Builds the long responses to etcd's calls one at a time, so that their memory is bounded.
 
 A range, a transaction or a delete with `prev_kv` may return `max_range_bytes` of keys and values, 1
 GiB by default, over gRPC and as JSON. A larger response is refused, and nothing is written.
@@ -125,11 +125,11 @@ class LongAnswers:
 
 def _reads(branch: tuple[Operation, ...]) -> Iterator[Range]:
     """Yield the ranges whose keys the operations of a transaction's branch may return."""
-    for one in operations_in(Transaction((), branch)):
-        if isinstance(one, Range) and not one.count_only:
-            yield one
-        elif isinstance(one, Delete) and one.returns_previous:
-            yield Range(one.key, one.end)
+    for operation in operations_in(Transaction((), branch)):
+        if isinstance(operation, Range) and not operation.count_only:
+            yield operation
+        elif isinstance(operation, Delete) and operation.returns_previous:
+            yield Range(operation.key, operation.end)
 
 
 def repeats_keys(transaction: Transaction) -> bool:
@@ -143,8 +143,8 @@ def repeats_keys(transaction: Transaction) -> bool:
         for branch in (transaction.success, transaction.failure)
         for first, second in pairwise(
             sorted(
-                (one for one in _reads(branch) if is_in_range(one.key, one.key, one.end)),
-                key=lambda one: one.key,
+                (read for read in _reads(branch) if is_in_range(read.key, read.key, read.end)),
+                key=lambda read: read.key,
             )
         )
     )
@@ -165,15 +165,17 @@ async def transact_and_read(
         return None
 
     for branch in (transaction.success, transaction.failure):
-        left = most_bytes
+        bytes_left = most_bytes
         for wanted in _reads(branch):
             # If this branch is taken, the logged transaction reports the bad revision.
             with suppress(RevisionError):
-                found = await store.node.range(wanted, max_bytes=left)
-                if found.more and not found.entries:
+                range_answer = await store.node.range(wanted, max_bytes=bytes_left)
+                if range_answer.more and not range_answer.entries:
                     return None
-                left -= sum(len(one.key) + len(one.value) for one in found.entries)
-                del found
+                bytes_left -= sum(
+                    len(entry.key) + len(entry.value) for entry in range_answer.entries
+                )
+                del range_answer
 
     answer = await store.transact(*logged.success, compares=logged.compares, failure=logged.failure)
     try:
@@ -189,7 +191,7 @@ async def transact_and_read(
 
 def _writes(operation: Operation) -> bool:
     inner = operations_in(Transaction((), (operation,)))
-    return any(isinstance(one, Put | Delete) for one in inner)
+    return any(isinstance(nested, Put | Delete) for nested in inner)
 
 
 def _without_reads(
@@ -202,18 +204,18 @@ def _without_reads(
 
     def branch(operations: tuple[Operation, ...]) -> Iterator[Operation]:
         writes = [*map(_writes, operations)]
-        for at, one in enumerate(operations):
-            before = writes_before or any(writes[:at])
-            after = writes_after or any(writes[at + 1 :])
-            match one:
+        for position, operation in enumerate(operations):
+            has_write_before = writes_before or any(writes[:position])
+            has_write_after = writes_after or any(writes[position + 1 :])
+            match operation:
                 case Transaction():
-                    yield _without_reads(one, before, after)
-                case Range() if not (before and after):
-                    yield attrs.evolve(one, count_only=True)
-                case Delete() if not before:
-                    yield attrs.evolve(one, returns_previous=False)
+                    yield _without_reads(operation, has_write_before, has_write_after)
+                case Range() if not (has_write_before and has_write_after):
+                    yield attrs.evolve(operation, count_only=True)
+                case Delete() if not has_write_before:
+                    yield attrs.evolve(operation, returns_previous=False)
                 case _:
-                    yield one
+                    yield operation
 
     success = branch(transaction.success)
     failure = branch(transaction.failure)
@@ -233,18 +235,21 @@ async def _with_reads(store: Store, wanted: Any, logged: Any, answer: Any, revis
         return answer
 
     if isinstance(answer, TransactionAnswer):
-        taken = [one.success if answer.succeeded else one.failure for one in (wanted, logged)]
+        taken = [
+            transaction.success if answer.succeeded else transaction.failure
+            for transaction in (wanted, logged)
+        ]
         inner = zip(taken[0], taken[1], answer.answers, strict=True)
-        answers = [await _with_reads(store, *one, revision) for one in inner]
+        answers = [await _with_reads(store, *step, revision) for step in inner]
         return attrs.evolve(answer, answers=tuple(answers))
 
     if isinstance(answer, DeleteAnswer):
         if not answer.deleted:
             return answer
         before = Range(wanted.key, wanted.end, revision=revision - 1)
-        found = await store.node.range(before, consistency=_EVENTUAL)
-        return attrs.evolve(answer, previous=found.entries)
+        range_answer = await store.node.range(before, consistency=_EVENTUAL)
+        return attrs.evolve(answer, previous=range_answer.entries)
 
-    seen = attrs.evolve(wanted, revision=wanted.revision or answer.revision)
-    found = await store.node.range(seen, consistency=_EVENTUAL)
-    return attrs.evolve(found, revision=answer.revision)
+    at_revision = attrs.evolve(wanted, revision=wanted.revision or answer.revision)
+    range_answer = await store.node.range(at_revision, consistency=_EVENTUAL)
+    return attrs.evolve(range_answer, revision=answer.revision)

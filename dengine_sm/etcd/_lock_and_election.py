@@ -1,7 +1,7 @@
 """etcd's services Lock and Election.
 
-Callers queue up under a prefix. The key that was created first has the lock, or leads. Every other
-caller waits until the key before its own is deleted.
+Callers queue up under a prefix. The caller whose key was created first holds the lock, or leads.
+Every other caller waits until the key before its own is deleted.
 """
 
 # ruff: noqa: N802 - the names are those of the calls
@@ -72,14 +72,14 @@ class Recipes:
             if (checking := check_again.get()()) is not None:
                 await checking
 
-            now = await self._store.node.range(Range(mine.key))
-            if not now.entries:
+            present = await self._store.node.range(Range(mine.key))
+            if not present.entries:
                 raise RpcError(Status.UNKNOWN, "mutex: session is expired")
         except BaseException:
             await asyncio.shield(self._store.execute(Delete(mine.key)))
             raise
 
-        return now.revision
+        return present.revision
 
     async def _wait_changed(
         self, key: bytes, end: bytes, revision: int, woken: asyncio.Event, *, puts: bool
@@ -139,27 +139,27 @@ class Recipes:
 
     async def Leader(self, request: Any) -> Any:
         """Return the leader's key."""
-        found = await self._store.first_created(request.name + b"/")
-        if not found.entries:
+        oldest = await self._store.first_created(request.name + b"/")
+        if not oldest.entries:
             raise RpcError(Status.UNKNOWN, "election: no leader")
-        header = self._store.header(found.revision)
-        return pb.LeaderResponse(header=header, kv=key_value(found.entries[0]))
+        header = self._store.header(oldest.revision)
+        return pb.LeaderResponse(header=header, kv=key_value(oldest.entries[0]))
 
     async def Observe(self, call: Any) -> None:
         """Send the leader's key, and again whenever the leader or its value changes."""
         woken = asyncio.Event()
         async for request in call:
             prefix = request.name + b"/"
-            seen = 0
+            sent_revision = 0
             async with self._store.feed.use(woken.set):
                 while True:
-                    found = await self._store.first_created(prefix)
-                    for one in found.entries:
-                        if one.mod_revision != seen:
-                            header = self._store.header(found.revision)
-                            await call.send(pb.LeaderResponse(header=header, kv=key_value(one)))
-                            seen = one.mod_revision
-                    end, since = end_of_prefix(prefix), found.revision + 1
+                    oldest = await self._store.first_created(prefix)
+                    for entry in oldest.entries:
+                        if entry.mod_revision != sent_revision:
+                            header = self._store.header(oldest.revision)
+                            await call.send(pb.LeaderResponse(header=header, kv=key_value(entry)))
+                            sent_revision = entry.mod_revision
+                    end, since = end_of_prefix(prefix), oldest.revision + 1
                     await self._wait_changed(prefix, end, since, woken, puts=True)
 
     async def Resign(self, request: Any) -> Any:

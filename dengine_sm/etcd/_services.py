@@ -143,7 +143,7 @@ class Etcd(Recipes, Auth):
 
     async def _range(self, request: Any, consistency: ReadConsistency) -> Any:
         wanted = range_of(request)
-        most = self._max_range_bytes
+        max_bytes = self._max_range_bytes
         make = self._long.make
 
         # A page of a list is usually long, so a short attempt at it would be wasted.
@@ -159,15 +159,17 @@ class Etcd(Recipes, Auth):
         if short.entries or not short.more:
             return range_response(short, self._store.header(short.revision))
 
-        if encoded := await make(partial(self._encode_range, wanted, consistency), most):
+        if encoded := await make(partial(self._encode_range, wanted, consistency), max_bytes):
             return encoded
+
         advice = "lower the limit" if wanted.limit else "set a limit"
-        text = f"the range has more than {most} bytes: {advice}, or raise max_range_bytes"
+        text = f"the range has more than {max_bytes} bytes: {advice}, or raise max_range_bytes"
         raise RpcError(Status.RESOURCE_EXHAUSTED, text)
 
     async def _can_begin_long(self, consistency: ReadConsistency) -> bool:
         """Tell whether a long answer can be read at once, without a queue or another barrier."""
-        # The barrier comes before the turn, so that an unreachable log delays no serializable read.
+        # Wait for the barrier before taking a turn in the queue, so that an unreachable log delays
+        # no serializable read.
         if consistency is not _EVENTUAL and self._long.is_idle:
             await core_of(self._node).reads.barrier()
         return self._long.is_idle
@@ -212,7 +214,7 @@ class Etcd(Recipes, Auth):
 
             rest = attrs.evolve(rest, key=page.entries[-1].key + b"\0")
             if more := count == wanted.limit:
-                # Unlike `count_only`, a page takes its count from the pages before it.
+                # Unlike `count_only`, a read with a limit can reuse the count of earlier pages.
                 uncounted = Range(rest.key, rest.end, 1, rest.revision, keys_only=True)
                 count += (await self._node.range(uncounted, consistency=_EVENTUAL)).count
                 break
@@ -296,11 +298,14 @@ class Etcd(Recipes, Auth):
     async def Txn(self, request: Any) -> Any:
         """Execute a transaction. A transaction that only reads bypasses the log."""
         transaction = transaction_of(request)
-        if all(isinstance(one, Range) for one in operations_in(transaction)):
+        if all(isinstance(operation, Range) for operation in operations_in(transaction)):
             operations = [*request.success, *request.failure]
-            is_eventual = {one.request_range.serializable for one in operations} == {True}
+            is_eventual = {operation.request_range.serializable for operation in operations} == {
+                True
+            }
             with suppress(NotImplementedError):
                 return await self._read_transaction(transaction, consistency_for(is_eventual))
+
         try:
             answer = decode_answer(await self._store.execute(transaction))
         except RpcError as exc:
@@ -318,8 +323,8 @@ class Etcd(Recipes, Auth):
             answer = await read(max_bytes)
             return None if answer is None else await self._encode_long(answer)
 
-        most = self._max_answer_bytes if repeats_keys(transaction) else self._max_range_bytes
-        if encoded := await self._long.make(encode, max(most, _TRANSACTION_BYTES)):
+        limit_bytes = self._max_answer_bytes if repeats_keys(transaction) else self._max_range_bytes
+        if encoded := await self._long.make(encode, max(limit_bytes, _TRANSACTION_BYTES)):
             return encoded
 
         raise rejection(TOO_LARGE)
@@ -402,12 +407,17 @@ class Etcd(Recipes, Auth):
         with suppress(TimeoutError):
             async with asyncio.timeout(_MEMBERS_S if self._nodes else None):
                 self._nodes = (await self._node.describe_log() or {}).get("nodes", self._nodes)
-        names = {one["address"]: one.get("node") for one in self._nodes if one.get("address")}
+        names = {node["address"]: node.get("node") for node in self._nodes if node.get("address")}
         names.setdefault(address, self._node.config.node.name)
         return [
-            pb.Member(ID=number_of(where), name=names[where], peerURLs=[url], clientURLs=[url])
-            for where in sorted(names)
-            for url in [f"{scheme}://{where}"]
+            pb.Member(
+                ID=number_of(member_address),
+                name=names[member_address],
+                peerURLs=[url],
+                clientURLs=[url],
+            )
+            for member_address in sorted(names)
+            for url in [f"{scheme}://{member_address}"]
         ]
 
     async def MemberList(self, _: Any) -> Any:
@@ -423,11 +433,13 @@ class Etcd(Recipes, Auth):
         status = self._node.status()
         size = max(1, self._node.state_bytes())  # `etcdctl` divides by it
         header = await self._store.local_header()
+
         errors = ["etcdserver: no leader"] if status.outage else []
         errors += [
             MessageToString(pb.AlarmMember(memberID=member, alarm=kind), as_one_line=True)
             for member, kind in self._space.alarms()
         ]
+
         return pb.StatusResponse(
             header=header,
             version=VERSION,
@@ -444,16 +456,17 @@ class Etcd(Recipes, Auth):
 
     async def Alarm(self, request: Any) -> Any:
         """List, raise or disarm the alarms of this node; they end with the process."""
-        one = request.memberID, request.alarm
-        found = []
+        requested = request.memberID, request.alarm
+        reported = []
         if request.action == pb.AlarmRequest.GET:
-            found = [alarm for alarm in self._space.alarms() if request.alarm in (0, alarm[1])]
+            reported = [alarm for alarm in self._space.alarms() if request.alarm in (0, alarm[1])]
         elif request.action == pb.AlarmRequest.DEACTIVATE:
-            found = [one] if self._space.deactivate(*one) else []
+            reported = [requested] if self._space.deactivate(*requested) else []
         elif request.alarm:
-            self._space.activate(*one)
-            found = [one]
-        alarms = [pb.AlarmMember(memberID=member, alarm=kind) for member, kind in found]
+            self._space.activate(*requested)
+            reported = [requested]
+
+        alarms = [pb.AlarmMember(memberID=member, alarm=kind) for member, kind in reported]
         return pb.AlarmResponse(header=await self._store.local_header(), alarms=alarms)
 
     async def Defragment(self, _: Any) -> Any:
@@ -493,10 +506,15 @@ class Etcd(Recipes, Auth):
             data = await asyncio.to_thread(
                 snapshot, answer.entries, known, answer.revision, applied.index, applied.term
             )
+
             header = self._store.header(answer.revision)
-            pieces = [data[at : at + _PIECE_BYTES] for at in range(0, len(data), _PIECE_BYTES)]
-            left = len(data)
+            pieces = [
+                data[start : start + _PIECE_BYTES] for start in range(0, len(data), _PIECE_BYTES)
+            ]
+            bytes_left = len(data)
             for piece in [*pieces, hashlib.sha256(data).digest()]:
-                left = max(0, left - len(piece))
-                response = pb.SnapshotResponse(header=header, remaining_bytes=left, blob=piece)
+                bytes_left = max(0, bytes_left - len(piece))
+                response = pb.SnapshotResponse(
+                    header=header, remaining_bytes=bytes_left, blob=piece
+                )
                 await call.send(response)

@@ -1,4 +1,4 @@
-"""The store as a snapshot of etcd, which `etcdutl snapshot restore` turns into a member."""
+"""Exports the store as an etcd snapshot, which `etcdutl snapshot restore` turns into a member."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ def snapshot(
     keys: list[Pair] = []
     number = 0
     latest = 0
-    for one in sorted(entries, key=lambda one: one.mod_revision):
-        number = number + 1 if one.mod_revision == latest else 0
-        latest = one.mod_revision
-        value = key_value(one).SerializeToString()
+    for entry in sorted(entries, key=lambda entry: entry.mod_revision):
+        number = number + 1 if entry.mod_revision == latest else 0
+        latest = entry.mod_revision
+        value = key_value(entry).SerializeToString()
         keys.append((_REVISION.pack(latest, b"_", number), value))
 
     compacted = _REVISION.pack(revision, b"_", 0)
@@ -38,10 +38,10 @@ def snapshot(
             b"key": keys,
             b"lease": [
                 (
-                    one.lease.to_bytes(8, "big"),
-                    pb.StoredLease(ID=one.lease, TTL=one.ttl_ms // 1000).SerializeToString(),
+                    lease.lease.to_bytes(8, "big"),
+                    pb.StoredLease(ID=lease.lease, TTL=lease.ttl_ms // 1000).SerializeToString(),
                 )
-                for one in sorted(leases, key=lambda one: one.lease)
+                for lease in sorted(leases, key=lambda lease: lease.lease)
             ],
             b"meta": meta.items(),
         }

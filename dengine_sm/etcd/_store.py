@@ -100,7 +100,7 @@ class Store:
         """
         try:
             encoded = encode_command(command)
-        except ValueError as exc:  # a number that etcd allows and we do not
+        except ValueError as exc:  # etcd allows the number, but the command set does not
             raise error(Status.UNKNOWN, str(exc)) from exc
         if self.space.is_limited and adds_data(command):
             self.space.admit(len(encoded))

@@ -152,9 +152,11 @@ class WatchStream:
         return await core_of(self._node).known_revisions()
 
     async def _refuse(self, problem: RpcError) -> None:
-        told = refusal(problem) or problem
+        etcd_error = refusal(problem) or problem
         revision, _ = await core_of(self._node).known_revisions()
-        self._refuse_new(revision, f"rpc error: code = {told.status.go_name} desc = {told.message}")
+        self._refuse_new(
+            revision, f"rpc error: code = {etcd_error.status.go_name} desc = {etcd_error.message}"
+        )
 
     def _refuse_new(self, revision: int, reason: str) -> None:
         self._answer(revision, watch_id=-1, created=True, canceled=True, cancel_reason=reason)
@@ -274,6 +276,7 @@ class WatchStream:
                 fields = {"canceled": True, "compact_revision": exc.compacted}
                 self._answer(exc.revision, watch_id=watch_id, **fields)
             return
+
         if watch.incomplete:  # the client has cancelled the watch
             return
 
@@ -285,8 +288,8 @@ class WatchStream:
     async def _complete_revision(self, watch_id: int, watch: _Watch) -> None:
         """Read the previous values of a large revision, and send all but its end as fragments.
 
-        No other response may come between fragments. A client that accepts none gets the revision
-        in one response, so all its values are then in memory at once.
+        No other response may come between fragments. A client that accepts no fragments gets the
+        revision in one response, so all its values are then in memory at once.
         """
         while watch.incomplete and self._watches.get(watch_id) is watch:
             while watch.takes_fragments and watch.unread:
@@ -308,7 +311,7 @@ class WatchStream:
             yield b"".join((header, watch.encoded_id, mark, *changes))
 
     async def _send_progress(self, watch_id: int, watches: Iterable[_Watch]) -> None:
-        if any(one.first_revision > self._feed.revision + 1 for one in watches):
+        if any(watch.first_revision > self._feed.revision + 1 for watch in watches):
             return
         header = self._new_header(self._feed.revision)
         await self._call.send(pb.WatchResponse(header=header, watch_id=watch_id))

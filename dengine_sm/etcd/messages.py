@@ -16,7 +16,7 @@ def _load() -> tuple[Any, list[Any]]:
     services = [
         service for name in names for service in pool.FindFileByName(name).services_by_name.values()
     ]
-    return SimpleNamespace(**{one.DESCRIPTOR.name: one for one in classes.values()}), services
+    return SimpleNamespace(**{cls.DESCRIPTOR.name: cls for cls in classes.values()}), services
 
 
 pb, SERVICES = _load()

@@ -126,7 +126,7 @@ class PageCounter:
     def keep(self) -> None:
         """Hand the noted counts to later reads, after the view has been closed without an error.
 
-        Until then, it is not known whether a database server has shown the view outdated rows.
+        Until then, the view may have read from a database server that has gone back in time.
         """
         for name, count in self._noted.items():
             self._counts.add(name, count)
