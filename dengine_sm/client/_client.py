@@ -77,10 +77,10 @@ _CONSISTENCY = {
 class Client:
     """Talks to a node or a cluster; an async context manager, usable by many tasks at once.
 
-    Concurrent calls are combined into one request. When a server fails, calls go on at the next
-    address; a write is sent again only if the first server has certainly not carried it out.
-    Every failure is a `ClientError`; when `outcome_known` is False, a write may or may not have
-    happened. A call from another event loop than that of the first call raises `RuntimeError`.
+    Commands or reads that are made together may share a request. When a server fails, calls go on
+    at the next address; a write is sent again only if the first server has certainly not carried it
+    out. Every failure is a `ClientError`; when `outcome_known` is False, a write may or may not
+    have happened. A call from another event loop than that of the first call raises `RuntimeError`.
 
     A proxy's own HTTP errors become a `ClientError` too. 429, 502, 503 and 504 have the code
     `UNAVAILABLE`; 401, 403 and 404 have `UNAUTHENTICATED`, `PERMISSION_DENIED` and `UNIMPLEMENTED`;
@@ -566,7 +566,7 @@ class Client:
     async def backup(self) -> AsyncGenerator[bytes]:
         """Take a snapshot, and yield it as a tar archive, for `dengine-sm restore`.
 
-        The download takes as long as it needs, whatever `timeout_s` is.
+        The snapshot and its download take as long as they need, whatever `timeout_s` is.
         """
         async with aclosing(self._pieces(node_pb.BackupRequest())) as pieces:
             async for piece in pieces:

@@ -1,8 +1,8 @@
 """Holds back or sheds, during an overload, the commands and queries that come with a deadline.
 
-Each such request passes a `Gate`; see `_base/overload/gate.py`. A shed request has not reached the
-node. Its status is RESOURCE_EXHAUSTED, from which the clients of all releases know that nothing was
-committed, and after which they try no other server.
+Such a request passes a `Gate`, unless it is marked as spared; see `_base/overload/gate.py`. A shed
+request has not reached the node. Its status is RESOURCE_EXHAUSTED, from which the clients of all
+releases know that nothing was committed, and after which they try no other server.
 """
 
 from __future__ import annotations
