@@ -218,7 +218,7 @@ class EtcdStore:
         return [Endpoint(url, options, tls) for url in options.endpoints]
 
     async def open(self, identity: str) -> Identity:
-        """Connect to a member and find the log; create the log if this is a new node."""
+        """Connect to a member and find the log; a new node creates the log if there is none."""
         self._link = Link(self._new_endpoints(), self._head_key)
         self._watch, self._lease, self._compacted_s = None, 0, time.monotonic()
         # A caller that only asks which log there is gives an identity that no log can have.

@@ -100,7 +100,10 @@ class _Launcher:
         self._failure = ""
 
     def start(self, secret: Secret, record: Record | None) -> None:
-        """Start the keeper, and a thread that restarts it; wrong settings raise `ConfigError`."""
+        """Try to start a keeper if none runs, and start a thread that goes on doing so.
+
+        Wrong settings raise `ConfigError` at this first attempt.
+        """
         with self._starting:
             if self._is_watching:
                 return

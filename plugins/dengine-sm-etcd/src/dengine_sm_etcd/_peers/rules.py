@@ -1,9 +1,10 @@
 """Decides whether a host founds, joins, resumes or waits. An empty disk never inherits a vote.
 
-A *disk id* is a random name of a member's directory. The *founders* are the hosts that began the
-cluster, each with the disk id that it had then.
+A *disk id* is a random id that a keeper stores in its directory's record. The *founders* are the
+hosts that began the cluster, each with the disk id that it had then.
 
-Three facts protect the votes, wherever a keeper is killed and whichever files are lost:
+Three facts keep an empty disk from inheriting a vote, wherever a keeper is killed and whichever
+files are lost:
 
 1. An operator allows one set of founders. Either one write stores them and uses up the `init`, or
    the code that was given to `found` names exactly their disks.

@@ -102,7 +102,7 @@ class PeersStore(EtcdStore):
         return log_identity
 
     async def close(self) -> None:
-        """Disconnect. The keeper stays, because it runs for as long as this process does."""
+        """Disconnect. The keeper stays, because it follows the process and not this store."""
         watching = self._watching
         self._watching = None
         try:
