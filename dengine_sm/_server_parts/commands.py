@@ -123,7 +123,7 @@ class Commands:
         if command == NO_USERS:  # `change_users` sends this command first
             return "" if self._has_users else "users: log in with the root_token"
 
-        # A command of a `Machine` is a CBOR array of five or six items.
+        # These bytes begin a CBOR array of five or six items.
         if not self._evaluates and command.startswith((b"\x85", b"\x86")):
             with suppress(ValueError):
                 if names_machine(item := decode_any(command)) and item[3]:

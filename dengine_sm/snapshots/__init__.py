@@ -2,7 +2,7 @@
 
     snapshots/<term>-<index>/    what the machine wrote, and a file SNAPSHOT with its metadata
 
-SNAPSHOT is CBOR and a CRC-32. Version 1 begins with a text, and any later one with its number:
+SNAPSHOT is CBOR and a CRC-32. Version 1 begins with a string, and later versions with their number:
 
     [machine format, term, index, SHA-256]
     [2, machine format, term, index, SHA-256, session table]      release 0.3.0 refuses it
@@ -11,7 +11,7 @@ The SHA-256 covers the files that the state machine wrote; files that are added 
 Version 2 is written only if the node has a session table. The machine's files and their checksum
 are the same with and without it.
 
-`send_files` and `receive_files` carry one to another node, or into a backup, as a tar archive.
+`send_files` and `receive_files` carry a snapshot to another node or a backup, as a tar archive.
 
 A machine may write any number of regular files, under any names in UTF-8 except SNAPSHOT and
 SNAPSHOT.tmp. `is_file_name` is the one rule, both for writing a snapshot and for reading it.

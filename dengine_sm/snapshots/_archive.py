@@ -28,7 +28,7 @@ from dengine_sm.snapshots._metadata import content_of
 from dengine_sm.snapshots._published import own_files
 
 _LEAST_OPEN_FILES = 16
-"""The fewest files that `send_files` may keep open, also if the system reports no limit."""
+"""The least limit on the files that `send_files` keeps open, even if the system reports none."""
 
 
 class ByteStream(Protocol):
@@ -80,6 +80,7 @@ def _send(
             member = tarfile.TarInfo(Path(file.name).name)
             member.size, member.mtime = status.st_size, int(status.st_mtime)
             yield member.tobuf(tarfile.GNU_FORMAT)
+
             digest = new_hash()
             while chunk := file.read(CHUNK_BYTES):
                 if checksum is not None:
@@ -103,11 +104,11 @@ def _opened_ahead(paths: list[Path]) -> Generator[IO[bytes]]:
     Later files are opened in advance, so that they stay readable if they are deleted meanwhile.
     """
     unopened = iter(paths)
-    most = max(os.sysconf("SC_OPEN_MAX") // 2, _LEAST_OPEN_FILES)
+    most_open = max(os.sysconf("SC_OPEN_MAX") // 2, _LEAST_OPEN_FILES)
     files: deque[IO[bytes]] = deque()
     try:
         for _ in paths:
-            for path in islice(unopened, most - len(files)):
+            for path in islice(unopened, most_open - len(files)):
                 files.append(open(path, "rb"))  # noqa: SIM115 - it is closed below
             with files.popleft() as file:
                 yield file

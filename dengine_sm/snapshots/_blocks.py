@@ -27,10 +27,12 @@ of the commit log.
 async def write_blocks(
     path: Path, blocks: Iterable[bytes], release: Callable[[], None] = lambda: None
 ) -> bytes:
-    """Write a snapshot of one file, in a thread that a cancelled caller ends; return its checksum.
+    """Write a snapshot of one file in a thread, and return its checksum.
+
+    Cancelling the caller ends the thread.
 
     Args:
-        path: of the new file.
+        path: the path of the new file.
         blocks: the content.
         release: called in the thread at the end, whatever happens.
 
@@ -45,8 +47,8 @@ async def write_hashed(
 ) -> Hashed:
     """Do what `write_blocks` does, and also return the file's CRC.
 
-    With `room`, a full disk makes it delete the file, and its error says how much room the snapshot
-    needs. That may read the remaining blocks.
+    With `room`, a full disk makes this function delete the file, and raise an error that says how
+    much room the snapshot needs. To find that out, it may read the remaining blocks.
     """
     begun, cancelled = threading.Event(), threading.Event()
 

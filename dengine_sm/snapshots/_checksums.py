@@ -82,8 +82,8 @@ def covered_names(directory: Path, checksum: bytes) -> set[str] | None:
     paths = [path for path in directory.iterdir() if path.name != METADATA and path.is_file()]
     files = []
     for path in paths:
-        # An unreadable file is taken for another user's. If it belongs to the snapshot, no set of
-        # files matches.
+        # An unreadable file is assumed to be another user's. If it does belong to the snapshot, no
+        # set of files matches.
         with suppress(PermissionError):
             if is_file_name(path.name):
                 files.append(digest_of(path))
@@ -91,10 +91,10 @@ def covered_names(directory: Path, checksum: bytes) -> set[str] | None:
     # Names such as `.DS_Store` are the likeliest to be added, but a machine may use them too.
     hidden = [file for file in files if is_clutter(file.name)]
     visible = [file for file in files if not is_clutter(file.name)]
-    with_hidden = ([*visible, *some] for some in _subsets(hidden))
-    for some in chain([files, visible], with_hidden, _subsets(visible), _subsets(files)):
-        if combined_checksum(some) == checksum:
-            return {file.name for file in some}
+    with_hidden = ([*visible, *subset] for subset in _subsets(hidden))
+    for candidate in chain([files, visible], with_hidden, _subsets(visible), _subsets(files)):
+        if combined_checksum(candidate) == checksum:
+            return {file.name for file in candidate}
 
     return None
 

@@ -1,9 +1,9 @@
 """Checks a snapshot again by a CRC-32, once this process has computed its SHA-256.
 
-The SHA-256 names a snapshot among hosts. Against a damaged disk a CRC-32 is enough, as it is for
-the log, and it is many times as fast. A CRC comes only from the pass that has computed the SHA-256
-of the same bytes, and is never saved. A node does this only for the built-in machines, whose
-snapshots have one file.
+The SHA-256 identifies a snapshot among hosts. To detect a damaged disk, a CRC-32 is enough, as it
+is for the log, and it is many times as fast. A CRC comes only from the pass that has computed the
+SHA-256 of the same bytes, and is never saved. A node does this only for the built-in machines,
+whose snapshots have one file.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Reads the file SNAPSHOT, and keeps its name free; the package's docstring has its format."""
+"""Reads the file SNAPSHOT, and reserves its name; the package's docstring has its format."""
 
 from __future__ import annotations
 
@@ -71,6 +71,7 @@ def refuse_reserved_names(directory: Path) -> None:
             return
         except SnapshotError:
             name = METADATA
+
     text = f"the state machine has written a file named {name!r} into its snapshot"
     advice = "the node needs that name for the metadata, so give the file another one"
     raise SnapshotError(f"{text}; {advice}", path=directory / name)

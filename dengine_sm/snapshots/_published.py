@@ -63,7 +63,7 @@ class PublishedSnapshot:
             with open(directory / path.name, "xb") as copy:
                 files.append(digest_of(path, copy))
         if (
-            combined_checksum(one for one in files if one.name != METADATA)
+            combined_checksum(file for file in files if file.name != METADATA)
             != self.metadata.checksum
         ):
             raise mismatch(self.directory)

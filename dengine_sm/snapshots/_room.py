@@ -1,4 +1,4 @@
-"""Words the error of a snapshot that has not fit on the disk."""
+"""Builds the error message for a snapshot that did not fit on the disk."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ _MIB = 1 << 20
 
 
 class NeededRoom:
-    """Counts the size of a built-in machine's snapshot that does not fit, once for all its retries.
+    """Measures a built-in machine's snapshot that does not fit, and keeps the size for the retries.
 
-    A count reads the whole state, and a node retries for as long as the disk is full.
+    Counting the size reads the whole state, and a node retries for as long as the disk is full.
     """
 
     def __init__(self) -> None:
         self._counted_bytes = 0
 
     def describe(self, directory: Path, reached_bytes: int, rest: Iterable[bytes]) -> str:
-        """Say how much free space a snapshot needs. Its files must be deleted.
+        """Say how much free space a snapshot needs. The caller must have deleted its files.
 
         Args:
             directory: where the snapshot was being written.

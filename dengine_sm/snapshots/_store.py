@@ -57,7 +57,7 @@ class _Verified:
     hashed: Hashed | None = None
 
     def stamps(self, snapshot: PublishedSnapshot) -> bool:
-        """Tell whether the snapshot's files still have the stamp."""
+        """Tell whether the snapshot's files still match `stamp`, and so appear unchanged."""
         with suppress(OSError, SnapshotError):
             return self.stamp == stamp_of(written_files(snapshot.directory))
         return False
@@ -162,11 +162,11 @@ class SnapshotStore:
             os.replace(directory, target)
         if not isinstance(metadata.checksum, bytes | bytearray):
             raise mismatch(directory)
-        found = describe(target)
-        return _Staged(found.metadata, target, found.size_bytes, stamp)
+        described = describe(target)
+        return _Staged(described.metadata, target, described.size_bytes, stamp)
 
     def note_verified(self, staged: PublishedSnapshot) -> None:
-        """Note that a trial, or a machine that has loaded a snapshot, has verified that one."""
+        """Note that a snapshot was verified by a trial, or by a machine that has loaded it."""
         stamp = staged.stamp if isinstance(staged, _Staged) else None
         self._verified[staged.directory.name] = _Verified(staged.metadata.checksum, stamp)
 
@@ -237,20 +237,20 @@ class SnapshotStore:
 
     def list(self) -> list[PublishedSnapshot]:
         """Return the snapshots whose metadata is readable, newest first."""
-        found = []
+        snapshots = []
         with storage_errors(self.directory, "read"):
             paths = self.paths()
 
         for path in paths:
             try:
-                found.append(describe(path))
+                snapshots.append(describe(path))
             except (SnapshotError, StorageError) as exc:
                 if is_shortage(exc):
                     raise
                 if path.exists():  # otherwise the node has just deleted this snapshot
                     logger.warning("this snapshot is not used: %s", exc)
 
-        return sorted(found, key=lambda one: one.metadata.last_included, reverse=True)
+        return sorted(snapshots, key=lambda snapshot: snapshot.metadata.last_included, reverse=True)
 
     def keep(
         self, count: int, also: PublishedSnapshot | None = None, *, trusts_verified: bool = False
@@ -298,9 +298,10 @@ def _delete(path: Path) -> None:
     if path.exists() and not is_elsewhere(path):
         if foreign := {*path.iterdir()} - {*own_files(path)}:
             make_directory(kept := _kept_path(path))
-            for one in foreign:
-                os.replace(one, kept / one.name)
+            for file in foreign:
+                os.replace(file, kept / file.name)
             logger.warning("%s: files that are no part of it were moved to %s", path, kept)
+
         aside = path.with_suffix(".new")
         remove_directory(aside)
         os.replace(path, aside)

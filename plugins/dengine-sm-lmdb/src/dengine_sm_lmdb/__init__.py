@@ -32,7 +32,7 @@ from dengine_sm_lmdb._environments import Lease
 from dengine_sm_lmdb._long_keys import AFTER_RESERVED, LIMIT, RESERVED
 
 _MAP_BYTES = 1 << 40
-"""Address space for the file, which grows as needed; less where the system has less."""
+"""The address space to map for the file, which grows as needed; less if the system has less."""
 _WRITES_PER_CHECK = 16
 """How often the writer frees the slots of killed readers, which keep pages from being reused."""
 
@@ -98,7 +98,7 @@ class LMDBReader:
         return LMDBView(lease)
 
     def close(self) -> None:
-        """Give up the environment."""
+        """Release this reader's hold on the environment."""
         self._lease = None
 
 
@@ -119,7 +119,7 @@ class LMDBEngine(Engine):
         self._skips_check = True
 
     def open(self) -> None:
-        """Check the file, and map it: LMDB trusts its pages, and may crash on a damaged one."""
+        """Check the file, and map it. LMDB trusts its pages, and may crash on a damaged page."""
         skips_check, self._skips_check = self._skips_check, False
         has_pages = not skips_check and self._file.exists() and self._file.stat().st_size
         if has_pages and (problems := verify(str(self._directory))):  # type: ignore[no-untyped-call]
@@ -224,7 +224,7 @@ def _write_short(transaction: lmdb.Transaction[bytes], rows: Mapping[bytes, byte
             transaction.delete(key)
             del changed[key]
 
-    transaction.cursor().putmulti(changed.items())  # faster than a call for each
+    transaction.cursor().putmulti(changed.items())  # faster than a call for each row
 
 
 @hookimpl

@@ -1,4 +1,4 @@
-"""One environment for each file in a process: LMDB's locks allow no second one."""
+"""Shares one environment for each file within a process, as LMDB's locks allow no second one."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ import lmdb
 class _Process:
     lock: threading.RLock = attrs.field(factory=threading.RLock)
     leases: dict[int, tuple[tuple[int, int], lmdb.Environment]] = attrs.field(factory=dict)
-    """The file and the environment of each lease, by its `id`."""
+    """The file's identity and the environment of each lease, by the lease's `id`."""
 
 
 _processes: dict[int, _Process] = {}
-"""By process id: a forked child must not use what it has inherited."""
+"""The leases of each process, by process id, as a forked child must not use inherited ones."""
 
 
 class Lease:
-    """Keeps an environment open until it is closed or dropped.
+    """Keeps an environment open until this object is closed or dropped.
 
-    The writer and the shared readers of a process use the environment of the first to open, with
-    that one's options. So a reader opens it writable too.
+    The writer and the shared readers of a process all use the environment that was opened first,
+    with the options of its opener. So even a reader opens the environment as writable.
 
     Args:
         file: `data.mdb`.

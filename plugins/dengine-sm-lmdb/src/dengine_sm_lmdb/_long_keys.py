@@ -18,7 +18,7 @@ import lmdb
 
 LIMIT = 511
 RESERVED = b"\0\0dengine-long/"
-"""Begins these rows in every version. The key-value machine has no rows that start with 00 00."""
+"""The prefix of the trie's rows in every version. No key-value machine's row starts with 00 00."""
 AFTER_RESERVED = RESERVED[:-1] + b"0"
 PREFIX = RESERVED + b"1/"
 _ROOT = PREFIX + bytes(32)
@@ -48,7 +48,7 @@ def row_of(key: bytes) -> bytes:
 
 
 def are_among(keys: Iterable[bytes]) -> bool:
-    """Tell whether one of these keys is long."""
+    """Tell whether any of these keys is long."""
     return max(map(len, keys), default=0) > LIMIT
 
 

@@ -51,7 +51,7 @@ _Row = tuple[bytes, bytes]
 """A key and its value."""
 
 _MOST_LATER_KEYS = 32_768
-"""A view of `rocksdict` keeps so many keys of later writes. After more, it scans unbounded."""
+"""The most keys of later writes that a view of `rocksdict` keeps; then its scans are unbounded."""
 _BYTES_AFTER_PREFIX = (2, 3, 5, 7, 9)
 """The lengths by which the parts of a scan divide its range; each part costs a seek."""
 _BYTES_PER_ITERATOR = 8 << 20
@@ -127,7 +127,7 @@ class RocksDBView:
         rows_from = rows_from or self._cursor.rows
         while True:
             self._moved_by = rows = rows_from(start)
-            left_bytes = _BYTES_PER_ITERATOR
+            bytes_left = _BYTES_PER_ITERATOR
             for row in rows:
                 if stop is not None and row[0] >= stop:
                     return
@@ -137,8 +137,8 @@ class RocksDBView:
                 if self._moved_by is not rows:
                     break
 
-                left_bytes -= len(row[1])
-                if left_bytes < 0:
+                bytes_left -= len(row[1])
+                if bytes_left < 0:
                     self._cursor.release_files()
                     break
             else:
@@ -233,35 +233,35 @@ class _SeekingView(RocksDBView):
             return
         yield first
 
-        done, _ = first
-        few_deleted_until = self._deletes.after_a_few(done)
-        for end in _ends_of_parts(done, stop):
+        last_yielded, _ = first
+        few_deleted_until = self._deletes.after_a_few(last_yielded)
+        for end in _ends_of_parts(last_yielded, stop):
             # In the memtable, a step backwards costs over ten times as much as a step forwards.
             if few_deleted_until is not None and few_deleted_until < end:
-                yield from self._walk_forwards(done, stop)
+                yield from self._walk_forwards(last_yielded, stop)
                 return
 
             backwards = cursor.keys_before(end)
             last = next(backwards)
-            if last == done:
+            if last == last_yielded:
                 continue
 
             # The iterator is always one row ahead, so the walk has to end one row early.
             before_last = next(backwards)
-            if before_last != done:
-                for row in self._walk(done + b"\0", None):
+            if before_last != last_yielded:
+                for row in self._walk(last_yielded + b"\0", None):
                     yield row
                     if row[0] == before_last:
                         break
 
             yield last, cast("bytes", self._cursor.get(last))
-            done = last
+            last_yielded = last
 
         if stop is None:
-            yield from self._walk(done + b"\0", None)
+            yield from self._walk(last_yielded + b"\0", None)
 
     def _walk_forwards(self, done: bytes, stop: bytes | None) -> Iterator[_Row]:
-        """Yield the rest of a range with many deleted rows, and pass only a few after its end."""
+        """Yield the rest of a range with many deleted rows; skip only a few beyond its end."""
         fence = None if stop is None else self._deletes.after_a_few(stop)
         if fence is None:
             return self._walk(done + b"\0", stop)

@@ -9,20 +9,20 @@ from collections.abc import Mapping
 from zlib import crc32
 
 _ONE_IN = 32
-"""The sample has one in so many deleted keys. A hash chooses them, so no pattern of writes can."""
+"""One in this many deleted keys is sampled. A hash chooses them, so write patterns add no bias."""
 _MOST_KEYS = 16_384
 """The sample stands for the last 500,000 deletes, which is more than a memtable holds."""
 _KEY_BYTES = 512
 """The sample keeps only so many bytes of a key, which limits its memory to about 10 MiB."""
 _FEW_KEYS = 8
-"""So many keys of the sample stand for 256 deleted rows, which are cheap in either direction."""
+"""This many sampled keys stand for 256 deleted rows, which are cheap to skip in each direction."""
 
 
 class RecentDeletes:
     """A sample of the keys that were deleted last.
 
-    It only chooses between two ways to read the same rows. So it may lack keys, and it may have
-    keys that were written again or compacted.
+    The sample only decides between two ways to read the same rows. So it may lack keys, and it may
+    have keys that were written again or compacted.
     """
 
     def __init__(self) -> None:

@@ -93,7 +93,10 @@ class Cursor:
         return None if value is None else (key, value)
 
     def keys_before(self, stop: bytes) -> Iterator[bytes]:
-        """Yield the keys before `stop`, backwards. Ask for none before a key from `first_row`."""
+        """Yield the keys before `stop`, backwards.
+
+        The caller must not ask for a key before the one that `first_row` has returned.
+        """
         self._require_keys()
         self._keys.seek_for_prev(stop)
         while True:

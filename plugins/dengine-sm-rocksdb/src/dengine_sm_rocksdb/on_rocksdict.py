@@ -30,7 +30,7 @@ from dengine_sm_rocksdb.options import RocksDBOptions
 
 
 class _Iterator:
-    """Owns an iterator. Nothing else may refer to that, because it keeps the database open."""
+    """Owns an iterator, which keeps the database open; so nothing else may refer to it."""
 
     _rows: RdictIter
 

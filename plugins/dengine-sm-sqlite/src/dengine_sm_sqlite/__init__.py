@@ -29,7 +29,7 @@ from dengine_sm_sqlite._stamp import Stamp
 _OLDEST = (3, 32)
 """The first SQLite that takes the 1,024 parameters of `get_many`."""
 _WRITES = b""
-"""Key of the number of writes so far. The engine's other keys are never empty."""
+"""The key of the row that counts the writes so far. The engine's other keys are never empty."""
 # WITHOUT ROWID would put the values into the tree of keys, and halve the rate of writes.
 _CREATE = """
     PRAGMA journal_mode = wal;
@@ -44,9 +44,11 @@ _PUT = "INSERT INTO rows VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET value = e
 """`REPLACE` would delete the old row first, which takes up to three times as long."""
 
 _WRITER_WAIT_S, _READER_WAIT_S = 5.0, 1.0
-"""For the locks of a connection that recovers the log, or deletes it as the last one."""
+"""How long to wait for the locks of a connection that recovers the log, or that deletes the log
+because it is the last to close.
+"""
 _VIEWS_WAIT_MS = 50
-"""For the views that keep an overgrown log from being reused."""
+"""How long a checkpoint waits for the views that keep an overgrown log from being reused."""
 _CHECK_STEPS = 100_000
 """How often the background check asks whether to go on; each time, it waits for the GIL."""
 _CACHED_STATEMENTS = 0 if "t" in sys.abiflags else 128
@@ -67,7 +69,10 @@ class SQLiteOptions(KeyValueOptions):
 
 
 class _Borrowed:
-    """Closes a read-only connection when it is dropped; a connection is in a reference cycle."""
+    """Closes a read-only connection when this object is dropped.
+
+    Dropping the connection itself would not close it at once, because it is in a reference cycle.
+    """
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self.connection = connection
@@ -95,7 +100,7 @@ class _Guard(sqlite3.Connection):
 
 
 class _Idle(list[_Borrowed]):
-    """The connections of a reader that nobody has borrowed; any thread may use the list."""
+    """A reader's connections that are not borrowed now; any thread may use the list."""
 
     is_closed = False
 
@@ -113,7 +118,7 @@ class _Idle(list[_Borrowed]):
 
 
 class _Scan(sqlite3.Cursor):
-    """Keeps its view, and so its connection, from being released."""
+    """A cursor that keeps its view, and so its connection, from being released."""
 
     view: SQLiteView
 
@@ -125,10 +130,10 @@ class SQLiteView:
         self._connection = borrowed.connection
         self._loan: tuple[_Borrowed, _Idle] | None = borrowed, idle
         self._scans: set[ref[_Scan]] = set()
-        """Each open cursor slows the others; one that is dropped closes itself."""
+        """Weak references, because each open cursor slows the others, and a dropped one closes."""
         self._connection.execute("BEGIN")
         self.writes = int.from_bytes(self.get(_WRITES) or b"", "big")
-        """How many it shows; this first read pins the state."""
+        """The number of writes that this view shows. This first read pins the state."""
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None when it is absent."""
@@ -155,7 +160,7 @@ class SQLiteView:
 
 
 class SQLiteReader:
-    """Read-only connections: one that may write deletes the log if it is the last to close."""
+    """Reads through read-only connections, as a writable one deletes the log if it closes last."""
 
     def __init__(
         self, connect: Callable[[], sqlite3.Connection], setup: str, path: Path | None = None
@@ -195,16 +200,17 @@ class SQLiteReader:
         return SQLiteView(self._borrow(), self._idle)
 
     def close(self) -> None:
-        """Disconnect; the connections of open views follow when those are closed."""
+        """Disconnect. The connection of an open view is closed when that view is."""
         self._idle.close()
 
 
 class SQLiteEngine(Engine):
-    """Rows in WAL mode: one connection writes, readers borrow others.
+    """Stores rows in WAL mode. One connection writes, and readers borrow other connections.
 
-    A checkpoint copies pages from the write-ahead log into the database. Until it has ended, only
-    the whole log makes the database right, and SQLite would not miss the log or a part of it. So
-    the file `checkpoint` has the number of writes at the latest one, and whether it has ended.
+    A checkpoint copies pages from the write-ahead log into the database. Until it has ended, the
+    database is correct only together with the whole log, and SQLite would not notice if the log or
+    a part of it were missing. So the file `checkpoint` records the number of writes at the latest
+    checkpoint, and whether that checkpoint has ended.
     """
 
     lock_files = ("state.sqlite-shm",)
@@ -290,7 +296,8 @@ class SQLiteEngine(Engine):
 
     def open_shared_reader(self) -> SQLiteReader:
         """Open the state for reading, beside a writer in any process."""
-        copied, has_ended = self._read_note()  # before the view, which cannot be older then
+        # The note is read first, so that the view cannot be older than the note.
+        copied, has_ended = self._read_note()
         reader = SQLiteReader(lambda: self._connect("ro", _READER_WAIT_S), self._setup, self._path)
         with _disk_errors(self._path), ExitStack() as on_failure:
             on_failure.callback(reader.close)
@@ -302,17 +309,17 @@ class SQLiteEngine(Engine):
         return reader
 
     def check_pages(self, is_closing: Callable[[], bool]) -> None:
-        """Check the pages beside the writes."""
+        """Check the pages while writes go on."""
         with _disk_errors(self._path), closing(self._connect("ro", _WRITER_WAIT_S)) as connection:
             connection.set_progress_handler(is_closing, _CHECK_STEPS)
             try:
                 self._check_pages(connection)
             except (sqlite3.OperationalError, CorruptionError):
-                if not is_closing():  # an interrupted check reports either
+                if not is_closing():  # an interrupted check raises either of these errors
                     raise
 
     def _check_pages(self, connection: sqlite3.Connection) -> None:
-        # Reading all rows misses damaged free space, through which a write destroys rows.
+        # A scan of all rows would miss damaged free space, through which a write destroys rows.
         (verdict,) = connection.execute("PRAGMA quick_check(1)").fetchone()
         if verdict != "ok":
             raise CorruptionError(f"{self._path}: is damaged: {verdict.splitlines()[-1]}")
@@ -321,7 +328,7 @@ class SQLiteEngine(Engine):
         return _connect(self._path, mode, timeout_s, sqlite3.Connection)
 
     def _limit_log(self) -> None:
-        """Start the log anew when it is large, which takes a moment when no view reads from it."""
+        """Restart the log when it is large, which needs a moment at which no view reads from it."""
         size = self._log.stat().st_size
         limit = self._tuning.checkpoint_bytes
         if size <= limit:
@@ -329,7 +336,8 @@ class SQLiteEngine(Engine):
         elif size <= self._waits_at:
             self._copy_log()
         else:
-            # Short views that overlap leave no such moment. A long one costs a wait per doubling.
+            # Short views that overlap leave no such moment, so this checkpoint waits for them. A
+            # long view causes one wait each time that the log doubles.
             self._waits_at = 2 * size
             self._writer.execute(f"PRAGMA busy_timeout = {_VIEWS_WAIT_MS}")
             try:
@@ -431,7 +439,7 @@ def _get(connection: sqlite3.Connection, key: bytes) -> bytes | None:
 
 @contextmanager
 def _disk_errors(database: Path | None) -> Iterator[None]:
-    """Raise OSError where the disk refuses; the node takes other errors for damage."""
+    """Raise `OSError` if the disk refuses, because the node treats other errors as damage."""
     try:
         yield
     except sqlite3.OperationalError as exc:
@@ -453,10 +461,10 @@ def _disk_errors(database: Path | None) -> Iterator[None]:
 
 
 def _may_open(database: Path) -> bool:
-    """Tell whether the files of a database give SQLite no reason to refuse them; open none."""
+    """Tell, without opening them, whether nothing about a database's files would stop SQLite."""
     beside = [Path(f"{database}-{suffix}") for suffix in ("wal", "shm")]
     files = [database, *filter(os.path.lexists, beside)]
-    is_allowed = all(os.access(one, os.R_OK | os.W_OK) for one in (database.parent, *files))
+    is_allowed = all(os.access(path, os.R_OK | os.W_OK) for path in (database.parent, *files))
     return is_allowed and all(map(Path.is_file, files))
 
 

@@ -1,7 +1,8 @@
 """Tells whether another program has changed the database.
 
-An outdated page passes every check, since SQLite has no checksums and the rows have their old ones.
-But only a checkpoint writes to the database, so the file `stamp` records its status after each.
+An outdated page passes every check, since SQLite has no checksums, and the page's rows match their
+own old checksums. But only a checkpoint writes to the database. So after each checkpoint, the file
+`stamp` records the database's status: its inode, modification time and change time.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ _RECORD = Struct("<Qqqq")
 
 
 class Stamp:
-    """The record of one database. A missing or outdated one only costs a check at a start."""
+    """The recorded status of a database. A missing or outdated one only costs a check at start."""
 
     def __init__(self, database: Path) -> None:
         self._database = database
@@ -34,7 +35,11 @@ class Stamp:
         return False
 
     def shows_write_since(self, copied: int) -> bool:
-        """Tell whether this very file was written since a killed engine ended that checkpoint."""
+        """Tell whether the database was written after the last checkpoint of a killed engine.
+
+        This is known only if the file has the same inode, and the record is that of the checkpoint
+        that ended with `copied` writes.
+        """
         with suppress(OSError, error):
             inode, modified_ns, _, recorded = _RECORD.unpack(self._file.read_bytes())
             status = self._status()
@@ -57,7 +62,7 @@ class Stamp:
         with suppress(OSError):
             pairs = zip(self._known, self._status(), strict=True)
             self._known = [known and now for known, now in pairs]
-            # ext4 syncs a file that was truncated.
+            # The file is overwritten, because ext4 syncs a file that was truncated.
             with open(self._file, "r+b" if self._file.exists() else "wb") as file:
                 file.write(_RECORD.pack(*self._known, copied))
                 file.truncate()
