@@ -1,8 +1,9 @@
 """Hands the changes of the key-value store to watchers.
 
 One delete can have more previous values than fit in memory. So the feed gets that delete's events
-*abridged*: without those values. A watcher that wants the values reads them a part at a time, from
-a copy that is made before the watcher gets the first event; see `previous_values.py`.
+*abridged*: beyond a size limit, they lack those values. A watcher that wants the values reads them
+a part at a time, from a copy that is made before the watcher gets the first event; see
+`previous_values.py`.
 """
 
 from __future__ import annotations

@@ -64,7 +64,7 @@ class Copies:
             self._open.discard(copy)
 
     def erase(self, revision: float) -> None:
-        """Close the copies of all revisions up to and including `revision`; admit no new ones."""
+        """Close the copies of all revisions through `revision`, and admit no more for those."""
         if revision <= self._erased_to:
             return
 

@@ -1,6 +1,6 @@
 """The key-value state machine, on any storage engine: etcd's model of revisions and leases.
 
-Changes are commands, and each result carries the command's answer:
+Changes are commands, and their results tell the outcome:
 
     result = await node.propose(encode_command(Put(b"key", b"value")))
     revision_of(result.value)

@@ -99,7 +99,7 @@ class _Purges:
     known_since: int = 0
     """The revision of the state that the machine has opened or installed."""
     latest: int = 0
-    """The revision at which a purge last changed `PURGE_KEY`."""
+    """The revision at the end of the last chunk in which a purge changed `PURGE_KEY`."""
 
 
 @attrs.frozen
