@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from enum import Enum
 from importlib import import_module
+from typing import TYPE_CHECKING
 
 import attrs
 from attrs.validators import ge
@@ -61,11 +62,10 @@ class RocksDBOptions(KeyValueOptions):
     It needs the extra `rocksdict`. There, either binding opens the state of the other.
     """
 
-    def __getstate__(self) -> dict[str, object]:
-        """Return the options for a pickle."""
-        return attrs.asdict(self, recurse=False)
+    if not TYPE_CHECKING:  # a type checker would then accept any attribute
 
-    def __setstate__(self, state: dict[str, object]) -> None:
-        """Load a pickle, which may be of a release with fewer options."""
-        for name, value in {"use_rocksdict": False, **state}.items():
-            object.__setattr__(self, name, value)
+        def __getattr__(self, name: str) -> bool:
+            """Give the default to options from a pickle of 0.13.0, also to those of a subclass."""
+            if name == "use_rocksdict":
+                return False
+            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
