@@ -38,7 +38,6 @@ __all__ = [
     "Space",
     "StoreFullError",
     "StoreUnavailableError",
-    "SupportsErase",
     "SupportsGroupTrim",
     "SupportsOwnLogHint",
     "SupportsPeek",
@@ -134,8 +133,8 @@ class LogStore(Protocol):
     A running node outlasts every `CommitLogError` of `read` except `MissingLogError`, and reads
     again within a second.
 
-    A store may also offer `SupportsErase`, `SupportsGroupTrim`, `SupportsOwnLogHint`,
-    `SupportsPeek`, `SupportsPlace`, `SupportsSpace` and `dengine_sm.log.contract.SupportsHurry`.
+    A store may also offer `SupportsGroupTrim`, `SupportsOwnLogHint`, `SupportsPeek`,
+    `SupportsPlace`, `SupportsSpace` and `dengine_sm.log.contract.SupportsHurry`.
 
     `SharedLog` repeats a failed call every 50 ms, and cancels an attempt only at the log's timeout,
     30 s by default. It cancels `announce` after 2 s. Each `read` that it has to cancel doubles the
@@ -287,14 +286,6 @@ class SupportsPlace(Protocol):
 
         A log refuses a process whose place differs from the one that it was created for.
         """
-        ...
-
-
-class SupportsErase(Protocol):
-    """A store whose servers may show trimmed records and blobs for a while. Optional."""
-
-    async def erase_trimmed(self) -> None:
-        """Make all that any node has trimmed unreadable now; `dengine-sm purge` calls this."""
         ...
 
 

@@ -492,7 +492,7 @@ class EtcdStore:
 
     # Compactions
 
-    async def erase_trimmed(self) -> None:
+    async def __erase_trimmed__(self) -> None:
         """Compact for a purge, even if other hosts' uploads make the history look long."""
         try:
             await self._compact()
