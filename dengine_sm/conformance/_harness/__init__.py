@@ -3,7 +3,7 @@
 base_trial.py   BaseTrial: one run of a check on any plugin, with its findings and its verdict
 findings.py     Finding, the clauses, and the text of a failure
 skips.py        the two reasons to leave a check out
-budgets.py      the clocks by which a slow plugin gets less work
+budgets.py      measures time, so that a slow plugin can be given less work
 shrinking.py    removes steps from a failing history
 history.py      seeded histories of named steps, such as kills, for the checks with real nodes
 overlap.py      runs one call in the middle of another

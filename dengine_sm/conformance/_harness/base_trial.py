@@ -1,6 +1,8 @@
 """One run of a check, for any kind of plugin: its effort, its seed, its findings, its verdict.
 
-A *finding* is one way in which the plugin breaks a clause. A check fails if it has a finding.
+A *finding* is one way in which the plugin breaks a clause. A check fails if it has a finding. The
+*history* of a finding lists the calls that led to it. The *`reproduce` command* is the shell
+command that a failure prints, with which the author can run the failed check again.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from dengine_sm.conformance._harness.findings import MOST_LINES, Finding, failur
 from dengine_sm.conformance._harness.watchdog import SAMPLES, TERMINAL, Watchdog
 
 ACTIVITY = pytest.StashKey[str]()
-"""The name under which `dengine-sm conformance` has shown what a test is doing."""
+"""The stash key for the name under which `dengine-sm conformance` shows a test's current work."""
 
 
 class BaseTrial:
@@ -47,17 +49,21 @@ class BaseTrial:
         self.properties: list[tuple[str, object]] = []
         """The (name, value) pairs that pytest adds to the test's report, as `user_properties`."""
         self.reach = Counter[str]()
-        """The largest sizes and counts of this run, by the names in `_search/reach.py`."""
+        """The largest sizes and counts that this run has tested, such as the longest log. The
+        summary of a passing plugin shows them; `_search/reach.py` lists their names.
+        """
         self.clause = ""
         """The clause under which a failure is reported; empty for the check's own clause."""
         self.announce: Callable[[str, str], None] = lambda name, text: None
-        """A function that shows the start of a search in the output of `dengine-sm conformance`."""
+        """A function that prints a name and a description in the output of `dengine-sm
+        conformance`, when the kit begins a search for failing histories, such as its first pass.
+        """
         self._plugin: Sequence[str] = ()
         self._tests: list[pytest.Item] = []
         """The pytest tests that the `reproduce` command selects to repeat this run."""
 
     def effort(self, quick: int, standard: int, deep: int) -> int:
-        """Return the argument that is named like this run's profile."""
+        """Return one of three amounts of work, according to this run's profile."""
         return {"quick": quick, "standard": standard, "deep": deep}[self.profile]
 
     def keep(self, findings: Iterable[Finding]) -> None:
@@ -88,7 +94,9 @@ class BaseTrial:
             self.properties.append(warning)
 
     def report_to(self, request: pytest.FixtureRequest, clause: str, plugin: Sequence[str]) -> None:
-        """Attach the results to a test, with the command that runs this test again.
+        """Connect this trial to its pytest test, whose report then gets the trial's results.
+
+        If the option `--dengine-sm-timeout` is set, also start a thread that watches for a hang.
 
         Args:
             request: the request of the test.
@@ -108,9 +116,10 @@ class BaseTrial:
             request.addfinalizer(ended.set)
 
     def blame(self, clause: str, test: pytest.Item) -> None:
-        """Report the findings under `clause`, and add its `test` to the `reproduce` command.
+        """Report this trial's findings as violations of `clause`.
 
-        The clause may differ from the one that the running test checks.
+        That clause may differ from the one that the running test checks. So `test`, which checks
+        `clause`, is added to the `reproduce` command.
         """
         self.clause = clause
         if test not in self._tests:
@@ -221,7 +230,10 @@ class BaseTrial:
         pytest.fail(text, pytrace=False)
 
     def _with_history(self, hang: Finding) -> Finding:
-        """Add the history so far and the broken clause to a hang, without calling the plugin."""
+        """Return the finding of a hang, with the calls that led to it and the clause it breaks.
+
+        By default, nothing is added. An override must not call the plugin, which is hanging.
+        """
         return hang
 
     def _located(self, finding: Finding, clause: str) -> Finding:

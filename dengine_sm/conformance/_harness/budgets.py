@@ -1,6 +1,7 @@
-"""The clocks by which a search gives a slow plugin less work.
+"""Measures time, so that the kit can give a slow plugin less work.
 
-To *cut* a log is to make it shorter than the check wanted, so that it fits a budget of time.
+To *cut* a log is to make it shorter than the check wanted, so that it fits a budget of time. A
+*chain* is a log in which each command adds an item that names the previous item.
 """
 
 from time import monotonic, process_time
@@ -19,22 +20,24 @@ _PROFILE_FACTORS = {"quick": 1, "standard": 10, "deep": 300}
 
 
 def work_s() -> float:
-    """Return the time on a clock for budgets: the processor time, plus a sixth of the wall time.
+    """Return a reading, in seconds, of the clock that measures how much of a budget is spent.
 
-    Waiting counts little, since the host may only be busy.
+    This clock is the processor time plus a sixth of the wall time. Wall time counts little, because
+    a long wait may only mean that the host is busy.
     """
     return process_time() + monotonic() / 6
 
 
 class Pace:
-    """Measures how much slower a machine gets while equal steps add items to its state.
+    """Measures how much slower a machine's commands get as its state grows.
 
-    Only processor time counts, and only beyond that of the first steps. So neither a busy host nor
-    a machine that is always slow exceeds the budget.
+    The caller adds items in *steps* of `ITEMS_IN_A_STEP`, and calls `note_step` after each step.
+    Only processor time counts, and only the part by which a step takes longer than the first steps.
+    So neither a busy host nor a machine that is always slow exceeds the budget.
 
     Args:
         profile: the profile of the run. `standard` and `deep` get a multiple of the budget.
-        budget_s: the time that the slowdown may add to all steps together in `quick`.
+        budget_s: the time that the slowdown may add to all steps together, in the profile `quick`.
     """
 
     def __init__(self, profile: str, budget_s: float) -> None:
@@ -53,14 +56,15 @@ class Pace:
         return self._latest_s() > factor * self._first_s()
 
     def affordable(self, items: int, wanted: int) -> int:
-        """Return the number of items, at most `wanted`, to which a state of `items` may grow.
+        """Predict how many items, at most `wanted`, the state can reach within the budget.
 
-        `items` must be a length at which `may_cut` allows a cut.
+        `items` is the present number of items. It must be a length for which `may_cut` is true.
         """
         if not self.has_slowed():
             return wanted
 
-        # With commands of linear time, each step takes longer than the previous by the same time.
+        # Assume that a command's time is proportional to the size of the state. Each step then
+        # takes `rise_s` longer than the previous step.
         rise_s = (self._latest_s() - self._first_s()) / (len(self._steps_s) - _LATEST_STEPS)
         while items < wanted:
             steps = min(2 * items, wanted) / ITEMS_IN_A_STEP
@@ -70,15 +74,21 @@ class Pace:
         return wanted
 
     def _first_s(self) -> float:
-        """Return the shorter time of the first two steps; the first may have filled caches."""
+        """Return the shorter time of the first two steps.
+
+        The very first step may be slow only because it fills caches.
+        """
         return min(self._steps_s[:2])
 
     def _latest_s(self) -> float:
-        """Return the shortest time of the latest steps; a slower step may include a compaction."""
+        """Return the shortest time among the latest few steps.
+
+        A single step may be slow only because it includes a compaction.
+        """
         return min(self._steps_s[-_LATEST_STEPS:])
 
 
 def may_cut(length: int) -> bool:
-    """Tell whether a chain or a long log may be cut at this length; see `FEWEST_ITEMS`."""
+    """Tell whether a log may be cut at this length: `FEWEST_ITEMS` times a power of two."""
     multiple, rest = divmod(length, FEWEST_ITEMS)
     return rest == 0 and multiple.bit_count() == 1

@@ -113,11 +113,12 @@ class Process:
                 raise ProcessFailedError(text, HangError.__name__)
 
     def available(self) -> list[Any]:
-        """Return the values that the function has yielded and that are unread, without waiting."""
+        """Return the yielded values that have arrived and are still unread, without waiting."""
         values = []
         while not (self.connection.closed or self._has_ended) and self.connection.poll():
             with suppress(StopIteration):
-                values.append(self.__next__(waits=False))  # the caller may have stopped the process
+                # Do not wait for the process to end, because the caller may have suspended it.
+                values.append(self.__next__(waits=False))
         return values
 
     def kill(self) -> list[Any]:
@@ -134,7 +135,8 @@ class Process:
     def wait(self) -> None:
         """Wait until a process that is ending has gone, and so has released its file locks.
 
-        The end of its connection does not prove that, because the connection closes earlier.
+        A closed connection does not prove that, because the connection closes earlier. After
+        `_TIMEOUT_S`, the wait ends without an error.
         """
         end_s = time.monotonic() + _TIMEOUT_S
         with suppress(ProcessLookupError, PermissionError):
@@ -145,14 +147,15 @@ class Process:
 
 def open_files(directory: Path) -> list[str]:
     """Return the files below a directory that this process has open."""
-    real = directory.resolve()  # the temporary directory of macOS is below a link
+    real = directory.resolve()  # On macOS, the temporary directory's path has a symbolic link.
     return sorted(path for path in open_paths().values() if Path(path).is_relative_to(real))
 
 
 class ForkServer:
     """A process that has loaded the state machine under test, and forks in milliseconds.
 
-    Its hash seed and time zone differ from those of this process, for DET-1.
+    Its hash seed and time zone differ from those of this process. That tests the clause DET-1, by
+    which equal logs must give equal states on every host.
 
     Args:
         load: returns the subject in that process.
@@ -205,7 +208,9 @@ class ForkServer:
             with theirs, suppress(ConnectionError):
                 socket.send_fds(self._control, [b"f"], [theirs.fileno()])
                 wait_readable(self._control, limit_s)
-                self._control.recv(1)  # macOS may lose a socket that is closed in transit
+                # Keep `theirs` open until the server confirms that it has arrived, because macOS
+                # may lose a socket that is closed in transit.
+                self._control.recv(1)
             wait_readable(ours, limit_s)
 
         process = Process(ours, self.timeout_s)
@@ -217,7 +222,8 @@ class ForkServer:
         """Wait until the server has imported the kit. No code of the plugin runs before that."""
         sign = b""
         with own_start("its fork server", self.timeout_s) as limit_s, suppress(ConnectionError):
-            # The limit counts from the server's launch, so that not every check waits anew.
+            # The limit counts from the server's launch. Otherwise each later check would wait for
+            # the full limit again.
             wait_readable(self._control, self._began_s + limit_s - time.monotonic())
             sign = self._control.recv(1)
 
@@ -235,7 +241,8 @@ class ForkServer:
 
     def close(self) -> None:
         """End the server; the processes that it started run on until their connections close."""
-        self._server.kill()  # it may still be loading, and would then write to a closed socket
+        # Kill the server first. It may still be loading, and would then write to a closed socket.
+        self._server.kill()
         self._server.wait()
         self._control.close()
 
@@ -254,13 +261,13 @@ def serve(fd: int, modules: Sequence[str]) -> NoReturn:
     for module in modules:
         importlib.import_module(module)
 
-    # The kit counts the time up to the first sign as its own, and the rest as the plugin's.
+    # A slow start before the first sign is blamed on the kit, and one after it on the plugin.
     _send_sign(control)
     subject = load()
     _send_sign(control)
 
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for the forked children
-    gc.freeze()  # a collection would copy all memory into each process
+    gc.freeze()  # A garbage collection in a fork would make it copy all the memory that it shares.
     while True:
         fds: list[int] = []
         with suppress(ConnectionError):  # the kit has ended without reading the signs

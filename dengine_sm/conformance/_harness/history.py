@@ -1,4 +1,8 @@
-"""Seeded histories of named steps, and the search for the shortest one that fails."""
+"""Draws and shrinks the histories for the checks that run real nodes.
+
+A *history* here is a list of named steps, such as "kill" or "snapshot". To *shrink* a failing
+history is to search for a shorter one that fails in the same way.
+"""
 
 from __future__ import annotations
 
@@ -40,16 +44,17 @@ failure of the plugin.
 
 
 def draw_history(rng: Random, counts: Mapping[str, int]) -> list[Step]:
-    """Return steps in random order, with each name as often as `counts` says, whatever the seed."""
+    """Return a shuffled list of steps, in which each name occurs as often as `counts` says."""
     names = [name for name, count in counts.items() for _ in range(count)]
     rng.shuffle(names)
     return [Step(name, rng.getrandbits(32)) for name in names]
 
 
 def shortest_failure(live: Live, history: Sequence[Step], attempts: float) -> list[Finding]:
-    """Run a history; if it fails, shrink it, and return a list with the shortest finding.
+    """Run a history, and shrink it if it fails.
 
-    `attempts` is the budget for shrinking, as a number of shorter histories to try.
+    Return a list with the finding of the shortest failing history, or an empty list if the history
+    passes. `attempts` is the budget for shrinking, as a number of shorter histories to try.
     """
     run = partial(_attempt, live)
     budget = attempts * STEPS_OF_AN_ATTEMPT

@@ -21,10 +21,14 @@ limited, because the other call may need a lock that the paused call holds. Seve
 unlike one long wait, do not all run out while the process gets no CPU.
 """
 _UNLOCKS = "release", "__exit__"
-"""After these native methods, a paused call waits again, so that the other call gets the lock."""
+"""The names of the native methods that may release a lock. After such a method, the paused call
+waits again, so that the other call can take that lock.
+"""
 _STANDARD = "asyncio|concurrent|contextlib|functools|inspect|pathlib|selectors|threading|_weak.*"
 _PLUMBING = re.compile(rf"({_STANDARD}|dengine_sm(?!\.storage\._memory))\b")
-"""The modules whose many inner calls would hide the few steps of the plugin."""
+"""The modules whose calls among each other do not count as steps. There are so many of those calls
+that they would hide the few steps of the plugin.
+"""
 
 
 def overlap(
@@ -42,8 +46,9 @@ def overlap(
     `meanwhile` runs after it. If `step` is None, `meanwhile` runs at every step, unless its
     previous run is still waiting.
 
-    With `pauses_here`, the two calls swap their threads. A machine may rely on getting all chunks
-    in one thread.
+    With `pauses_here`, `paused` runs in the calling thread, and `meanwhile` in the other thread.
+    Pass it if `paused` applies a chunk, because a machine may rely on getting all chunks in one
+    thread.
 
     Returns:
         The number of steps of `paused`.

@@ -15,7 +15,9 @@ from dengine_sm.conformance._harness.skips import NOT_TESTED, TO_TEST
 from dengine_sm.conformance._harness.watchdog import Watchdog
 
 LEAST_LIMIT_S = 60.0
-"""The time that a start may take, unless one call of the plugin may take longer."""
+"""The time limit for starting a process of the kit. If the limit for one call of the plugin is
+higher, that limit applies instead.
+"""
 
 
 class StartError(pytest.skip.Exception):  # type: ignore[name-defined, misc]  # pytest's `Skipped`
@@ -27,9 +29,10 @@ class StartError(pytest.skip.Exception):  # type: ignore[name-defined, misc]  # 
 
 @contextmanager
 def own_start(name: str, call_limit_s: float = 0) -> Iterator[float]:
-    """Run a block in which the kit waits for a process of its own, and calls no plugin.
+    """Wrap a block in which the kit waits for one of its own processes, and not for the plugin.
 
-    The watchdog pauses meanwhile. A timeout within the block becomes a `StartError`.
+    The `Watchdog` takes no samples meanwhile, so it does not report the wait as a hang of the
+    plugin. A timeout within the block becomes a `StartError`.
 
     Args:
         name: names the process in the error, such as "its fork server".

@@ -1,4 +1,8 @@
-"""Shrinks a failing history. The effort is counted in steps, so every host gets the same result."""
+"""Shrinks a failing history, which is a list of steps, to a shorter one that still fails.
+
+The effort is limited by a count of replayed steps rather than by time, so that every host gets the
+same result.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +15,14 @@ from dengine_sm.conformance._harness.findings import Finding
 T = TypeVar("T")
 
 SHRINKING_STEPS = 20_000
-"""The number of steps that attempts to shrink a history may replay without much progress."""
+"""The default budget: how many steps the attempts may replay in all before shrinking gives up. The
+budget is renewed whenever the history has lost a third of its steps.
+"""
 STEPS_OF_AN_ATTEMPT = 50
-"""The steps that each attempt costs for starting its machines, besides the steps that it runs."""
+"""The fixed cost of one attempt, in steps. It stands for the time to start the machines."""
 _LONG = 2500
-"""A history gets the budget once more for each `_LONG` steps that it has. That is enough to halve
-a long history.
+"""For each `_LONG` steps of a history, the budget is granted once more. A long history thus has
+enough budget to be halved.
 """
 
 
@@ -56,7 +62,12 @@ def shortened(
 def shrunk(
     finding: Finding, steps: Sequence[T], run: Callable[[list[T]], Iterable[Finding]], *limits: Any
 ) -> Finding:
-    """Return the same finding from as few steps as possible; `limits` are those of `shortened`."""
+    """Shrink the steps that caused `finding`, and return the finding of the shortest failing run.
+
+    `run` replays a list of steps, and returns its findings. A run counts as failing if one of them
+    has the same `what` and `error` as `finding`. The finding of a hang is returned unchanged.
+    `limits` are the arguments `budget` and `size_of` of `shortened`.
+    """
 
     def fails(fewer: list[T]) -> bool:
         matches = [

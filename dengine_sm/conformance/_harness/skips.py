@@ -29,7 +29,7 @@ def not_tested(reason: str, remedy: str) -> NoReturn:
 
 
 def not_injected(reason: str, remedy: str) -> NoReturn:
-    """Skip the running check as not tested, because the plugin never met the kit's fault.
+    """Skip the running check as not tested, because the kit's fault never reached the plugin.
 
     The verdict can still be `passed`, since the author can supply nothing that would help the kit.
     """

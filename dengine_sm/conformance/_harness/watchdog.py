@@ -24,8 +24,8 @@ TERMINAL = pytest.StashKey[int]()
 SAMPLES = 4
 """The number of stack samples that are taken within the time limit of one call."""
 _OWN_WAITS = ("hypothesis", "multiprocessing")
-"""The modules in which a long call of the kit is not a hang. There the kit draws examples, or waits
-for a process that has its own watchdog.
+"""The modules in which the kit may spend a long time without a hang. In Hypothesis it draws
+examples, and in `multiprocessing` it waits for a process that has its own watchdog.
 """
 _RUN_LOOP = asyncio.BaseEventLoop.run_until_complete.__code__
 
@@ -48,9 +48,10 @@ class Watchdog:
     def sample(self) -> str:
         """Sample all stacks; describe a call that hangs, or return an empty string.
 
-        A call hangs if it was in each of the previous `SAMPLES` samples too. The first line names
-        the call. The other lines name its inner frames, and then the calls of the plugin in other
-        threads or tasks, for which it may be waiting.
+        A call hangs if it was in each of the previous `SAMPLES` samples too, and `steps` has not
+        changed meanwhile. The first line of the description names the call. The other lines name
+        its inner frames, and then the calls of the plugin in other threads or tasks, for which it
+        may be waiting.
         """
         if self.pauses:
             return ""
@@ -117,7 +118,10 @@ def _is_plugin(frame: FrameType) -> bool:
 
 
 def _describe(call: list[FrameType]) -> str:
-    """Return a line for each frame of a call, and for the entry or bytes that it works on."""
+    """Describe a call for the report of a hang, with one line for each of its stack frames.
+
+    Further lines show the log entry or the bytes that the outermost frame works on, if any.
+    """
     frames = (
         f"{frame.f_code.co_qualname}() ({frame.f_code.co_filename}:{frame.f_lineno})"
         for frame in call

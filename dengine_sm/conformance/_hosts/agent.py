@@ -1,4 +1,7 @@
-"""What the process of a `Host` does: it runs a node, or calls the plugin as a node does."""
+"""Runs a node in a test process, or calls the plugin there as a node would.
+
+The plugin is a log store or a backup target. The kit controls the test process through a `Host`.
+"""
 
 from __future__ import annotations
 
@@ -88,7 +91,7 @@ class Agent:
         """
 
     def outcome_of(self, error: Exception) -> str:
-        """Return what a node concludes from an error of the plugin; see `Attempt.outcome`."""
+        """Classify an error of the plugin as a node would; `Attempt.outcome` lists the results."""
         if isinstance(error, self.unavailable):
             return "in doubt" if getattr(error, "is_in_doubt", True) else "refused"
         return next((fact.__name__ for fact in self.facts if isinstance(error, fact)), "broke")
@@ -142,8 +145,11 @@ class Agent:
     async def attempt(self, fault: str, point: int, is_opaque: bool, *request: Any) -> list[Any]:
         """Call the plugin once, and inject `fault` before its I/O operation number `point`.
 
-        `request` is the method's name and its arguments. Return the outcome, the result or the
-        error's text, and the names of the I/O operations that the call made.
+        `request` is the method's name and its arguments. Any fault that is not in `actions` below
+        pauses the call until the kit resumes it. See `Tripwire.arm` for `is_opaque`.
+
+        Return a list of the outcome (see `Attempt.outcome`), the result or the error's text, and
+        the names of the I/O operations that the call made.
         """
         call, has_ended = asyncio.create_task(self.once(*request)), threading.Event()
         size_limits = resource.getrlimit(resource.RLIMIT_FSIZE)

@@ -1,4 +1,7 @@
-"""A process that runs an agent, and can be killed.
+"""A test process that runs an `Agent`, and that the kit can kill.
+
+The agent runs a node, or calls the plugin under test. A *host* here is not a computer, but such a
+process, which stands for one.
 
 The process is a fork of the test's process, because a fork server cannot reach the test's fixtures.
 The test's process keeps no connection of the plugin open meanwhile, so the fork inherits none.
@@ -155,7 +158,8 @@ async def _answer(agent: Agent, method: str, *arguments: Any) -> list[Any]:
 def _serve(agent: Agent, peer: socket.socket) -> None:
     """Serve the kit's requests in the forked process, until the kit closes the socket.
 
-    The requests run in another thread, so this thread notices the end even if the plugin hangs.
+    The requests run in another thread, so that this thread notices the closed socket even if the
+    plugin hangs.
     """
     gc.freeze()  # this process must not finalize the objects that it inherits from the test
     loop, sending, resumed = asyncio.new_event_loop(), threading.Lock(), threading.Semaphore(0)
@@ -171,7 +175,7 @@ def _serve(agent: Agent, peer: socket.socket) -> None:
     async def answer(number: int, request: list[Any]) -> None:
         try:
             send(number, await _answer(agent, *request))
-        except BaseException as error:  # a stray cancellation, or a value that is no plain data
+        except BaseException as error:  # a stray cancellation, or a result that cannot be encoded
             send(number, ["raised", agent.hidden(describe_error(error))])
 
     agent.pause = pause

@@ -1,4 +1,6 @@
-"""The code that the checks NODES and RESTORE share: processes, faults and a reference replica.
+"""Runs real nodes on a plugin, injects faults, and compares the nodes with a reference replica.
+
+The check NODES uses this for a log store, and the check RESTORE for a backup target.
 
 A *life* is one run of a history of steps. The *twin* is the reference replica. The *victim* is the
 process whose call of the plugin gets a fault. The *rival* is a second caller that competes with
@@ -90,8 +92,8 @@ class Disturbed(Protocol):
 class Life:
     """Runs one history of steps on real nodes that use a plugin, beside a reference replica.
 
-    A subclass defines the steps. The step named "a b" calls the coroutine `a` with the argument
-    "b".
+    A subclass defines a coroutine for each kind of step. The first word of a step's name selects
+    the coroutine, and any further words are its arguments.
     """
 
     can_fork = True
@@ -110,8 +112,8 @@ class Life:
         self.numbers = itertools.count(1)
         self._hosts: list[Host] = []
         self._in_doubt: dict[bytes, bytes] = {}
-        """The commands that no node has acknowledged, by the key that they put. The reference
-        replica gets such a command once a node shows its key.
+        """The commands that no node has acknowledged, by the key that they put. If that key later
+        appears in a node's state, the reference replica gets the command too.
         """
         self._victim: Host | None = None
         self._rival_s = 0.0
@@ -132,7 +134,7 @@ class Life:
         raise NotImplementedError
 
     async def live(self, history: Sequence[Step]) -> None:
-        """Run the steps, and end all processes."""
+        """Start the reference replica and the nodes, run the steps, and then end all processes."""
         self.trial.root.mkdir(parents=True, exist_ok=True)
         self.root = Path(tempfile.mkdtemp(dir=self.trial.root))
         try:
@@ -210,8 +212,12 @@ class Life:
     ) -> None:
         """Repeat a scenario, with `fault` at a different I/O operation of its call each time.
 
-        A first run without the fault lists the operations. If there are many, only a sample of them
-        gets the fault, and a smaller sample if the scenario `is_costly`.
+        The scenario gets a function with which it makes that call; see `Disturbed`. A first run
+        without the fault lists the operations. If it sees none, as with a native driver, a second
+        run lists the plugin's native calls and returns instead.
+
+        If there are many operations, only a sample of them gets the fault. The sample is smaller if
+        the scenario `is_costly`, or if the plugin uses the network or a native driver.
         """
         operations: list[str] = []
         for is_opaque in False, True:
@@ -221,8 +227,8 @@ class Life:
 
         points = points_for(fault, operations)
         if fault == "fail" and WALK in operations and self.trial.profile == "quick":
-            # A plugin that hides such errors passed in release 0.4.0, so the default profile does
-            # not fail it.
+            # `os.walk` and globs swallow the errors of `scandir`. A plugin that hides errors in
+            # this way passed the kit of release 0.4.0, so the default profile does not fail it.
             points = [point for point in points if operations[point] != WALK]
             self.trial.partly_tested(
                 "errors that a glob or os.walk hides", "use the profile standard"
@@ -265,10 +271,11 @@ class Life:
         may_raise: str = "",
         in_a_race: str = "",
     ) -> Attempt:
-        """Make one call with a fault at `point`, run its rival, and check how the call ends.
+        """Make one call with a fault, run the competing call `rival`, and check how the first ends.
 
-        If `point` is negative, the call gets no fault, and `operations` is filled with the I/O
-        operations that it makes. See `Disturbed` for the other arguments.
+        The fault strikes at I/O operation number `point`. If `point` is negative, the call gets no
+        fault, and `operations` is filled with the I/O operations that it makes. See `Disturbed` for
+        the other arguments.
         """
         victim = await self.victim()
         what = f"{call[0]}()"
@@ -299,17 +306,19 @@ class Life:
         allowed += [in_a_race] * paused.done()
         is_local = not "".join(attempt.operations[point:]).startswith(NETWORK)
         if fault == "fill" or (fault == "fail" and is_local):
-            allowed.append("broke")  # a failing disk may stop a node; a lost connection may not
+            # A node may stop because its disk fails, but it must retry after a lost connection.
+            allowed.append("broke")
 
         expected = "a true answer, or an error that asks for a retry"
         require(f"the outcome of {what}", attempt.outcome in allowed, expected, attempt.value)
         return attrs.evolve(attempt, rival=result, has_raced=paused.done())
 
     async def _faulty_call(self, fault: str, point: int, call: Sequence[Any]) -> Attempt:
-        """Have the victim make a call with a fault at `point`, and return how the call has ended.
+        """Make a call with a fault in the victim process, and return how the call has ended.
 
         If the fault "fail" leaves the call in doubt, the call is retried, and must give an answer
-        within the time limit.
+        within the time limit. The victim is killed afterwards if the fault is a kill, or if an I/O
+        error or a full disk has ended the call with an error that a node would not retry.
         """
         victim = await self.victim()
 
@@ -353,7 +362,8 @@ async def run_life(trial: BaseTrial, new: Callable[[Note], Life], history: Seque
 
     findings = await search(history, 0)
     if findings and len(steps := lives[0].steps) > 1:
-        # A run takes seconds, and most failures need only the step that shows them.
+        # A run takes seconds, and most failures need only their last step. So try that step alone
+        # before shrinking the whole history.
         attempts = trial.effort(6, 30, 120)
         findings = await search(steps[-1:], 0) or await search(steps, attempts) or findings
 

@@ -1,8 +1,8 @@
 """Runs an action between two I/O operations of a call, in whichever thread makes them.
 
 Other processes can see a change only through such an operation, so these are the points at which a
-kill, a competing call or an error matters. Counting the operations, unlike a timer, works alike on
-every host.
+kill, a competing call or an error matters. A point is chosen by counting the operations, because a
+count, unlike a timer, finds the same point on every host.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _FALLIBLE = {
     "ssl": "read write",
     "sqlite3": "connect execute executemany executescript commit",
 }
-"""The native functions that an outage makes fail, by module."""
+"""The native I/O functions that the kit can make fail, by module."""
 _OTHERS = {
     "posix": "mkdir rmdir symlink truncate ftruncate sendfile sync",
     "io": "flush truncate",
@@ -180,7 +180,11 @@ def _is_in_memory(operation: str, owner: Any) -> bool:
 
 
 def _plugin_step(frame: FrameType, event: str, function: Any) -> str:
-    """Return the place of a native call or a return in the plugin's code, or else an empty text."""
+    """Name a profiler event by its line, if it is a native call or a return in the plugin's code.
+
+    Any code outside this library and the standard library counts as the plugin's. Return an empty
+    text for all other events.
+    """
     package = frame.f_globals.get("__name__", "").partition(".")[0]
     is_step = event in ("c_call", "return") and package not in _NO_PLUGINS
     return f"line {frame.f_lineno} of {frame.f_code.co_qualname}" if is_step else ""
@@ -190,12 +194,13 @@ def points_for(fault: str, operations: Sequence[str]) -> list[int]:
     """Return the positions in a call's I/O operations at which a fault is worth injecting.
 
     A position is left out if the fault would have the same effect as at a neighbouring position.
+    The fault "fail" gets only the operations that can fail, and "stall" gets only one position.
     """
     if fault == "fail":
         return [point for point, operation in enumerate(operations) if operation in _MAY_FAIL]
     if fault == "fill":  # the disk stays full to the end of the call
         return [0] if operations else []
-    if fault == "kill":  # after each change
+    if fault == "kill":  # Kill just after each operation that may change the stored data.
         return [
             point
             for point, operation in enumerate(operations, 1)
@@ -206,7 +211,8 @@ def points_for(fault: str, operations: Sequence[str]) -> list[int]:
         for point, operation in enumerate(operations)
         if not point or not operation.endswith(_UNSEEN)
     ]
-    return points[-1:] if fault == "stall" else points  # a stall takes seconds
+    # A stall takes seconds, so it is injected only at the last position.
+    return points[-1:] if fault == "stall" else points
 
 
 def lacks_sync(operations: Sequence[str]) -> bool:

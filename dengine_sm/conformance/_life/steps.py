@@ -1,4 +1,8 @@
-"""The histories for the check DET-1, and the actions on a real node that each step stands for."""
+"""The histories for the check DET-1, and the actions on a real node that each step stands for.
+
+A *history* is a list of named steps, such as "commands", "kill" or "restore". Each step becomes one
+or more `Action`s, which the node's process performs.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +52,9 @@ def histories(trial: Trial) -> Iterator[list[Step]]:
     for _ in range(trial.effort(1, 3, 100)):
         yield draw_history(trial.rng, _WORK | _EVENTS) + steps("many_commands")
 
-    if trial.is_only_an_engine:  # the library parses the commands and writes the snapshots
+    # If only an engine is under test, fewer histories are needed, because the library's own code
+    # parses the commands and writes the snapshots.
+    if trial.is_only_an_engine:
         yield steps("many_items flush change_items large_values flush kill_idle restore")
         yield steps("generations")
         return
@@ -111,12 +117,20 @@ class Script:
         return Action(words, Host.look, (reads, takes_snapshot))
 
     def _ask_for(self, growth: Growth, number: int) -> None:
-        """Add queries for the item `number` of `growth` to the reads that show the state."""
+        """Add queries that read item `number` of a large state, for later comparisons of states.
+
+        They are variants of the workload's queries, with a name of that item in one field.
+        """
         for name in growth.names(number):
             self._queries += [field.holding(name) for field in self._query_fields[:12]]
 
     def _propose(self, commands: Sequence[bytes], size: int, words: str = "") -> Action:
-        """Return an action that commits commands in chunks of `size`; `words` describe them."""
+        """Return an action that commits commands in chunks of `size`.
+
+        `words` describe the commands in a finding; by default, the commands are listed. Unless
+        the machine is a key-value machine, some keys that the commands may use are remembered, so
+        that later comparisons of states read them.
+        """
         if not self._trial.is_key_value:  # the scans of a key-value machine show all keys anyway
             sampled = commands[:: -(1 + len(commands) // _MOST_KEYS)]
             self._keys |= {key: None for key in keys_in(sampled) if len(key) < _MOST_KEY_BYTES}
@@ -173,7 +187,8 @@ class Script:
         rng = step.rng()
         for example in rng.sample(self._examples, min(len(self._examples), 4)):
             variants = [*with_odd_texts(example.field), *mutants_of(example.field)]
-            # Whether a deeply nested value is accepted depends on the depth of the stack.
+            # Leave out long variants, such as deeply nested values. Whether a machine accepts those
+            # depends on the depth of its call stack.
             variants = [
                 variant for variant in variants if len(variant) < len(example.command) + 200
             ]
@@ -281,7 +296,7 @@ class Script:
     def long_text(self, step: Step) -> Iterator[Action]:
         """Commit an example command with the longest text that its field accepts.
 
-        The step's seed is the position of the field among the `long_fields`.
+        `step.seed` selects the field, by its position among those that `long_fields` yields.
         """
         example, size = next(islice(long_fields(self._trial), step.seed, None))
         words = f"{self._trial.describe(example.command)} with {size:,} characters"

@@ -1,4 +1,8 @@
-"""Formats the calls in a finding's history, with the method names of the machine's author."""
+"""Formats the calls that led to a finding, under the method names that the machine's author wrote.
+
+The list of those calls is the finding's *history*. The author of a `SimpleStateMachine`, which has
+the four methods, sees `apply` in it, and other authors see `apply_chunk`.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,8 @@ class ChunkCall(str):
 def spelled_out(history: Iterable[str], describe: Callable[[bytes], str]) -> Iterator[str]:
     """Yield the lines of a history, with each `ChunkCall` expanded into its commands.
 
-    The time of an entry is shown whenever it changes.
+    For a machine with the four methods, the time is shown whenever it changes. For other machines,
+    each entry shows its elapsed time, and the term and wall-clock time appear when either jumps.
     """
     now = None
     for line in history:

@@ -1,6 +1,9 @@
-"""One history of a check: a log, the machines that apply it, and the expected results.
+"""One test case of a check: a log, the machines that apply it, and the expected results.
 
-A result or a state that is *due* is the expected one.
+A *finding* is one way in which a machine breaks a clause. The case's *history* has a line of text
+for each call so far, which a finding shows. A *read* is a named function that asks a machine about
+its state, and the kit represents a state by the answers of all reads. A result or a state that is
+*due* is the expected one.
 """
 
 from __future__ import annotations
@@ -76,7 +79,7 @@ class Case:
 
         self.log += itertools.chain.from_iterable(self.chunks)
         self.ends = [0, *(chunk.last_id.index for chunk in self.chunks)]
-        """The log indexes at which a chunk ends, beginning with 0 for the empty state."""
+        """The log index of each chunk's last entry, preceded by 0 for the empty state."""
         self.end_ids = {LogId.ZERO, *(chunk.last_id for chunk in self.chunks)}
         self.half = (len(self.chunks) + 1) // 2
         """The number of chunks in the first half of the log."""
@@ -117,8 +120,8 @@ class Case:
     def describe(self, data: bytes) -> str:
         """Return a log entry's data in readable words.
 
-        If the entry holds the changes that a command made, the words are "the effect of" that
-        command.
+        If the entry holds the changes that a command made, the text is "the effect of", followed by
+        that command.
         """
         command = self._commands.get(data, data)
         if command is None:
@@ -189,7 +192,7 @@ class Case:
         return driver
 
     def open_engine(self, directory: Path | None = None, name: str = "") -> ModelledEngine:
-        """Open the storage engine of a machine; the arguments are those of `open`."""
+        """Open a machine's storage engine for direct tests; see `open` for the arguments."""
         directory = self.trial.state_directory(directory)
         self._engines.append(self.trial.subject.open_engine(directory, partial(self._note, name)))
         return self._engines[-1]
@@ -230,7 +233,7 @@ class Case:
             driver.restart()
 
     def close(self, driver: Driver) -> None:
-        """Stop a machine for good, before the case ends."""
+        """Stop a machine for good now, instead of at the end of the case."""
         self._note_reach()
         self._drivers.remove(driver)
         driver.note("stop()")
@@ -247,7 +250,10 @@ class Case:
         return None if self.trial.logs_effects else self.trial.workload.model
 
     def add(self, what: str, expected: str, observed: str, **fields: Any) -> None:
-        """Note a finding, with the calls that led to it; the arguments are those of `Finding`."""
+        """Record a finding, with the calls that led to it; the arguments are those of `Finding`.
+
+        Nothing is recorded if a finding has the same `what`, or if the case has `_MOST_FINDINGS`.
+        """
         if len(self.findings) < _MOST_FINDINGS and all(
             finding.what != what for finding in self.findings
         ):
@@ -255,7 +261,10 @@ class Case:
             self.findings.append(Finding(what, expected, observed, self.lines(), **fields))
 
     def _noted_log(self) -> list[Entry]:
-        """Return the entries that the history shows, or an empty list if it lacks entry 1."""
+        """Return the log entries that the history shows as applied, in the order of the log.
+
+        If the history does not show the log's first entry, return an empty list.
+        """
         calls = [line for line in self.history if isinstance(line, ChunkCall)]
         entries = {entry.index: entry for call in calls for entry in call.entries}
         return [entries[index] for index in sorted(entries)] if 1 in entries else []
@@ -272,7 +281,7 @@ class Case:
         for entry in (
             driver.machine.runner.entry for driver in self._drivers if driver.has_four_methods
         ):
-            # If `apply` hangs, the rest of its chunk has not run.
+            # If `apply` hangs, the rest of its chunk has not run, so leave those entries out.
             if entry and lines and isinstance(last := lines[-1], ChunkCall):
                 begun = [given for given in last.entries if given.index <= entry.index] or [entry]
                 lines = [*lines[:-1], ChunkCall.of(begun, True, last.prefix)]
@@ -333,7 +342,7 @@ class Case:
             self.expect_results(chunk, driver.apply(chunk))
 
     def expect_results(self, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
-        """Compare the results of entries with the expected results, which `self.due` gives."""
+        """Note a finding if the result of an entry differs from the expected result."""
         for entry, result in zip(entries, results, strict=False):
             outcome, value = self.due.result(entry.index)
             expected = ApplyResult(entry.index, outcome, value)
@@ -404,8 +413,8 @@ class Oracle:
                 self._model = self._new_model()
                 self._applied = 0
 
-            # Skip ahead in chunks, because single entries would take quadratic time on a machine
-            # that copies its large state.
+            # Cross a long gap in chunks. A machine may copy its large state for each chunk, and
+            # would then take quadratic time for single entries.
             singles = _LONG_GAP if index < 3 * _LONG_GAP else 1
             while isinstance(self._model, _OneByOne) and index - self._applied > singles:
                 entries = self._log[self._applied : min(self._applied + 100, index)]

@@ -1,6 +1,8 @@
-"""Explains why replicas differ or raise: shrinks the history, and finds a rejection to blame.
+"""Explains why replicas differ or raise, by a short history and perhaps a rejected command.
 
-A step of such a history is a log entry, or None for a reload of the replicas (`Replicas.renew`).
+A *history* here is a list of steps. A step is a log entry, or None for a *reload*, at which one
+replica installs a snapshot and a durable one restarts (`Replicas.renew`). To *shrink* a history is
+to search for a shorter one that still fails.
 """
 
 from __future__ import annotations
@@ -20,8 +22,8 @@ from dengine_sm.entries import EntryBlock
 
 _MOST_BLAMED = 20
 _MOST_SHRUNK = {"quick": 25_000, "standard": 25_000, "deep": 150_000}
-"""The most steps of a history that is shrunk, by profile. A longer history has filled a collection,
-so it would still be unreadably long after minutes of shrinking.
+"""For each profile, the length beyond which a history is not shrunk. A longer history has filled a
+collection, so it would still be unreadably long after minutes of shrinking.
 """
 _RENEWAL: Sequence[Entry | None] = [None]
 
@@ -29,7 +31,10 @@ _RENEWAL: Sequence[Entry | None] = [None]
 def run_on_replicas(
     trial: Trial, chunks: Chunks, run: Callable[[Case, Replicas], None], reads: Reads | None = None
 ) -> None:
-    """Call `run` with new `Replicas`, and keep its first finding, with a shrunk history."""
+    """Call `run` with new `Replicas`, and keep its first finding, with a shrunk history.
+
+    Nothing runs if the trial has a finding already.
+    """
     if trial.findings:  # only the first finding of a check is reported
         return
 
@@ -69,16 +74,20 @@ def explained(trial: Trial, steps: Steps, reads: Reads | None) -> Finding | None
         return blame(trial, steps, reads)
 
     if rejected and fails(
-        accepted := [step for position, step in enumerate(steps) if position not in rejected]
+        without_rejected := [
+            step for position, step in enumerate(steps) if position not in rejected
+        ]
     ):
-        steps = accepted
+        steps = without_rejected
     return blame(trial, shortened(steps, fails, trial.shrinking_steps), reads)
 
 
 def blame_the_snapshot(case: Case, index: int, reads: Reads | None = None) -> None:
-    """Replace a case's findings by a finding of SNAP-2, if an undisturbed snapshot is wrong too.
+    """Blame a case's findings on the snapshot, if it is wrong without concurrent entries too.
 
-    That snapshot is taken after the entry `index`, and no entries are applied meanwhile.
+    The case's log is replayed on new replicas, with a snapshot after the entry `index`, during
+    which no entries are applied. If that breaks the clause SNAP-2, the new finding replaces the
+    case's findings.
     """
     steps = [*case.log[:index], None, *case.log[index : index + 4]] if case.findings else []
     finding = steps and replay(case.trial, steps, reads, explains=True)[0]
@@ -89,8 +98,9 @@ def blame_the_snapshot(case: Case, index: int, reads: Reads | None = None) -> No
 def blame(trial: Trial, steps: Steps, reads: Reads | None) -> Finding | None:
     """Replay a short history on replicas, and return its finding, if any.
 
-    If the replicas agree without one of the rejected commands, the finding names that command as
-    the cause, under APPLY-5.
+    If the replicas agree once one of the latest rejected commands is left out, the finding names
+    that command as the cause. Its clause is then APPLY-5, by which a rejected command must leave
+    nothing that a reload would lose.
     """
     finding, rejected = replay(trial, steps, reads, explains=True)
     # A rejected command can be the cause only if the replicas were reloaded after it, and so have
@@ -115,8 +125,9 @@ def replay(
 ) -> tuple[Finding | None, dict[int, Entry]]:
     """Apply steps to new `Replicas`, one entry at a time, and reload them at each None.
 
-    Return the first finding, with the steps up to it, or None; and the rejected entries by
-    their positions in `steps`. See `Replicas` for `explains`.
+    Return a pair. Its first item is the first finding, with the steps up to it, or None if the
+    replicas agree. Its second item has the rejected entries, by their positions in `steps`. See
+    `Replicas` for `explains`.
     """
     rejected = {}
     index = 0

@@ -2,6 +2,9 @@
 
 A machine *has four methods* if its author wrote `apply`, `query`, `save` and `load`, as for a
 `SimpleStateMachine`, and an `Adapter` supplies the rest of the contract.
+
+A *read* is a named function that asks a machine about its state. The *history* is the list of calls
+that a failed check shows, with one line of text for each call.
 """
 
 from __future__ import annotations
@@ -47,7 +50,11 @@ NO_READS: Reads = {}
 
 
 def reads_for(finding: Finding, reads: Reads) -> Reads:
-    """Return the few reads to make while a finding is shrunk; a large state has thousands."""
+    """Return a small subset of `reads`, to use in the search for a shorter failing history.
+
+    A large state has thousands of reads. The subset is the one read that the finding names, if it
+    is among them, or else a sample of at most 50.
+    """
     names = [finding.read] if finding.read in reads else [*reads][:: 1 + len(reads) // 50]
     return {name: reads[name] for name in names}
 
@@ -100,7 +107,7 @@ class Driver:
         return self._runner.get_loop().run_until_complete(call)
 
     def finish(self, result: object) -> Any:
-        """Return the result of a method that may be async."""
+        """Return what a method has returned, after awaiting it if the method is async."""
         return self.run(awaited(result)) if inspect.isawaitable(result) else result
 
     def start(self) -> None:
@@ -123,10 +130,11 @@ class Driver:
         self.note(ChunkCall.of(entries, self.has_four_methods))
 
     def with_format(self, entries: Sequence[Entry]) -> Sequence[Entry]:
-        """Return a block with the machine's format, as on a node, if the machine has four methods.
+        """Return the entries with their `format` set to the machine's, as a node passes them.
 
-        Otherwise each read of `self.entry` copies the entry in order to add that format, which
-        makes a loop over the state several times as slow as on a node.
+        Only an `EntryBlock` without a format is changed, and only for a machine that has four
+        methods. Without the format, each use of `self.entry` in the author's code copies the entry
+        in order to add it. That makes a loop over the state several times as slow as on a node.
         """
         if not (self.has_four_methods and isinstance(entries, EntryBlock)) or entries.format:
             return entries
@@ -147,7 +155,8 @@ class Driver:
         entries = self.with_format(entries)
         method = self.machine.apply_chunk
         if getattr(method, "__func__", None) is Adapter.apply_chunk:
-            runner = method.__self__.runner  # a turn of the event loop costs more than `apply`
+            # Bypass the event loop, because one iteration of it costs more than `apply`.
+            runner = method.__self__.runner
             return list(runner.thread.call(lambda: runner.apply_all(entries)))
         results = self.run(coroutine_of(self.machine, "apply_chunk", entries))
         return results_of(self.machine, entries, results)

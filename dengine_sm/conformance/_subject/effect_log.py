@@ -2,9 +2,10 @@
 
 The commands run once, on a reference machine. The machines under test only apply the entries.
 
-So commands may use clocks, random numbers and files, but applying an entry may not. Findings show
+So commands may use clocks, random numbers and files, but applying an entry may not. A failure shows
 an entry as `the effect of add('a', 1)`. A workload's `model` is compared with the reference
-machine. The kit's seed fixes the commands and their times, but not `self.random`.
+machine. The kit's seed fixes the commands and their times, but not the numbers that a command
+draws from its `Machine`'s `self.random`.
 """
 
 from __future__ import annotations

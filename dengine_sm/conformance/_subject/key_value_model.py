@@ -1,7 +1,7 @@
 """A reference model of the key-value machine, written as simply as possible in dicts and lists.
 
 A *private* lease is one that the machine creates itself, for a session or for a key with a TTL. Its
-number is negative.
+number is negative. A lease is *due* if its deadline has passed, but the model has not ended it yet.
 """
 
 from __future__ import annotations
@@ -154,7 +154,7 @@ class KeyValueModel:
     # Entries
 
     def apply(self, entry: Entry) -> tuple[Outcome, bytes | None]:
-        """Execute an entry."""
+        """Apply a log entry, and return the outcome and the value that the machine must return."""
         self._now = max(self._now, entry.elapsed_ms)
         self._expire_some()
         self._has_changed = False
@@ -253,7 +253,11 @@ class KeyValueModel:
     # Transactions
 
     def _choose(self, transaction: Transaction) -> tuple[bool, list[Any]]:
-        """Return whether a transaction's compares hold, and the checked operations to run."""
+        """Evaluate a transaction's compares; return whether they hold, and the operations to run.
+
+        An invalid operation in the chosen branch rejects the command. A nested transaction appears
+        in the list as another such pair.
+        """
         holds = all(map(self._holds, transaction.compares))
         chosen: list[Any] = []
         for operation in transaction.success if holds else transaction.failure:
@@ -265,7 +269,11 @@ class KeyValueModel:
         return holds, chosen
 
     def _in_range(self, key: bytes, end: bytes) -> list[KeyValue]:
-        """Expire the overdue leases of the keys in a range, and return the entries that remain."""
+        """Expire the overdue leases of the keys in a range, and return the entries that remain.
+
+        An empty `end` selects only `key`. Once a command has used more than `_SEARCHED_RANGES`
+        ranges, all overdue leases expire.
+        """
         self._ranges += bool(end)
         if self._ranges > _SEARCHED_RANGES:
             self._expire(self._due())
@@ -349,7 +357,10 @@ class KeyValueModel:
         self._rows_read += count
 
     def _spend(self, previous: Iterable[KeyValue]) -> None:
-        """Charge returned entries to the size limit of the answer; reject the command beyond it."""
+        """Subtract the sizes of returned entries from the bytes that the answer may still have.
+
+        Reject the command if its answer is then too large.
+        """
         self._left -= sum(_RECORD_BYTES + _size(entry.key, entry.value) for entry in previous)
         if self._left < 0:
             raise _RefusedError(_results.TOO_LARGE)

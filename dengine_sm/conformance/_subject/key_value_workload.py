@@ -1,4 +1,7 @@
-"""The workload of key-value machines: commands of `kv/3`, and how to read the state."""
+"""The commands with which the kit tests a key-value machine, and the reads that show its state.
+
+`kv/3` is the name of the commands' format.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +68,7 @@ class _Model(KeyValueModel):
     """The key-value model, with the `state` method that a workload's `Model` needs."""
 
     def state(self) -> Mapping[str, Any]:
-        """Return what each read must return."""
+        """Return the expected answer of each read of the machine, by the name of that read."""
         live = self.live()
         return {
             **{f"get({key!r})": live[key].value if key in live else None for key in KEYS},

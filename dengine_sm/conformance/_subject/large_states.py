@@ -1,4 +1,8 @@
-"""Commands that build a large state: the workload's, or ones that the kit derives."""
+"""Finds commands that build a large state, by adding one item each.
+
+The workload may supply these commands as `Workload.grow`. Otherwise the kit derives them, by
+putting new names into a field of a command that the machine has accepted (not rejected).
+"""
 
 from __future__ import annotations
 
@@ -48,7 +52,10 @@ class Growth:
         return [self.command(number, text) for number in range(count)]
 
     def names(self, number: int) -> list[str]:
-        """Return the texts in the command for an item that the next item's command lacks."""
+        """Guess the names under which the machine stores the item `number`.
+
+        They are the texts and numbers in that item's command which the next item's command lacks.
+        """
         keys, next_keys = (keys_in([self.command(item, "")]) for item in (number, number + 1))
         return [key.decode(errors="ignore") for key in keys if key not in next_keys]
 
@@ -80,8 +87,9 @@ def find_growth(trial: Trial) -> Growth | None:
 def other_growths(trial: Trial, first: Growth) -> Iterator[Growth]:
     """Yield ways to add items to other collections of the state than the one that `first` fills.
 
-    For example, `first` may add users, and another way orders. A candidate counts if it still
-    enlarges the state after the known ways have added items with the same names.
+    For example, `first` may add users, and another `Growth` may add orders. A candidate is yielded
+    if it still enlarges the state after `first` and the earlier results have added items with the
+    same names.
     """
     known = [*first.earlier, *first.commands(2 * PROBES)]
     for growth in _candidates(trial):
@@ -113,7 +121,8 @@ def _candidates(trial: Trial) -> list[Growth]:
 def measure(trial: Trial, growth: Growth, text: str = "") -> tuple[int, int]:
     """Return how much a dozen commands of `growth` add to `len()` and to a snapshot's bytes.
 
-    Return (0, 0) if one of these commands is rejected, or if anything raises.
+    Another dozen runs before the measurement. Return (0, 0) if one of the measured commands is
+    rejected, or if anything raises.
     """
     with Case(trial) as outer:  # an exception, also from `grow`, counts as no growth
         commands = growth.commands(2 * PROBES, text)
@@ -151,7 +160,11 @@ def keys_in(commands: Iterable[bytes]) -> list[bytes]:
 
 
 def _with_key(trial: Trial, growth: Growth) -> Growth:
-    """Return `growth` with its `key` set, if `get` finds an added item under the kit's key."""
+    """Return `growth` with its `key` function set, if `get` finds the added items by their names.
+
+    To find out, add one item. `get` must then find its name, and not the name of the next item.
+    Otherwise `growth` is returned unchanged.
+    """
     chunks = trial.with_settings(at_once(growth.earlier, growth.commands(1)))
     with Case(trial, chunks) as case:  # `get` may raise for a key that it does not know
         driver = case.open(applied=case.chunks)
@@ -175,7 +188,10 @@ def _put(number: int, text: str) -> bytes:
 
 
 def _renamed(field: Field, number: int, text: str) -> bytes:
-    """Return the field's command, with the name or number of the item `number` in that field."""
+    """Return the command that `field` belongs to, changed so that it names the item `number`.
+
+    The field gets a key such as `k1000`, followed by `text`. A numeric or raw field gets a number.
+    """
     is_number = isinstance(field.value, int) or (field.form == "words" and field.value.isdigit())
     if is_number or field.form == "raw":
         return field.holding(_FIRST + number)

@@ -1,4 +1,7 @@
-"""Short histories that end in each kind of entry, after other entries that are not flushed.
+"""Short histories for crash tests, which together end in every kind of log entry.
+
+A *history* is a list of chunks of commands. A command is *accepted* if the machine does not reject
+it. The entries just before the last one are not flushed.
 
 A machine may take a shortcut for a chunk that changes little or nothing, such as storing only the
 chunk's id. The next ordinary chunk repairs any harm, so only a crash right after such a chunk
@@ -37,20 +40,21 @@ class _Last(NamedTuple):
 
 
 def endings(trial: Trial) -> Iterator[Ending]:
-    """Yield histories that end in an empty entry, and in each kind of command."""
-    accepted, of_kinds = _commands(trial)
+    """Yield histories whose last entry is empty, malformed, or one of each kind of command."""
+    accepted_commands, of_kinds = _commands(trial)
 
-    # A machine that raises for a malformed command loses no write; APPLY-5 reports that.
+    # Use the malformed command only if the machine rejects it. If the machine raises instead, no
+    # write is lost, and the check APPLY-5 reports the exception.
     [is_not_rejected] = are_accepted(trial, [_MALFORMED])
     without_effect = [b""] if is_not_rejected else [b"", _MALFORMED]
 
     # Later commands may undo the earlier ones, so a short history is tried too.
-    for earlier in dict.fromkeys([tuple(accepted[:2]), tuple(accepted)]):
+    for earlier in dict.fromkeys([tuple(accepted_commands[:2]), tuple(accepted_commands)]):
         for command in without_effect:
             yield _ending(_Last(earlier, command))
 
     # The empty entry of a new leader has a higher term, and its time may let something expire.
-    parts = at_once(accepted[:1], accepted[1:2], accepted[2:])
+    parts = at_once(accepted_commands[:1], accepted_commands[1:2], accepted_commands[2:])
     yield Ending(parts[:1], [*parts[1:], [(b"", max(WAITS_MS))]])
 
     yield from map(_ending, of_kinds[: trial.if_fast(trial.effort(30, 100, 400))])
@@ -61,10 +65,15 @@ def _ending(last: _Last) -> Ending:
 
 
 def _commands(trial: Trial) -> tuple[list[bytes], list[_Last]]:
-    """Return commands that are accepted in their order, and last commands of each kind."""
+    """Return a list of commands that the machine accepts in that order, and some ways to end a log.
+
+    The second list has, for each kind of command, a few commands with which a history may end. It
+    is empty for a `Machine`, and has only a put and a delete if only an engine is under test.
+    """
     rng = Random(trial.seed)  # noqa: S311 - no secret
 
-    # In these two cases the library applies the entries, and it stores all commands alike.
+    # For a `Machine` or a mere engine, the library's own code applies the entries. That code stores
+    # all kinds of command alike, so few endings are needed.
     if trial.logs_effects:
         return rng.choices(trial.commands, k=_DRAWN), []
     if trial.is_only_an_engine:
@@ -80,17 +89,17 @@ def _commands(trial: Trial) -> tuple[list[bytes], list[_Last]]:
     variants = [rng.choice(kind) for kind in kinds * 3]
     log = [command for command in [*examples, *drawn, *variants, *examples] if command]
 
-    accepted: list[bytes] = []
+    accepted_commands: list[bytes] = []
     earliest: dict[bytes, _Last] = {}
     latest: dict[tuple[bytes, bool], _Last] = {}
     for command, is_accepted in zip(log, are_accepted(trial, log), strict=True):
-        last = _Last([*accepted], command)
+        last = _Last([*accepted_commands], command)
         latest[kind_of[command], is_accepted] = last
 
         # A machine may flush by itself after many entries, so a short history is kept too.
-        if is_accepted and len(accepted) >= 2:
+        if is_accepted and len(accepted_commands) >= 2:
             earliest.setdefault(kind_of[command], last)
         if is_accepted:
-            accepted.append(command)
+            accepted_commands.append(command)
 
-    return accepted, [*latest.values(), *earliest.values()]
+    return accepted_commands, [*latest.values(), *earliest.values()]

@@ -2,7 +2,8 @@
 
 If each command looks at all items, the time for a log grows with the square of its length. A check
 replays its log on several machines and in other processes, so it needs the length beforehand. A
-scratch machine therefore applies the beginning of the log first, until its `Pace` is clear.
+scratch machine therefore applies the beginning of the log first, until `Pace` can tell whether the
+commands get slower. To *cut* a log is to make it shorter than the check wanted.
 """
 
 from __future__ import annotations
@@ -23,7 +24,9 @@ if TYPE_CHECKING:
     from dengine_sm.conformance._subject.trial import Trial
 
 BUDGET_S = 0.4
-"""The usual budget of a `Pace` for one run of a log, which a check repeats a few times."""
+"""The usual time that a growing state may add to one run of a log; see `Pace`. A check runs its log
+a few times.
+"""
 SMALL_BUDGET_S = 0.15
 """The budget for a check that goes on with thousands of commands on the large state."""
 _STEADY = 1.5
@@ -40,7 +43,8 @@ def affordable_length(
     The commands are those of `growth`, or else random commands. If the whole log would pass a size
     limit in the author's code, it is not cut before that limit, since mistakes are likely there.
     """
-    # The library runs the commands on an engine, and takes no longer as the state grows.
+    # If only an engine is under test, the library's own code runs the commands. That code does not
+    # get slower as the state grows.
     if wanted <= FEWEST_ITEMS or trial.is_only_an_engine:
         return wanted
 
@@ -72,15 +76,15 @@ def _measured_length(trial: Trial, growth: Growth | None, wanted: int, budget_s:
             if not may_cut(length):
                 continue
 
-            affordable = pace.affordable(length, wanted)
+            longest_length = pace.affordable(length, wanted)
             is_clear = pace.has_slowed() or not pace.has_slowed(_STEADY)
-            if affordable == length or (is_clear and length >= _MEASURED_ITEMS):
-                return affordable
+            if longest_length == length or (is_clear and length >= _MEASURED_ITEMS):
+                return longest_length
     return wanted
 
 
 def _commands_of(trial: Trial, growth: Growth | None, count: int) -> Callable[[int], bytes]:
-    """Return a function that gives the command at each of `count` places of a log."""
+    """Return a function that maps each position in a log of `count` commands to its command."""
     if growth:
         return lambda place: growth.command(place, "")
     return [command for chunk in trial.sample(count) for command, _ in chunk].__getitem__

@@ -1,4 +1,4 @@
-"""Lists the Python objects of a machine, to find the items that a reload changes."""
+"""Lists the Python objects of a machine, to find those that a restart or a snapshot changes."""
 
 from __future__ import annotations
 
@@ -77,7 +77,12 @@ def changed(old: dict[str, str], new: dict[str, str]) -> list[str]:
 
 
 def shown_changes(one: object, other: object, when: str, ignored: Container[str]) -> list[str]:
-    """Return lines with the first differing value, type and key of two machines' attributes."""
+    """Return up to four lines that say how the attributes of two machines differ.
+
+    For each attribute, only the first differing value, the first differing type and the first
+    differing key are candidates. `when` is a phrase for the lines, such as "after the restart".
+    `ignored` has the paths to leave out, in the form that `objects_of` gives them.
+    """
     old, new = (objects_of(machine, 20_000) for machine in (one, other))
     lines: dict[tuple[bool, bool, bool, str], str] = {}
     for path in (path for path in changed(old, new) if path not in ignored):

@@ -1,4 +1,8 @@
-"""Threads that read while entries are applied."""
+"""Reads a machine from other threads while it applies entries, to find reads of half a chunk.
+
+A *read* is a named function that asks the machine about its state. A *step* of a call is a point at
+which `overlap` can pause it: a function call or a return within it.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,7 @@ _SWITCH_INTERVAL_S = 1e-5
 any two lines of the machine's code.
 """
 NEEDS_THREADS = "  this needs two threads: the same calls pass without the other thread"
-"""The last line of the history of a finding that has vanished without the other threads."""
+"""The line that ends a finding's list of calls if the same calls pass without the other threads."""
 _Look = Callable[..., None]
 """A function that makes the named reads of a `Driver`, or else all reads, and records the answers.
 """
@@ -99,7 +103,10 @@ def without_threads() -> Iterator[None]:
 
 
 def read_beside(name: str, read: Callable[..., object], *arguments: Any) -> None:
-    """Make a read during a write; if it raises, let the finding name the read and not the write."""
+    """Call `read` while another thread writes; turn its exception into a `MismatchError`.
+
+    The finding then names the read, as `name`, and does not blame the write.
+    """
     try:
         read(*arguments)
     except MismatchError:
@@ -109,9 +116,13 @@ def read_beside(name: str, read: Callable[..., object], *arguments: Any) -> None
 
 
 def log_to_observe(trial: Trial) -> Chunks:
-    """Return a history for `observe` that has the examples and all kinds of command."""
+    """Return chunks of commands for `observe` to apply.
+
+    They include the author's examples and each kind of command. A `Machine` or a mere engine gets
+    only random commands, because the library's own code applies its entries.
+    """
     entries = trial.effort(300, 2000, 20_000)
-    if trial.is_only_an_engine or trial.logs_effects:  # the library applies their entries
+    if trial.is_only_an_engine or trial.logs_effects:
         return trial.sample(trial.effort(100, entries, entries))
     commands = [*trial.given_examples * 2, *(kind[0] for kind in trial.kinds)]
     pairs = [
@@ -122,10 +133,13 @@ def log_to_observe(trial: Trial) -> Chunks:
 
 
 def observe(case: Case, reads: Reads | None = None) -> list[Observation]:
-    """Apply the case's log while another thread reads; return the answers, without repetitions.
+    """Apply the case's log while another thread reads, and return what that thread has observed.
 
-    The reader first runs freely, because `overlap` can pause neither native code nor the machine's
-    own threads.
+    An observation that equals the previous one of the same read is left out.
+
+    At first the reading thread runs freely, because `overlap` can pause neither native code nor the
+    machine's own threads. Then `overlap` interleaves reads and chunks at chosen steps, unless the
+    library itself makes the machine's reads atomic.
 
     Args:
         case: the case that has the log.
@@ -177,10 +191,10 @@ def observe(case: Case, reads: Reads | None = None) -> list[Observation]:
 
 
 def _overtake_reads(case: Case, thread: Executor, names: list[str], look: _Look) -> None:
-    """Apply the log to a new machine, every second chunk in the middle of a read.
+    """Apply the log to a new machine, and apply every second chunk while a read is paused.
 
-    The read is then repeated, because it may have left an old value in a cache. The other chunks
-    clear such a cache for the next read.
+    The read is then repeated, because it may have left an old value in a cache. The chunks in
+    between are applied without a read, so that they clear such a cache for the next read.
     """
     driver = case.open()
     turns = cycle(names)
@@ -190,17 +204,18 @@ def _overtake_reads(case: Case, thread: Executor, names: list[str], look: _Look)
             driver.apply(chunk)
             continue
         read = partial(look, driver, name := next(turns))
-        # Multiples of the golden ratio spread evenly, however few there are.
+        # Choose the step at which the read pauses. The fractional parts of multiples of the golden
+        # ratio spread evenly over the read's steps, however few chunks there are.
         step = 1 + int(steps[name] * (number * 0.309017 % 1))
         steps[name] = overlap(thread, read, step, partial(driver.apply, chunk))
         read()
 
 
 def _pause_at_each_step(case: Case, thread: Executor, names: list[str], look: _Look) -> None:
-    """Overlap calls at each of their steps, as `overlap` counts them.
+    """Pause calls at each of their steps, and make another call during each pause.
 
-    First, reads run at each step of some chunks, of a flush, and of other reads. Then chunks are
-    applied at each step of some reads.
+    First, some chunks, a flush and some reads are paused, and reads run meanwhile. Then some reads
+    are paused, and chunks are applied meanwhile.
     """
     trial = case.trial
     most = case.trial.if_fast(case.trial.effort(10, 60, 600))
@@ -225,7 +240,11 @@ def _observation(driver: Driver, name: str, read: Callable[[Any], Any]) -> Obser
 
 
 def expect_whole_chunks(case: Case, reads: Reads | None = None) -> None:
-    """Apply the log while threads read; each answer must fit the state at the end of a chunk."""
+    """Apply the log while another thread reads, and note a finding if a read sees half a chunk.
+
+    Each answer must be the expected one after some whole chunk. A read that raises is a finding
+    too.
+    """
     for seen in observe(case, reads):
         if seen.error:
             case.expect(f"{seen.name} in another thread", "no error", seen.error)
@@ -234,7 +253,7 @@ def expect_whole_chunks(case: Case, reads: Reads | None = None) -> None:
 
 
 def _add_torn_read(case: Case, seen: Observation) -> None:
-    """Add a finding for a read whose answer fits the state at the end of no chunk.
+    """Add a finding for a read whose answer is not the expected one after any whole chunk.
 
     The finding shows the most similar correct answer, and only the chunks next to that answer. The
     history is not shrunk, because a race may not recur.
@@ -266,15 +285,18 @@ def _add_torn_read(case: Case, seen: Observation) -> None:
 
 
 def _distance(one: str, other: str) -> int:
-    """Return the length of the part between the common beginning and end of two texts."""
+    """Return how much two texts differ: the longer one's length without the parts that they share.
+
+    Only a common prefix and a common suffix count as shared.
+    """
     same: int = sum(takewhile(bool, map(eq, one, other)))
     same += sum(takewhile(bool, map(eq, reversed(one[same:]), reversed(other[same:]))))
     return max(len(one), len(other)) - same
 
 
 def matching_ends(case: Case, observation: Observation) -> list[int]:
-    """Return the log indexes of the chunk ends at which the observed answer is the expected one.
+    """Return the log indexes after which the observed answer would have been correct.
 
-    Index 0 stands for the empty state.
+    Only the last index of each chunk is considered, and index 0 for the empty state.
     """
     return [end for end in case.ends if case.due.state(end)[observation.name] == observation.value]

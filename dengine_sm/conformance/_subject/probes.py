@@ -1,11 +1,11 @@
-"""Counts the statements of the author's code, in every thread and process of a run.
+"""Counts how often each statement of the author's code runs, in every thread and process.
 
 The author's functions are compiled again with a *probe* before each statement, which increments a
 counter. File names and line numbers stay, so tracebacks, coverage.py and debuggers work as before.
 
 A function loses its probes at the moment when other code asks for its `__code__` in order to save,
 hash or compile it, as cloudpickle and numba do. Such code thus gets what it would get on a node.
-Repeating a failed check without probes would not do, because a real race may not recur.
+The kit could instead repeat a failed check without probes, but a real race might then not recur.
 
 `sys.settrace` would not do. It slows the whole kit, each thread has only one trace function, which
 a debugger or coverage.py may own, and a `RecursionError` switches it off unnoticed.
@@ -45,24 +45,32 @@ _PLACEHOLDER = b"\0the counters of the probes"
 """A constant that stands for the counters in compiled code, so that no global name is needed."""
 _ORIGINAL = b"\0the code without probes"
 _MAY_SEE_PROBES = {"inspect", "dengine_sm", "hypothesis", "_pytest"}
-"""The packages that read the code of any function that the kit runs, as for its signature."""
+"""The packages whose reads of `__code__` leave the probes in place. They read the code of any
+function that the kit runs, for example to get its signature.
+"""
 _SAME_WITH_PROBES = {"co_name", "co_argcount", "co_varnames", "co_flags", "co_filename"}
 _COUNTER = ctypes.c_uint64
 _IMPORTED = 1 << 62
-"""Marks the count of a statement that runs at import, and so before every fault."""
+"""The counter value that marks a statement which runs at import. Such a statement runs in every
+process, and so counts as having run before every fault.
+"""
 _Key = tuple[str, str, int]
 """The file, the qualified name and the first line of a function."""
 
 
 class _Counters(list[int]):
-    """A list that may be a constant of a code object, which must be hashable."""
+    """A list of counters that is hashable, as the constants of a code object must be."""
 
     __hash__ = object.__hash__  # type: ignore[assignment]  # by its identity
     __eq__, __repr__ = object.__eq__, object.__repr__
 
 
 class Probes:
-    """The probes in the code that some classes lead to. They count only within `inserted`."""
+    """Counts how often each statement runs in the author's code that some classes lead to.
+
+    A probe is known by its number. In this process, the probes count only within a `with` block of
+    `inserted`. See `elsewhere` for other processes.
+    """
 
     def __init__(self, classes: Sequence[type]) -> None:
         self.code = AuthorsCode(classes)
@@ -76,19 +84,23 @@ class Probes:
         self._compiled = {file: self._with_probes(file, trees[file]) for file in trees}
         self._counters = _Counters([0] * len(self._places))
         self._ran: set[int] = set()
-        """The probes that `take` has seen, and those of functions that could not be replaced."""
+        """The probes that count as having run: those that `take` has returned, and those of
+        functions into which no probes could be inserted.
+        """
         self._functions = [*self._replacements()]
         self._exempt = {
             probe for probe, (_, statement) in enumerate(self._places) if statement not in writing
         }
-        """The probes whose statements write no state, or cannot be counted."""
+        """The probes that `never_met` leaves out, because their statements write no state, or
+        cannot be counted.
+        """
         self._exempt |= self._ran
 
         self._imports: _Imports | None = None
         self._noted: list[int] = []
         """The counts of the other processes at the last call of `note_fault`."""
         self._met: dict[str, set[int]] = {}
-        """For each fault so far, the probes that have run before it in its process."""
+        """For each kind of fault so far, the probes that ran in a process which then got it."""
 
     def __len__(self) -> int:
         return len(self._places)
@@ -128,7 +140,11 @@ class Probes:
         )
 
     def _replacements(self) -> Iterator[tuple[FunctionType, CodeType, CodeType]]:
-        """Yield each existing function of the author's files, with its code and its new code."""
+        """Yield (function, its code, its code with probes) for the author's existing functions.
+
+        A function that an import hook other than pytest's has changed is left out, and its probes
+        count as having run.
+        """
         plain: dict[_Key, CodeType] = {}
         probed: dict[_Key, CodeType] = {}
         for file, code in self._compiled.items():
@@ -176,10 +192,10 @@ class Probes:
         return self.code.constants_near(file, statement.lineno) if statement else []
 
     def elsewhere(self, load: Callable[[], Any] | None) -> Callable[[], Any]:
-        """Return a function for another process, which imports the code with probes.
+        """Return a picklable function with which another process imports the code with probes.
 
-        The function returns the result of `load`. Only such a process shows which lines run at
-        import.
+        That function also calls `load`, if given, and returns its result. Only such a process shows
+        which lines run at import, because this process has imported the code without probes.
         """
         if self._imports is None:
             descriptor, path = tempfile.mkstemp(prefix="dengine-sm-probes-")
@@ -199,9 +215,10 @@ class Probes:
         return self._without({*self._ran, *compress(range(len(self)), self._counts_elsewhere())})
 
     def note_fault(self, *faults: str) -> None:
-        """Record that the statements which other processes have run since the last call met faults.
+        """Record that the statements which other processes have just run were followed by `faults`.
 
-        Without `faults`, those statements count for no fault.
+        This concerns the statements that have run since the previous call. Without `faults`, those
+        statements are credited to no fault.
         """
         before, self._noted = self._noted, self._counts_elsewhere()
         ran = [
@@ -211,7 +228,11 @@ class Probes:
             self._met.setdefault(fault, set()).update(ran)
 
     def never_met(self) -> dict[str, list[tuple[str, int, int, str]]]:
-        """Return for each fault so far the statements that may write state, and have not met it."""
+        """Return, for each kind of fault so far, the statements that were never tested with it.
+
+        These are the statements that may write state, and have not run in a process that then
+        suffered the fault. Each is a tuple as in `never_ran`.
+        """
         return {fault: self._without(met | self._exempt) for fault, met in self._met.items()}
 
     def _counts_elsewhere(self) -> list[int]:
@@ -219,7 +240,10 @@ class Probes:
         return [*memoryview(data).cast("Q")]
 
     def _without(self, ran: set[int]) -> list[tuple[str, int, int, str]]:
-        """List the statements as `never_ran` does, except on lines that have a probe in `ran`."""
+        """Return (file, first line, last line, source) of the statements that have not run.
+
+        All statements on a line count as having run if one of their probes is in `ran`.
+        """
         statements = [
             (probe, file, statement)
             for probe, (file, statement) in enumerate(self._places)
@@ -257,7 +281,8 @@ class _Inserter(ast.NodeTransformer):
             else:
                 self._is_in_function = True
                 node.body = self._block(node.body)
-        elif isinstance(node, ast.ClassDef):  # a probe would be a member of an enum or a model
+        elif isinstance(node, ast.ClassDef):
+            # A class body gets no probes, because an enum or a model would take one for a member.
             self._is_in_function = False
             self.generic_visit(node)
         elif not self._is_in_function:
@@ -277,7 +302,8 @@ class _Inserter(ast.NodeTransformer):
                     if isinstance(child, ast.AST):
                         self.visit(child)
 
-        # These probes tell the search that a part of a condition was met.
+        # Probes within expressions show the guided search (`_search/guided.py`) that a command has
+        # satisfied a part of a condition.
         if isinstance(node, ast.BoolOp):
             node.values[1:] = map(self._marked, node.values[1:])
         elif isinstance(node, ast.IfExp):
@@ -320,7 +346,11 @@ def _last_line(statement: ast.stmt) -> int:
 
 
 def _all_functions() -> list[FunctionType]:
-    """Return every function, since a table or a decorator may hold the only reference to one."""
+    """Return every function object of this process, from the garbage collector.
+
+    Searching the modules would not do, because a table or a decorator may hold the only reference
+    to a function.
+    """
     was_frozen = gc.get_freeze_count() > 0  # the collector lists no frozen objects
     gc.unfreeze()
     functions = [value for value in gc.get_objects() if type(value) is FunctionType]
@@ -364,7 +394,8 @@ def _add_audit_hook() -> None:
 def _remove_if_read(event: str, args: tuple[Any, ...]) -> None:
     """Remove a function's probes when other code is about to read its `__code__`.
 
-    This is an audit hook, which Python calls before the read.
+    This is an audit hook, which Python calls before the read. The probes stay if the reading code
+    belongs to `_MAY_SEE_PROBES`, or only wants a field that the probes do not change.
     """
     if event != "object.__getattr__" or args[1] != "__code__":
         return
@@ -384,7 +415,11 @@ def _remove_if_read(event: str, args: tuple[Any, ...]) -> None:
 
 @cache
 def _is_harmless(reader: CodeType, offset: int) -> bool:
-    """Tell whether a read of `__code__` only leads to a field, as in `f.__code__.co_argcount`."""
+    """Tell whether a read of `__code__` only fetches a field that the probes do not change.
+
+    An example is `f.__code__.co_argcount`. `reader` is the code that reads, and `offset` is the
+    position of the read in its bytecode.
+    """
     following = (
         instruction.argrepr
         for instruction in dis.get_instructions(reader)
@@ -403,7 +438,10 @@ class _Imports:
     """The name and the compiled code of each module, by its real path."""
 
     def load(self, load: Callable[[], Any] | None) -> Any:
-        """Call `load`, and import the modules that it has not imported."""
+        """Make this process import the author's modules with probes, and return `load()`, if given.
+
+        The modules that `load` does not import are imported afterwards.
+        """
         with open(self.counters, "r+b") as file:
             memory = mmap.mmap(file.fileno(), 0)
 
@@ -425,6 +463,8 @@ class _Imports:
                     sys.path.append(str(Path(path).parents[name.count(".")]))
                     importlib.import_module(name)
 
-        if not counters[-1]:  # this spare counter tells that an earlier process has set the marks
+        # The first process marks all statements that have run so far with `_IMPORTED`. It also sets
+        # the spare last counter, so that later processes do not mark them again.
+        if not counters[-1]:
             counters[:] = [count and _IMPORTED for count in (*counters[:-1], 1)]
         return loaded

@@ -1,4 +1,8 @@
-"""Compares a machine that keeps running with replicas that restart or install a snapshot."""
+"""Compares a machine that keeps running with replicas that restart or install a snapshot.
+
+Either of those events is a *reload*. States are compared by the answers of *reads*, which are named
+functions that ask a machine about its state.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,8 @@ class Replicas:
     Args:
         case: the case that takes the findings.
         reads: more reads to compare, besides those of the workload.
-        explains: whether the history names the items that a reload has changed, which is slow.
+        explains: whether a finding also names the attributes that a reload has changed. Finding
+            them is slow.
     """
 
     def __init__(self, case: Case, reads: Reads | None = None, explains: bool = False) -> None:
@@ -45,12 +50,18 @@ class Replicas:
 
         twins = [self.steady, case.open(is_noted=False)] if explains else []
         self._unique = changed(*(objects_of(twin.machine) for twin in twins)) if twins else None
-        """With `explains`, the items that differ between two new instances, such as a path."""
+        """With `explains`, the objects that differ even between two new instances, such as a
+        directory's path. A change of these is not reported.
+        """
 
     def _each(self) -> Iterator[tuple[str, Driver]]:
-        """Yield the other replicas; a finding or an exception gets the current replica's clause."""
+        """Yield the name and the driver of each replica besides `steady`.
+
+        While the caller works on a replica, a finding counts under that replica's clause: CRASH-2
+        for the one that restarts, and SNAP-2 for the one that installs snapshots.
+        """
         for name, other in self.others.items():
-            # Until the first reload, a replica is only a second instance.
+            # Before the first reload, neither clause applies, so the check's own clause is used.
             self._case.clause = _CLAUSES[name] if _INSTALLED in self.others else ""
             yield name, other
         self._case.clause = ""
@@ -72,7 +83,7 @@ class Replicas:
         return results
 
     def propose(self, *commands: bytes) -> list[ApplyResult]:
-        """Apply commands as the next chunk, at the time of the last entry."""
+        """Apply commands as the next chunk, with the same timestamp as the previous entry."""
         last = self._last
         times = [(last.time_ms, last.elapsed_ms)] * len(commands)
         return self.apply(EntryBlock(last.index + 1, last.term, times, [*commands]))
@@ -132,7 +143,11 @@ class Replicas:
         self.compare()
 
     def _explain(self, name: str, reload: str) -> None:
-        """Add the first differing value, type and key of a few attributes to the history."""
+        """With `explains`, note for a finding how the replica `name` differs from `steady`.
+
+        The lines name a few attributes. `reload` is the event that they blame, such as "the
+        restart".
+        """
         if self._unique is not None:
             machines = self.steady.machine, self.others[name].machine
             self._case.history += shown_changes(*machines, f"after {reload}", self._unique)

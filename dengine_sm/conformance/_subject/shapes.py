@@ -76,7 +76,9 @@ _RESULTS: Mapping[str, tuple[str, str, Callable[[Any], bool]]] = {
         lambda checksum: isinstance(checksum, _BYTES),
     ),
 }
-"""For each method of a state machine: its clause, what it must return, and the test of that."""
+"""For each method of a state machine: the clause that a wrong type breaks, a description of the
+right type, and a function that tests a returned value.
+"""
 _COROUTINES = {
     "apply_chunk": "APPLY-1",
     "generate_snapshot_data": "SNAP-1",
@@ -118,7 +120,10 @@ def _is_result(result: Any) -> bool:
 
 
 def returned(machine: object, method: str, value: Any) -> Any:
-    """Return the value that a machine's method has returned; raise `ShapeError` if it is wrong."""
+    """Check the type of a value that a machine's method has returned, and return that value.
+
+    Raise `ShapeError` if the type is wrong.
+    """
     clause, expected, is_right = _RESULTS[method]
     if is_right(value):
         return value
@@ -129,7 +134,9 @@ def returned(machine: object, method: str, value: Any) -> Any:
         remedy = "await that call" if method in _COROUTINES else "use def, not async def"
         observed = f"a coroutine; {remedy}"
     elif method == "scan_prefix":
-        read(machine, "last_applied")  # a wrong id in a scan usually comes from that method
+        # A wrong id in a scan usually comes from `last_applied`. If so, this raises the error for
+        # that method instead.
+        read(machine, "last_applied")
     elif method == "apply_chunk" and _is_list(value):
         observed = (
             f"a list with {brief(next(result for result in value if not _is_result(result)))}"
@@ -139,8 +146,11 @@ def returned(machine: object, method: str, value: Any) -> Any:
 
 
 def results_of(machine: object, entries: Sequence[Entry], results: Any) -> list[Any]:
-    """Return what `apply_chunk` has returned as a list, if it has one result for each entry."""
-    if type(results) is not Results:  # these results are built by the library
+    """Return the results of `apply_chunk` as a list.
+
+    Raise `ShapeError` if their type is wrong, or if there is not one result for each entry.
+    """
+    if type(results) is not Results:  # The library builds a `Results`, so its types need no test.
         returned(machine, "apply_chunk", results)
     if len(listed := [*results]) != len(entries):
         clause, expected, _ = _RESULTS["apply_chunk"]

@@ -1,7 +1,10 @@
-"""The histories that the checks of size, snapshots, restarts and kills all draw from.
+"""The histories of commands that the checks of size, snapshots, restarts and kills all draw from.
 
 Many mistakes need two circumstances, such as a large state and a kill, or related items and a
-reload. A check that adds its own fault to these histories combines them.
+reload. A check combines the two by adding its own fault to these histories.
+
+A command is *accepted* if the machine does not reject it. The *examples* are sample commands, which
+the author has given or the kit has drawn from the workload.
 """
 
 from __future__ import annotations
@@ -35,16 +38,22 @@ _MOST_NAMES = 5
 
 
 def are_accepted(trial: Trial, commands: Sequence[bytes]) -> list[bool]:
-    """Tell which commands a new machine accepts. If any command raises, all count as accepted."""
+    """Apply commands in order to a new machine, and tell for each whether it was accepted.
+
+    If anything raises, all commands count as accepted. The calling check then uses them, gets the
+    same exception, and reports it.
+    """
     with Case(trial, trial.with_settings(at_once(commands))) as case:
         return [result.succeeded for result in case.open().apply_all(case.chunks)[-len(commands) :]]
-    return [True] * len(commands)  # the caller's check meets the exception too, and reports it
+    return [True] * len(commands)  # `Case` has suppressed an exception.
 
 
 def joined_names(trial: Trial, examples: Sequence[bytes]) -> Iterator[tuple[int, bytes, str]]:
-    """Yield a few variants of the examples from `with_separators` that the machine accepts.
+    """Yield a few accepted variants of the examples, in which a name contains a separator.
 
-    The separators are taken from the constants in the author's code.
+    Code that joins names into one key may split such a key in the wrong place. The separators are
+    taken from the constants in the author's code. Each result is a tuple of the example's position,
+    the variant, and the original name.
     """
     separators = [
         separator for separator in separators_in(trial.probes.code.constants()) if separator != " "
@@ -52,16 +61,20 @@ def joined_names(trial: Trial, examples: Sequence[bytes]) -> Iterator[tuple[int,
     most = trial.if_fast(trial.effort(10, 50, 500))
 
     variants = islice(with_separators(examples, separators), 4 * most)
-    accepted = (
+    accepted_variants = (
         variant
         for variant in variants
         if are_accepted(trial, [*examples[: variant[0]], variant[1]])[-1]
     )
-    return islice(accepted, most)
+    return islice(accepted_variants, most)
 
 
 def item_reads(trial: Trial, items: int, step: int = 1) -> Reads:
-    """Return a `get` for each `step`th item of a large state, beyond the workload's reads."""
+    """Return reads that `get` each `step`th item of a large state, which has `items` items.
+
+    For a slow machine, each 37th item is read instead. There are no reads if the kit does not know
+    the items' keys, or for a key-value machine.
+    """
     # The scans of a key-value machine show all items anyway.
     if trial.growth is None or trial.growth.key is None or trial.is_key_value:
         return {}
@@ -69,7 +82,7 @@ def item_reads(trial: Trial, items: int, step: int = 1) -> Reads:
 
 
 def changes(trial: Trial, rng: Random, items: int, count: int) -> list[bytes]:
-    """Return the workload's commands, mixed with commands that repeat, change or delete items.
+    """Return `count` commands: the workload's, mixed with some that repeat, change or delete items.
 
     The items are those that `trial.growth` has added, and `items` is their number.
     """
@@ -90,7 +103,11 @@ def changes(trial: Trial, rng: Random, items: int, count: int) -> list[bytes]:
 
 
 def long_fields(trial: Trial, sizes: Sequence[int] = TEXT_SIZES) -> Iterator[tuple[Example, int]]:
-    """Yield a few fields that accept long texts, each with the largest of `sizes` that it takes."""
+    """Yield a few command fields that accept long texts, each with its largest accepted size.
+
+    The `sizes` are tried in order, up to the first one that the machine rejects. Nothing is yielded
+    for a key-value machine or a `Machine`.
+    """
 
     def longest(example: Example) -> int:
         length = 0
@@ -108,7 +125,11 @@ def long_fields(trial: Trial, sizes: Sequence[int] = TEXT_SIZES) -> Iterator[tup
 
 
 def long_texts(trial: Trial) -> Iterator[tuple[Sequence[bytes], list[bytes]]]:
-    """Yield set-up commands, with commands that store, replace, shorten and delete long texts."""
+    """Yield a pair of lists of commands for each of a few fields that accept long texts.
+
+    The first list sets up the state. The second stores a long text, replaces it, and shortens it.
+    It then alternates the long text with other kinds of command, which may delete it.
+    """
     for example, size in long_fields(trial, TEXT_SIZES[:-1]):
         first, second = (example.field.holding(noise(size, trial.rng.randbytes)) for _ in "12")
         kinds = trial.given_examples or [kind[0] for kind in trial.kinds]
@@ -117,22 +138,23 @@ def long_texts(trial: Trial) -> Iterator[tuple[Sequence[bytes], list[bytes]]]:
 
 
 class NamePool:
-    """Draws commands that take all names from a pool of four or five, so that they share items.
+    """Draws commands whose names come from a pool of four or five, so that they use the same items.
 
-    A value of the examples is a name if it has a digit, or if the machine accepts the same examples
-    with another value in its place. Names of one shape, such as lower-case words, share a pool.
+    A value in the examples counts as a name if it has a digit, or if the machine accepts the same
+    examples with another value in its place. Names with the same pattern of characters, such as
+    lower-case words, share a pool.
     """
 
     def __init__(self, trial: Trial) -> None:
         self._rng = Random(trial.seed)  # noqa: S311 - no secret
         examples = (trial.given_examples or [*dict.fromkeys(trial.commands)])[:_MOST_EXAMPLES]
-        accepted = are_accepted(trial, examples)
+        acceptances = are_accepted(trial, examples)
         by_shape = defaultdict(list)
-        self._examples = [*compress(examples, accepted)] * 2 + examples
-        for value in values_in(compress(examples, accepted))[: 2 * _MOST_EXAMPLES]:
+        self._examples = [*compress(examples, acceptances)] * 2 + examples
+        for value in values_in(compress(examples, acceptances))[: 2 * _MOST_EXAMPLES]:
             for other in alike(value)[:1]:
                 others = (renamed(example, value, other) for example in examples)
-                if any(map(str.isdigit, value)) or are_accepted(trial, [*others]) == accepted:
+                if any(map(str.isdigit, value)) or are_accepted(trial, [*others]) == acceptances:
                     by_shape[shape_of(value)].append(value)
 
         self._pools = {
@@ -144,7 +166,11 @@ class NamePool:
         """The workload's queries, with names from the pool."""
 
     def commands(self, count: int) -> list[bytes]:
-        """Return a history that begins in the order of the examples, which sets up their items."""
+        """Return `count` random commands with names from the pools.
+
+        The first commands follow the order of the examples, so that they create the items which the
+        later commands use.
+        """
         rng, examples = self._rng, [*dict.fromkeys(self._examples)]
         first = [example for example in examples for _ in range(rng.choice((0, 3, 6, 9)))][
             : count // 2

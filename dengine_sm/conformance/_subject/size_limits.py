@@ -1,4 +1,4 @@
-"""Finds the limits that the author's code sets for its collections, by their form and names."""
+"""Guesses from the syntax tree which size limits the author's code sets for its collections."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def _name(node: ast.AST) -> str:
 
 
 def _bindings_in(node: ast.AST) -> Iterator[tuple[str, ast.expr]]:
-    """Yield the names and the values of an assignment, or of the defaults of parameters."""
+    """Yield (name, value expression) for an assignment, or for each parameter with a default."""
     match node:
         case ast.Assign([ast.Tuple(targets)], ast.Tuple(values)):
             yield from zip(map(_name, targets), values, strict=False)

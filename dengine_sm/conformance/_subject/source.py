@@ -45,11 +45,15 @@ _CLAUSES_OF_CALLS = {
     "READ-1": "get get_many scan_prefix view scan",
     "READ-5": "query handle_query",
 }
-"""The methods of a machine or an engine that break a clause if they do not return."""
+"""For each clause, the methods of a machine or an engine whose hang counts as breaking it."""
 
 
 def clause_of_hang(hang: Finding) -> str:
-    """Return the clause of the method that hangs; empty if several methods block each other."""
+    """Return the clause that a hang breaks, judging by the names of the methods that hang.
+
+    The result is empty if those methods belong to no clause, or to several, as when they block each
+    other.
+    """
     names = re.findall(r"(?:^|meanwhile, )\S*?(\w+)\(", f"{hang.what} {hang.observed}")
     clauses = [
         clause for clause, methods in _CLAUSES_OF_CALLS.items() if {*methods.split()} & {*names}
@@ -84,7 +88,10 @@ def source_of(finding: Finding, clause: str, machine: object) -> str:
 
 
 def lines_at(texts: Iterable[str]) -> str:
-    """Return the source line at the last place that each text names, as `file:line: text`."""
+    """Return the source lines that some texts refer to, each as `file:line: text`.
+
+    A text refers to a line by a location such as `(/path/file.py:12)`. Only its last one counts.
+    """
     places = dict.fromkeys(place for text in texts for place in _PLACE.findall(text)[-1:])
     return "\n".join(
         f"{file}:{line}: {linecache.getline(file, int(line)).strip()}" for file, line in places

@@ -1,4 +1,8 @@
-"""The state machine under test, and how another process finds it."""
+"""Describes the state machine under test, the *subject*, and how another process constructs it.
+
+A *read* is a named function that asks a machine about its state, such as a call of `get`. The kit
+compares two states by the answers of their reads.
+"""
 
 from __future__ import annotations
 
@@ -67,14 +71,17 @@ class Subject:
         return self.survives is not Survives.NOTHING
 
     def open(self, directory: Path, *, start: bool = True) -> Driver:
-        """Construct a machine, and start it."""
+        """Construct a machine on a directory, and start it unless `start` is false."""
         driver = self.drive(self.create(directory))
         if start:
             driver.start()
         return driver
 
     def drive(self, machine: StateMachine) -> Driver:
-        """Wrap a machine in a `Driver` that shows its state by the workload's reads and queries."""
+        """Wrap a machine in a `Driver`, which reads its state by the workload's reads and queries.
+
+        A key-value machine has no workload, and gets the kit's own reads.
+        """
         if not (workload := self.workload):
             return Driver(machine, READS)
         reads = {name: partial(read_as_author, read) for name, read in workload.reads.items()}
@@ -87,9 +94,10 @@ class Subject:
     def open_engine(
         self, directory: Path, note: Callable[[str], None] = lambda line: None
     ) -> ModelledEngine:
-        """Open the machine's storage engine, wrapped with a dict of the rows that it must have.
+        """Construct a machine, and open its storage engine as a `ModelledEngine`.
 
-        The dict starts empty, whatever the directory holds.
+        That wrapper keeps a dict of the rows that the engine must have. The dict starts empty,
+        whatever the directory holds.
         """
         engine = ModelledEngine(partial(self.engine, directory), note)
         engine.open()
@@ -151,7 +159,11 @@ def given_examples() -> list[list[bytes]]:
 
 
 def with_given_examples(name: str, workload: Workload | None) -> Workload | None:
-    """Return a workload with the command line's examples in place of its own."""
+    """Return `workload`, with the values of `--command` and `--query` in place of its examples.
+
+    An option that was not given replaces nothing. If `workload` is None and commands were given,
+    return a new workload called `name`.
+    """
     commands, queries = given_examples()
     if isinstance(workload, Workload) and (commands or queries):
         return attrs.evolve(

@@ -1,4 +1,7 @@
-"""Counts what a run has exercised."""
+"""Counts what a run of the kit has exercised.
+
+A command is *accepted* if the machine applies it without rejecting it.
+"""
 
 from __future__ import annotations
 

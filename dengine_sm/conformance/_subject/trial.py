@@ -1,4 +1,10 @@
-"""One run of a check on a state machine, and the random histories that the check applies."""
+"""One run of a check on a state machine, and the random histories that the check applies.
+
+A *history* is a list of chunks of commands, and a `Case` runs one history. A *finding* is one way
+in which the machine breaks a clause. To *shrink* a history is to search for a shorter one that
+gives the same finding. The *workload* supplies the commands to test with, and the *reads* by which
+the kit compares states.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +69,9 @@ MOST_FINDINGS = 10
 _SMALL_BYTES = 4096
 _SLOW_READ_S = 0.002
 _STEPS_OF_A_DRAW = 250
-"""Hypothesis takes as long to draw a simpler history as a machine takes for this many entries."""
+"""What each attempt of Hypothesis costs in the budget for shrinking, besides its replay. Drawing a
+simpler history takes about as long as applying this many entries.
+"""
 
 
 class Trial(BaseTrial):
@@ -93,11 +101,12 @@ class Trial(BaseTrial):
         only one test.
         """
         self.note_fault: Callable[..., None] = lambda *faults: None
-        """A function that is told which faults the latest process has just suffered; see
-        `Probes.note_fault`.
+        """A function that is told which faults, such as a kill, the latest process has just
+        suffered. The kit uses that to list the author's statements that were never tested with
+        such a fault; see `Probes.note_fault`.
         """
         self.shrinking_steps = SHRINKING_STEPS
-        """The steps that one search for a shorter history may replay."""
+        """The budget for shrinking a history, as a number of replayed entries; see `shortened`."""
         self.cases: list[Case] = []
         """The cases in progress, oldest first. The report of a hang shows the newest's history."""
 
@@ -113,9 +122,11 @@ class Trial(BaseTrial):
         return max(count // 5, 1) if self._is_slow else count
 
     def affordable(self, count: int, budget_s: float = BUDGET_S) -> int:
-        """Return `count`, or less if a `large_sample` that long exceeds `budget_s`; see `Pace`.
+        """Return how many of `count` commands a long log, such as a `large_sample`, may have.
 
-        The answer stays the same throughout a check, so that a history can be shrunk.
+        The number is less than `count` if the commands get so much slower with a growing state that
+        the slowdown would exceed `budget_s`; see `Pace`. The answer is cached for the whole check,
+        so that the attempts to shrink a history all use the same length.
         """
         if (count, budget_s) not in self._affordable:
             length = affordable_length(self, self.growth, count, budget_s)
@@ -140,7 +151,10 @@ class Trial(BaseTrial):
 
     @functools.cached_property
     def probes(self) -> Probes:
-        """The probes in the author's code. The checks of one test class share them."""
+        """The counters that show which statements of the author's code have run.
+
+        The checks of one test class share them.
+        """
         with suppress(RecursionError):  # the syntax tree is too deep, as with hundreds of `elif`
             return Probes(classes_of(self.unstarted))
         return Probes(())
@@ -174,7 +188,7 @@ class Trial(BaseTrial):
 
     def describe(self, command: bytes) -> str:
         """Return a command in readable words."""
-        with suppress(Exception):  # the workload need not know hostile commands
+        with suppress(Exception):  # The workload's `describe` may raise for a malformed command.
             if self.workload.describe is not repr:
                 return shown(self.workload.describe(command))
         return shown_command(command) if command else "an entry without data"
@@ -187,7 +201,8 @@ class Trial(BaseTrial):
         )
 
     def _located(self, finding: Finding, clause: str) -> Finding:
-        machine = vars(self).get("unstarted")  # its constructor may be the call that hangs
+        # Do not construct a machine here, because its constructor may be the call that hangs.
+        machine = vars(self).get("unstarted")
         return attrs.evolve(finding, source=source_of(finding, clause, machine))
 
     def directory(self) -> Path:
@@ -219,8 +234,8 @@ class Trial(BaseTrial):
     def discard(self) -> None:
         """Destroy the state of every machine, also on a database server, and remove all files."""
         if self._states and self.unstarted is not None and not destroy_method(self.unstarted):
-            # Nothing needs destroying, and constructing a machine for each state would slow the
-            # long searches.
+            # The machine has no method that destroys its state. So skip the loop below, which
+            # constructs a machine for each state, and would slow the checks with many histories.
             self._states.clear()
         while self._states:
             with suppress(Exception):  # the machine may be broken, or its files damaged
@@ -234,9 +249,9 @@ class Trial(BaseTrial):
     ) -> Process:
         """Run `function(subject, *args)` in another process, which ends with the check.
 
-        Each argument that is a path is the directory of a state. The check is skipped if another
-        process cannot load the subject. The first use of another `hash_seed` is slow, because it
-        starts a new interpreter.
+        Each `Path` in `args` must be a machine's directory, and `discard` later destroys its state.
+        The check is skipped if another process cannot load the subject. The first use of a
+        `hash_seed` other than 1 is slow, because it starts a new interpreter.
         """
         if self.subject.load is None:
             not_tested("another process cannot call open_state_machine", LOAD_REMEDY)
@@ -248,13 +263,15 @@ class Trial(BaseTrial):
             self._seeded[hash_seed] = ForkServer(self.subject.load, module, hash_seed=hash_seed)
             self._seeded[hash_seed].timeout_s = server.timeout_s
 
-        self.note_fault()  # the faults of this process must not count for earlier processes' lines
+        # Start a new count, so that a fault of the new process is not credited to the statements
+        # that earlier processes have run.
+        self.note_fault()
         process = self._seeded.get(hash_seed, server).start(function, *args)
         self._processes.append(process)
         return process
 
     def kill(self, process: Process) -> None:
-        """Kill a process as a fault, unless it has died, and wait until its locks are free."""
+        """Kill a process if it still runs, wait until its locks are free, and record the fault."""
         process.kill()
         process.wait()
         self.note_fault("kill")
@@ -275,7 +292,7 @@ class Trial(BaseTrial):
         self.keep(case.findings)
 
     def sample(self, entries: int) -> Chunks:
-        """Return a long history of random commands."""
+        """Return a history of `entries` random commands; a long one repeats the same chunks."""
         chunks = []
         for chunk in itertools.cycle(_sample(self.workload, self.seed)):
             chunks.append(chunk[:entries])
@@ -324,9 +341,10 @@ class Trial(BaseTrial):
         return by_kind(self.commands)
 
     def mixed(self, *sizes: int) -> Chunks:
-        """Return chunks of random commands, with new odds for the kinds of command in each chunk.
+        """Return a chunk of random commands for each of `sizes`.
 
-        With fixed odds, a command that deletes would keep every state small.
+        Each chunk draws new probabilities for the kinds of command. With fixed probabilities, a
+        command that deletes would keep every state small.
         """
         rng = self.rng
         chunks = []
@@ -350,15 +368,21 @@ class Trial(BaseTrial):
         return find_growth(self)
 
     def explore(self, run: _Run, commands: SearchStrategy[bytes] | None = None) -> None:
-        """Call `run` with random histories; keep each finding with its shortest history."""
+        """Call `run` with random histories, and keep what fails as a finding with a shrunk history.
+
+        This stops once the trial has one finding, or `MOST_FINDINGS` for a `Machine`.
+        """
         commands = self.strategy if commands is None else commands
-        # A `Machine` may have a finding for each of its converters.
+        # A `Machine` may have several converters, and each of them may have a finding of its own.
         most = MOST_FINDINGS if self.logs_effects else 1
         while len(self.findings) < most and (finding := self._search(run, commands)):
             self.findings[finding.what] = finding
 
     def _search(self, run: _Run, commands: SearchStrategy[bytes]) -> Finding | None:
-        """Return a finding that is new to this trial, with its shortest history, or None."""
+        """Call `run` with random histories until one gives a finding that this trial lacks.
+
+        Return that finding with a shrunk history, or None if no history gives a new finding.
+        """
         failures: list[tuple[Finding, Chunks]] = []
         budget = self.shrinking_steps
 
@@ -399,13 +423,17 @@ class Trial(BaseTrial):
     def attempt(
         self, run: _Run, chunks: Chunks, later: Chunks = (), reads: Reads = NO_READS
     ) -> None:
-        """Call `run` with one history, and keep its findings, the first with a shrunk history.
+        """Call `run` with a `Case` for one history, and add the case's findings to this trial.
+
+        If the trial had no finding before, the history of the first new finding is shrunk.
 
         Args:
-            run: must cope with any part of the history.
+            run: tests the case. It must cope with any part of the history, because shrinking
+                removes entries.
             chunks: the history.
-            later: more chunks, which begin at `Case.half` however far both parts are shrunk.
-            reads: see `Case`.
+            later: a second part of the history. `Case.half` is the position of its first chunk,
+                even after shrinking has removed entries from both parts.
+            reads: more reads that show the state, besides those of the workload.
         """
         findings = self._findings_of(run, chunks, later, reads)
         if findings and not self.findings:  # only the first finding of a check is reported
@@ -539,11 +567,14 @@ class _ShortEnoughError(BaseException):
 
 
 def check(clause: str, needs: Survives = Survives.NOTHING) -> Callable[..., Any]:
-    """Make a test method the check of a clause. The test fails if its trial has findings.
+    """Return a decorator that makes a test method the check of a clause.
+
+    The test fails if its trial has findings.
 
     Args:
         clause: the id of the clause, or the text of a promise that has no id.
-        needs: the clause applies only to a machine whose state survives at least this event.
+        needs: the clause applies only to a machine whose state survives at least this event. For
+            any other machine, the test is skipped.
     """
 
     def decorate(function: Callable[[Any, Trial], None]) -> Callable[..., None]:

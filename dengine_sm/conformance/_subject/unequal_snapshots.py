@@ -15,7 +15,11 @@ Snapshot = tuple[SnapshotMetadata, Path]
 
 
 def differences(trial: Trial, saved: Driver, own: Snapshot, other: Snapshot) -> list[str]:
-    """Return lines for a history: where the files differ, and what `saved` loses in a reload."""
+    """Return lines for a failure's text that explain why the snapshots `own` and `other` differ.
+
+    The lines show the first difference between their files. They also name the attributes in which
+    the machine `saved`, which wrote `own`, differs from a new machine that installs `own`.
+    """
     lines = _first_difference(own[1], other[1])
 
     with Case(trial) as case:  # an error ends the explanation, and other checks report it

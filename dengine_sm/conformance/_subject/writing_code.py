@@ -1,4 +1,4 @@
-"""Finds the author's statements that may write state, by their form and by names alone."""
+"""Guesses from the syntax tree which of the author's statements may write the machine's state."""
 
 from __future__ import annotations
 
@@ -12,19 +12,25 @@ _WRITING = {"apply_chunk", "write", "flush"}
 _OPTIONAL = "scan scan_prefix handle_query next_deadline open_shared_reader destroy_state"
 _CHECKING = "check_pages skip_next_check is_as_written"
 _OTHERS = {*dir(StateMachine), *dir(Engine), *_OPTIONAL.split(), *_CHECKING.split()} - _WRITING
-"""The other methods that a node calls."""
+"""The methods that a node calls, other than those in `_WRITING`. Calls of them are not followed."""
 _EFFECTS = ast.Expr | ast.Assign | ast.AugAssign | ast.Delete
 
 
 def writing_statements(modules: Iterable[ast.Module]) -> set[ast.AST]:
-    """Return the calls, assignments and deletions that the methods in `_WRITING` may lead to."""
+    """Return the calls, assignments and deletions that applying, writing or flushing may run.
+
+    The search starts at the methods in `_WRITING`, and at the functions that no function names. It
+    follows calls by their names alone.
+    """
     nodes = [node for module in modules for node in ast.walk(module)]
     functions = [node for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
 
     # A function that no other function names may handle a command, by way of a table or `getattr`.
-    unnamed = {node.name for node in functions if node.name[:2] != "__"} - _names_in(functions)
+    unreferenced_names = {node.name for node in functions if node.name[:2] != "__"} - _names_in(
+        functions
+    )
 
-    names = _WRITING | unnamed
+    names = _WRITING | unreferenced_names
     reached = list[ast.AST]()
     while new := [
         function
