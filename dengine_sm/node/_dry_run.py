@@ -41,7 +41,8 @@ def _check_directory(core: NodeCore) -> None:
         return
     core.check_required()
 
-    # `run --machine` may put an application on a key-value backend, whose format then differs.
+    # `dengine-sm run --machine` may put an application on a configured key-value backend. The
+    # stored format is then not that backend's, so the format is not checked for such a backend.
     source = None if core.traits.kind is MachineKind.KEY_VALUE else core.source
     check_directory(core.directory, source, core.log_abilities)
 

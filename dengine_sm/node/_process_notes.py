@@ -45,7 +45,7 @@ class _Note:
             self._path.parent.mkdir(mode=0o700, exist_ok=True)
 
     def _write(self, text: str) -> None:
-        """Replace the note. A full disk must not fail a call, so an error is ignored."""
+        """Replace the note's text, ignoring I/O errors, so that a full disk fails no call."""
         _notes(self._data_dir, self._prefix)  # removes the files of dead processes
         new_path = self._path.with_name(f"new-{self._path.name}")
         earlier_file = self._file
@@ -94,7 +94,7 @@ class CheckNote(_Note):
 
 
 class HolderNote(_Note):
-    """A note that a worker holds the directory's lock, from its node's start until its stop."""
+    """A note that a worker shows while its node holds the directory's lock."""
 
     _prefix = "holder-"
 
@@ -163,7 +163,8 @@ def _notes(data_dir: Path, prefix: str) -> list[str]:
     """Return the distinct texts of the notes of one kind; delete the notes of dead processes."""
     texts = set[str]()
     paths = list[Path]()
-    with suppress(OSError):  # a note is only a hint, which a process without descriptors can miss
+    # A note is only a hint, so a process that is out of file descriptors may miss it.
+    with suppress(OSError):
         paths += (data_dir / _FOLDER).glob(f"{prefix}*")
 
     for path in paths:  # this loop appends the paths that it has to read again

@@ -1,4 +1,8 @@
-"""Queues commands for a machine that evaluates them before they are logged."""
+"""Queues commands for a machine that evaluates them before they are logged.
+
+A *request* is a parsed command, or an order of the node itself, such as one for a task. A *caller*
+is the future that gets the outcome of a request.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,9 @@ from dengine_sm.node._commands.proposer import all_or_unknown, behind_failure, n
 _RETRY_S = 1.0
 _GATHER_S = 0.002
 _SLOW_S = 0.25
-"""After a batch that took this long, urgent requests do not share their batch with commands."""
+"""After a batch of commands that took longer than this, the requests from `enqueue_first` get the
+next batch to themselves.
+"""
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -69,11 +75,13 @@ class Committer:
         """The callers whose requests move to the front of the queue before each batch."""
 
         self._was_slow = False
-        """Whether the last batch was open to commands, and took longer than `_SLOW_S`."""
+        """Whether the last batch took longer than `_SLOW_S`, not counting a batch that was reserved
+        for urgent requests.
+        """
         self._handed = 0
         """How many requests at the front of `_requests` the evaluator is working on."""
         self._limits: dict[asyncio.Future[Any], Limit] = {}
-        """The limits of the calls that a server's clients have sent with a deadline, by caller."""
+        """The time limit of each call that a server's client has sent with a deadline."""
 
         self._began_s = 0.0
         self._wake: asyncio.Future[None] | None = None
@@ -107,9 +115,10 @@ class Committer:
         return caller
 
     def keep_order(self, callers: Sequence[asyncio.Future[Any]]) -> None:
-        """If the node fails one of these requests, which were just queued, refuse the later ones.
+        """Link requests that were just queued, so that none of them overtakes a failed one.
 
-        Their sender can then repeat all of them in the same order.
+        If a batch ends with an error for one of these requests, the later ones are refused. Their
+        sender can then repeat all of them in the same order.
         """
         self._followers.update(callers[1:])
 
@@ -185,10 +194,11 @@ class Committer:
         return len(self._urgent) if self._urgent and self._was_slow else MAX_BATCH_COMMANDS
 
     def _drop_abandoned(self) -> None:
-        """In an overload, drop the oldest calls whose clients have given up; none of them has run.
+        """In an overload, drop the calls whose clients have given up, so that they never run.
 
-        No limit applied to the calls that were queued before the overload began, so running them
-        all could take many times their time limit.
+        This looks at the calls that have a time limit, oldest first, and stops at the first call
+        that is still awaited. The calls that were queued before the overload began were admitted
+        without a bound, so running them all could take many times their time limit.
         """
         abandoned = takewhile(asyncio.Future.cancelled, self._limits)
         if dropped := {caller for caller in abandoned if self._limits[caller].is_overloaded}:
@@ -202,11 +212,13 @@ class Committer:
     async def _gather(self, count: int) -> None:
         """Wait briefly for the next commands of the `count` callers that were just answered.
 
-        Without this wait, busy callers form two groups that wait for each other.
+        Without this wait, busy callers split into two groups that take turns: each group sends its
+        commands while the batch of the other group is committed, and has to wait for that batch.
         """
         expected = len(self._requests) + count
         began_s = self._began_s
-        # A `Node` runs in the user's event loop, where no timer expires under freezegun.
+        # The `isbuiltin` test skips the wait if freezegun has replaced the clock. A `Node` runs in
+        # the user's event loop, whose timers would then never expire.
         if count and 1 < expected < MAX_BATCH_COMMANDS and isbuiltin(time.monotonic):
             self._expected, self._wake = expected, self._loop.create_future()
             timer = self._loop.call_later(_GATHER_S, self._wake_up)
@@ -217,7 +229,7 @@ class Committer:
                 self._began_s = began_s
 
     async def _wait(self, timeout_s: float) -> None:
-        """Wait for a request."""
+        """Wait until a request is queued, or for `timeout_s` at most."""
         if self._requests:
             return
         self._wake = self._loop.create_future()
@@ -259,7 +271,7 @@ class Committer:
             await asyncio.wait(callers)
 
     def fail(self, refusal: DEngineError, reason: str) -> None:
-        """Refuse new and queued requests; those that the evaluator has get an unknown outcome."""
+        """Refuse new and queued requests; those that are being evaluated get an unknown outcome."""
         self.refuse(refusal)
         unknown = ProposalOutcomeUnknown(f"{reason} before the command's outcome was known")
         self._resolve([unknown] * self._handed + [refusal] * (self.pending - self._handed))

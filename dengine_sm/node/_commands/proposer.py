@@ -58,7 +58,9 @@ class Proposer:
         """The queue for small commands, and the one for large commands."""
         self._appended: set[Batch] = set()
         self._earlier: dict[Batch, Batch] = {}
-        """For each waiting batch that continues the commands of one sender, the batch before it."""
+        """Maps each waiting batch that continues a call of `submit_many` to that call's previous
+        batch. If the previous batch fails, the waiting one is refused.
+        """
         self._has_envelopes = False
 
         self._resumed = asyncio.Event()
@@ -228,7 +230,8 @@ class Proposer:
         `latest` is the batch that was just appended. One message is logged when appends begin to
         fail, and one when they succeed again.
         """
-        # A rebuild may have failed the latest batch meanwhile, which says nothing about the log.
+        # A batch that has left `_appended` may have been failed by a rebuild. Its error then does
+        # not mean that the log refuses appends.
         refusal = latest.error if latest in self._appended else None
         for failed in [batch for batch in self._appended if batch.error is not None]:
             self._appended.discard(failed)
@@ -249,8 +252,9 @@ class Proposer:
     def recheck_log(self) -> None:
         """If the last append has failed, append an empty entry to see whether the log works again.
 
-        A node that is not ready gets no commands, so nothing else would show that. Any thread may
-        call this method.
+        A node that is not ready gets no commands, so it would otherwise never notice a recovery.
+        Nothing is appended while other commands are pending, while the proposer refuses commands,
+        or after another instance has taken the backup over. Any thread may call this method.
         """
 
         def submit() -> None:

@@ -1,7 +1,10 @@
-"""The session request, which names its sender's version so that a strict node can refuse it.
+"""Encodes the request for a session of a custom machine, and the node's refusal of that request.
 
-    request    an envelope of session 0 and sequence 0, with `_SPEAKS` and CBOR [format, ...]
-    refusal    a `Refusal` with `_RUNS` and the node's format
+The request names its sender's version, so that a strict node can refuse another version.
+
+    request    an envelope with session id 0 and sequence number 0, whose command is the bytes
+               `_SPEAKS` followed by a CBOR list of formats
+    refusal    a `Refusal` whose value is the bytes `_RUNS` followed by the node's format
 
 The formats are the sender's `snapshot_format` and its `same_commands_as`. Releases up to 0.6.0
 ignore the command in a session request, and no release logs that command.

@@ -1,7 +1,11 @@
 """Lets the linearizable reads of a node share the read barriers of a shared log.
 
-A read cannot share a barrier that has already begun, which may miss the commands that were
-acknowledged since. So on a distant log a few barriers overlap, evenly spaced over a round trip.
+A *read barrier* finds the present end of the shared log. Once the node has applied the log that
+far, a read sees every command that was acknowledged before the barrier began.
+
+A read cannot share a barrier that has already begun, because that barrier may miss the commands
+that were acknowledged since. So on a distant log a few barriers overlap, evenly spaced over a round
+trip.
 """
 
 from __future__ import annotations
@@ -68,7 +72,8 @@ class ReadBarriers:
         readers, self._readers = self._readers, []
         self._began_s = began_s = now()
         try:
-            if readers:  # otherwise a barrier that began in the same instant has them
+            # The list is empty if a barrier that began in the same instant has taken the readers.
+            if readers:
                 index = await self._log.read_barrier()
                 # The estimate rises only slowly, so that a busy server does not count as distant.
                 self._round_trip_s = min(now() - began_s, self._round_trip_s * 1.2 + 0.0005)

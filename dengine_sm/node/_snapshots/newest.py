@@ -21,7 +21,7 @@ logger = logging.getLogger("dengine_sm.snapshots")
 
 
 class NewestSnapshot:
-    """What one run of a node knows of the newest snapshots in its data directory."""
+    """What a running node knows of the newest snapshots in its data directory."""
 
     def __init__(self, store: SnapshotStore) -> None:
         self._store = store
@@ -59,7 +59,7 @@ class NewestSnapshot:
 
     @property
     def regular_index(self) -> int:
-        """The log index at which the newest snapshot of the retained history ends; else 0."""
+        """The log index at which the newest regular snapshot ends; 0 without such a snapshot."""
         return regular.metadata.last_included.index if (regular := self.regular) else 0
 
     def find(self) -> None:
@@ -84,23 +84,27 @@ class NewestSnapshot:
                 await in_thread(self._store.remove, replaced.directory)
 
     async def replace_trimmed(self) -> None:
-        """Look up the newest snapshot again, if the files of `regular` are gone.
+        """Look up the newest snapshot again, if the newest regular snapshot has been deleted.
 
-        That happens when downloaded snapshots have displaced it; see `trim_snapshots`.
+        That happens when `trim_snapshots` deletes it in favor of newer, downloaded snapshots.
         """
         known = self.snapshot
         regular = self.regular
         if regular is None or await in_thread(os.path.exists, regular.directory):
             return
 
-        with suppress(StorageError):  # the next snapshot replaces the known one too
+        # An error can be ignored, because the node's next snapshot replaces the stale reference.
+        with suppress(StorageError):
             listed = await in_thread(self._store.list)
             if self.snapshot is known:  # otherwise the node has taken a snapshot meanwhile
                 self.snapshot = next(iter(listed), None)
                 self.before_interim = None
 
     async def forget_damaged(self) -> None:
-        """Verify the newest snapshot, unless the start has done so, and forget it if damaged."""
+        """Verify the newest snapshot, and forget it if it is damaged.
+
+        A snapshot that the node has already verified during its start is not read again.
+        """
         if (newest := self.snapshot) is None:
             return
         try:
@@ -109,7 +113,7 @@ class NewestSnapshot:
             if self.snapshot is newest:
                 logger.warning("this snapshot is not used: %s", exc)
                 self.snapshot = self.before_interim = None
-        except StorageError as exc:  # a shortage, which must not stop the node
+        except StorageError as exc:  # a lack of resources, which must not stop the node
             logger.warning("the newest snapshot was not verified: %s", exc)
 
     def forget_deleted(self, *, is_thorough: bool) -> None:

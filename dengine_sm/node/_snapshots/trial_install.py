@@ -99,7 +99,8 @@ class Trials:
                 logger.warning(text, self._source.name, exc)
             return False
         except SnapshotError as exc:
-            await in_thread(snapshot.verify)  # damage is no fault of the code that loads
+            # If the files are damaged, raise that error, and do not blame the machine's code.
+            await in_thread(snapshot.verify)
             text = "%s. It is discarded, and the log grows until the code is fixed"
             logger.error(text, exc, exc_info=exc.__cause__)
             raise
@@ -242,7 +243,8 @@ async def _install(
                 "or has_reproducible_snapshots is not true (SNAP-3)"
             )
     elif isinstance(machine, Adapter) and metadata.format == own:
-        # The adapter sets `last_applied`, so that says nothing about the author's `load`.
+        # The adapter sets `last_applied` itself, so the check of that id above does not show that
+        # the author's `load` works. So the loaded state is saved again, and compared.
         loaded_checksum = await _checksum_of(machine, scratch / "again")
         if loaded_checksum != metadata.checksum and loaded_checksum == await _when_empty(
             machine, scratch / "empty"
@@ -257,7 +259,7 @@ async def _when_empty(machine: Adapter, directory: Path) -> bytes | None:
     """Restart a machine, and return its empty state's checksum; None after a `SnapshotError`."""
     await in_thread(machine.stop)
     await in_thread(machine.start)
-    with suppress(SnapshotError):  # a node never saves the empty state
+    with suppress(SnapshotError):  # saving an empty state may fail, since no node ever does it
         return await _checksum_of(machine, directory)
     return None
 

@@ -7,16 +7,18 @@ The node of a custom machine also takes a snapshot at a clean stop, because the 
 edited, and its replay could change what was acknowledged. The node leaves that snapshot to other
 processes with its format only in these cases:
 
-- Workers with the same code wait for its directory. The last of them decides anew.
-- Its start has replayed commands that no published snapshot covers. Its own code may be the edited
-  one, and a withdrawn canary must not make its replay permanent.
-- It is a script, which would otherwise publish the whole state at each run: it is not declared as
-  the service, has joined running hosts within the last minute, and would save only its own
-  commands.
+- Workers with the same code are waiting to run the node next. The last of them to stop decides
+  anew.
+- The node's start has replayed commands that no published snapshot covers. This node may be the one
+  with edited code, such as a canary that is being withdrawn. A snapshot would make the result of
+  its replay permanent.
+- The node runs in a script, which would otherwise publish the whole state each time it runs. A
+  process counts as a script if it is not the service (as after `serve()`), has joined running hosts
+  within the last minute, and would save only its own commands.
 
-Once hosts have answered differently, the newest snapshot may be a wrong one. So such a host leaves
-nothing to a worker, which would load that snapshot, and the last host to stop always publishes its
-state.
+Once hosts have given different answers to a command, the newest snapshot may have a wrong state. So
+a host that has seen such a difference never leaves its snapshot to a worker, because the worker
+would load the newest snapshot. And the last host to stop always publishes its state.
 """
 
 from __future__ import annotations
@@ -174,8 +176,8 @@ class Leaving(NamedTuple):
     has_joined: bool
     """Whether this node looks like a script that has joined a running cluster.
 
-    That is so if its process is not declared as the service, as by `serve()`, and one of the hosts
-    that keep serving was already running when this node started.
+    That is so if its process is not the service (as after `serve()`), and one of the hosts that
+    keep serving was already running when this node started.
     """
     run_s: float
     """The time since this node has started."""
@@ -193,7 +195,8 @@ def why_due(facts: Serving | Handover | Stopping | Leaving) -> Reason | None:
                 return Reason.SPACE
             if facts.snapshot_index + 1 < facts.first_index and not facts.is_shared:
                 return Reason.LOST
-            # The cost of snapshots stays in proportion to what is written.
+            # Waiting until the log outgrows the snapshot keeps the cost of snapshots in proportion
+            # to the amount that is written.
             if facts.log_bytes > max(facts.min_log_bytes, facts.snapshot_bytes):
                 return Reason.LOG_GROWTH
             if facts.max_age_s and facts.age_s > facts.max_age_s / _PER_AGE:

@@ -24,7 +24,8 @@ def set_aside(directory: DataDirectory, name: str) -> None:
     kept = path.with_name(f"{path.name}-old-{time.time_ns()}")
     with storage_errors(path, "set aside"):
         kept.mkdir(0o700)
-        # The log's identity goes last, so that an interrupted move is repeated.
+        # The folder `log/`, which has the log's identity, is moved last. After an interruption, the
+        # next start then still sees the old identity, and repeats the move.
         for child in sorted(path.iterdir(), key=lambda candidate: candidate == directory.log):
             if child.name not in ("LOCK", ".connect"):
                 child.rename(kept / child.name)

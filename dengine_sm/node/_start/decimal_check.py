@@ -51,7 +51,8 @@ def check_decimal_context(machine: object) -> None:
         with suppress(DEngineError):  # the machine has failed, which the node reports
             machine.runner.thread.begin(compare, lambda _: None)
     else:
-        # In a copy, because `getcontext` may create a context; see `service_context`.
+        # This runs in a copy of the context variables, because `decimal.getcontext` creates a
+        # decimal context if there is none. `service_context` explains why that would do harm.
         copy_context().run(compare)
 
 

@@ -24,7 +24,10 @@ def replaced_log() -> DataLossError:
 
 
 def check_create(config: NodeConfig, abilities: LogAbilities) -> None:
-    """Refuse `create = false` for a log that cannot tell whether it exists."""
+    """Refuse the setting `log.create = false` for a kind of log that cannot honor it.
+
+    Only a `SharedLog` can find out whether it already exists.
+    """
     if not config.log.create and abilities.cluster is None:
         raise ConfigError(
             f"log.create: the log {config.log.engine!r} cannot tell whether it exists; for a data "

@@ -84,7 +84,8 @@ def check_kind(readable: list[str], source: MachineSource, path: Path, format: s
     """
     old = format.partition("/")[0]
     new = readable[0].partition("/")[0]
-    # 0.5.0 stored a custom machine without the prefix that `new` may have.
+    # `new` may have the prefix "custom machine: ". Release 0.5.0 stored the name without that
+    # prefix, so the name without it is accepted too.
     if format and old not in (new, as_declared(new)) and format not in readable:
         text = (
             f"{path}: holds the data of {old!r}, {source.name!r} has that of {new!r}; expected the "
@@ -107,7 +108,10 @@ def refuse_namesake(readable: list[str], source: MachineSource, path: Path, form
 
 
 def refuse_ahead(what: str, last: LogId, log: CommitLog, directory: DataDirectory) -> None:
-    """Raise `DataLossError` if a snapshot or a state ends after the log."""
+    """Raise `DataLossError` if a snapshot or a state has entries beyond the end of the log.
+
+    `last` is the last entry of that snapshot or state, and `what` names it in the message.
+    """
     if last > (end := log.last_log_id):
         raise DataLossError(
             f"{directory.path}: {what} ends at {last}, but the log ends at {end}: it has "

@@ -1,5 +1,7 @@
 """A node's data directory: its lock, and whether the stored state can be used again.
 
+The directory has these files and folders:
+
 LOCK           held while a node runs
 CLUSTER_ID     identifies the store, unless its log is shared
 STATE          which state is in use, and how it was left
@@ -18,7 +20,8 @@ files that it did not create, such as `lost+found`, and does not delete them. Wh
 snapshot, it moves such files to `snapshots/kept-from-...`. It leaves an old snapshot or state in
 place if that is a link or a mount point.
 
-LOCK has the process id. These files are CBOR and a CRC-32:
+LOCK has the process id. The following files are CBOR with a CRC-32. Brackets show a CBOR array,
+and the number before a colon or at the start of an array is the version of the file's format:
 
     STATE       1: [state directory, backend, closed, boot id, device, inode, machine format, term,
                    index]; any later version begins with its number
@@ -122,9 +125,9 @@ class DataDirectory:
 
     def __init__(self, path: Path, *, is_cache: bool = False) -> None:
         self.path = path
-        # A cache may be deleted while a node runs, and another node may begin at its path. So a
-        # cache numbers its states from a random start, and the first node cannot write into the
-        # state of the second.
+        # The cache directory of a shared log may be deleted while a node runs, and a second node
+        # may begin at the same path. So a cache numbers its state directories from a random start,
+        # and the first node cannot write into the state of the second.
         self._before_first = secrets.randbelow(10**9) if is_cache else 0
         self.log = path / "log"
         self.snapshots = path / "snapshots"
@@ -294,8 +297,8 @@ class DataDirectory:
                 raise DataLossError(text, path=self.path)
 
     def _find_state(self) -> None:
-        # Without a record, the oldest state is the one that was in use: it is kept until another
-        # has taken its place.
+        # If the file STATE is missing or damaged, the oldest state is the one that was in use,
+        # because a state is kept until another has taken its place.
         states = self.states()
         self._record = _Record(states[0].name, "", 0, "", 0, 0) if states else None
         self._record = _read_record(self.path) or self._record
@@ -460,7 +463,7 @@ class DataDirectory:
         return path
 
     def discard_others(self, discard: Callable[[Path], None]) -> None:
-        """Pass every state but the one in use to `MachineSource.discard`."""
+        """Delete every state directory but the one in use, by calling `discard` on each."""
         self._require_in_place()
         with storage_errors(self.path, "delete an old state"):
             for path in self.states():
@@ -475,7 +478,8 @@ class DataDirectory:
         """Call a function that deletes old snapshots, and return its result.
 
         Raises:
-            StorageError: the locked cache is gone, and its path may now belong to another node.
+            StorageError: the directory was a cache and has been deleted, so its path may now belong
+                to another node.
         """
         with self._deleting:
             self._require_in_place()
@@ -513,7 +517,7 @@ class DataDirectory:
             except StorageError as exc:
                 # After a failed sync, a second one would report success although data is missing.
                 # So the state is recorded as not sound, and the next start rebuilds it.
-                # After a shortage, the state stays recorded as open, as it does after a kill.
+                # After a lack of resources, the state stays recorded as open, as after a kill.
                 if not is_shortage(exc):
                     self._write(attrs.evolve(self._record, backend=""))
                 raise
@@ -538,7 +542,7 @@ class DataDirectory:
 
 
 def hand_to_owner(data_dir: Path) -> None:
-    """Give the files that root has created for a node to the owner of its directory."""
+    """If this process is root, give the node's root-owned files to the directory's owner."""
     owner = data_dir.stat()
     if os.geteuid() or not owner.st_uid:
         return
@@ -559,13 +563,19 @@ def stored_by(data_dir: Path) -> str:
 
 
 def is_only_restored(data_dir: Path) -> bool:
-    """Tell whether a restore has filled a directory, and no node has built a state there."""
+    """Tell whether a directory has no state that a node has built, as just after a restore.
+
+    That includes a directory whose file STATE is missing or damaged.
+    """
     record = _read_record(data_dir)
     return record is None or (record.name, record.inode) == ("state-0", 0)
 
 
 def reached_in(data_dir: Path) -> LogId:
-    """Return the id of an entry that was applied in a data directory, without taking its lock."""
+    """Return the id of the last entry that a directory's file STATE records as applied.
+
+    This takes no lock. The state may have applied further entries since.
+    """
     return _reached(_read_record(data_dir))
 
 

@@ -42,7 +42,8 @@ class FailedCommand:
     if the entry is uncertain, or if the machine's `apply` has no access to them.
     """
     explanation: str = ""
-    """The loader's explanation of the mistake, if the machine is an instance without a trial run.
+    """The loader's explanation of the author's mistake, or empty. Only a machine that was given as
+    an instance gets one, because the loader could not test such a machine before the start.
     """
 
     @classmethod
@@ -64,11 +65,14 @@ class FailedCommand:
         )
 
     def mark(self, error: BaseException) -> None:
-        """Attach this description to an error; wrapping would hide the type that callers catch."""
+        """Attach this description to an error, where `failed_command` finds it.
+
+        The error is not wrapped in another one, because callers catch it by its type.
+        """
         vars(error)[_MARK] = self
 
     def repeats(self, other: FailedCommand | None) -> bool:
-        """Tell whether an earlier failure had the same cause and entry."""
+        """Tell whether an earlier failure had the same cause, and may be at the same entry."""
         if other is None or other.cause != self.cause:
             return False
         # An overlap is enough, because a replay divides the entries into other chunks.
@@ -101,7 +105,11 @@ def failure_text(error: BaseException) -> str:
 def locate(
     chunk: EntryBlock, error: BaseException | None = None, known: Entry | None = None
 ) -> tuple[str, range]:
-    """Describe the entries that may have caused an error, and return their indexes."""
+    """Return a description of the entries that may have caused an error, and their log indexes.
+
+    The suspects are all entries of `chunk`. They are narrowed down to one if that entry is `known`,
+    or is found in the error's traceback.
+    """
     first = chunk.first_index
     last = chunk.last_id.index
     place = f"the entry at position {first}"

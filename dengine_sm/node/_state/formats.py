@@ -1,7 +1,8 @@
 """Identifies what a data directory holds, before anything in it is locked or written.
 
-Damage is left to the readers, which may fall back or rebuild. An intact file of an unknown
-version must stop the node instead: replaying or replacing it would lose data.
+A damaged file is ignored here, because the code that reads it later may fall back to another file,
+or rebuild the state. An intact file of an unknown version must stop the node instead: replaying or
+replacing it would lose data.
 """
 
 from __future__ import annotations
@@ -100,7 +101,9 @@ def is_first_release(data_dir: Path) -> bool:
     """
     if _has(data_dir, f"{UPGRADING}/log"):
         return True
-    with suppress(OSError):  # a cluster's node has new files before the old ones are moved
+    # This file decides even beside files of the present layout, because a node of a cluster writes
+    # its new files before the old ones are moved away.
+    with suppress(OSError):
         if (data_dir / "log" / "IDENTITY").read_bytes().startswith(b"DSMC"):
             return True
     old_patterns = (
@@ -113,7 +116,7 @@ def is_first_release(data_dir: Path) -> bool:
 
 
 def refuse_foreign(data_dir: Path) -> None:
-    """Refuse a directory that has files, but none of a node."""
+    """Raise `DataLossError` if a directory has files, but none that a node has written."""
     with storage_errors(data_dir, "open"):
         if DataDirectory(data_dir).is_empty() or _is_own(data_dir):
             return

@@ -1,7 +1,8 @@
 """The file `.options`, in which a directory notes which options of its backend a node has set.
 
-It has only their names, because a value may be a secret. A missing or damaged file means that the
-options are unknown. `_admin/missing_options.py` has what a tool does if it lacks a noted option.
+The file has only the options' names, because a value may be a secret. A missing or damaged file
+means that the options are unknown. `_admin/missing_options.py` decides what a tool does if its own
+configuration lacks one of these options.
 """
 
 from __future__ import annotations
@@ -40,13 +41,16 @@ class NotedOptions:
         return f"the {noun} {', '.join(sorted(self.names))} of {self.backend!r}"
 
     def missing_in(self, options: SetOptions) -> NotedOptions:
-        """Return those of these options for which a node or a tool has only the default."""
+        """Return those of these options that are not set in `options`, and so have their defaults.
+
+        If `options` is for another backend, all of these options are missing.
+        """
         is_same_backend = options.backend == self.backend
         return attrs.evolve(self, names=self.names - options.changed) if is_same_backend else self
 
 
 def noted_in(data_dir: Path) -> NotedOptions | None:
-    """Return the options that a directory has noted; None if they are unknown."""
+    """Return the options that the last node in a directory had set; None if they are unknown."""
     noted = _read(data_dir)
 
     # An earlier release may have switched the backend, and has then left the file as it was.
@@ -63,14 +67,18 @@ def _read(data_dir: Path) -> NotedOptions | None:
 
 
 def warn_of_missing(directory: DataDirectory, options: SetOptions) -> None:
-    """Warn a starting node of noted options that it lacks; an operator may have removed them."""
+    """Warn if a starting node lacks options that the last node in its directory had set.
+
+    This is only a warning, because an operator may have removed the options on purpose.
+    """
     if directory.is_new or directory.is_restored:
-        _forget(directory.path)  # `rm -r DATA/*` spares the note of earlier data
+        # The file may be left from earlier data, because `rm -r DATA/*` skips names with a dot.
+        _forget(directory.path)
         return
 
     noted = noted_in(directory.path)
     is_switch = noted is not None and options.backend not in ("", noted.backend)
-    if noted is None or is_switch:  # a switch has a warning of its own
+    if noted is None or is_switch:  # a change of backend has a warning of its own
         return
 
     if missing := noted.missing_in(options):
@@ -83,7 +91,11 @@ def warn_of_missing(directory: DataDirectory, options: SetOptions) -> None:
 
 
 def note(data_dir: Path, options: SetOptions) -> None:
-    """Note the options of a node that has started; a full disk does not keep it from serving."""
+    """Write to the file `.options` which options a node that has started has set.
+
+    Without a backend, or for one in `DEFAULT_STORAGE`, the file is removed instead. A failed write
+    is ignored, so that a full disk does not keep the node from serving.
+    """
     if options.backend in ("", *DEFAULT_STORAGE):
         _forget(data_dir)
         return

@@ -1,8 +1,9 @@
 """Notices when the database server of a custom machine has gone back in time.
 
 The node sees nothing of such a state but `last_applied()`. So it asks for that id before each
-chunk, after each read, and before it publishes a snapshot. The rows of an engine on a server have a
-check of their own, in `storage/_server_store.py`.
+chunk, after each read, and before it publishes a snapshot. If the id is lower than an earlier one,
+the server has gone back. The rows of an engine on a server have a check of their own, in
+`storage/_server_store.py`.
 """
 
 from __future__ import annotations
@@ -13,7 +14,11 @@ from dengine_sm.storage._write_numbers import gone_back
 
 
 class ServerPosition:
-    """The latest log id that a custom machine with `destroy_state` has reported since its start."""
+    """Remembers the highest log id that a machine has reported, to notice when its id goes back.
+
+    This is for a custom machine on a database server, which the node recognizes by its method
+    `destroy_state`.
+    """
 
     def __init__(self, machine: StateMachine, reported: LogId) -> None:
         self.reported = reported
@@ -26,7 +31,7 @@ class ServerPosition:
         self._loss = None
 
     def note(self, applied: LogId) -> None:
-        """Note a result of `last_applied()`."""
+        """Record a result of `last_applied()`; if it has gone back, `require_no_loss` raises."""
         if applied < self.reported and self._loss is None:
             self._loss = gone_back(f"last_applied() is {applied}, after {self.reported}")
         self.reported = max(self.reported, applied)
@@ -38,6 +43,6 @@ class ServerPosition:
         self.require_no_loss()
 
     def require_no_loss(self) -> None:
-        """Raise `CorruptionError` if an id that was noted so far has gone back."""
+        """Raise `CorruptionError` if `note` has got an id that was lower than an earlier one."""
         if self._loss is not None:
             raise CorruptionError(str(self._loss))

@@ -8,6 +8,10 @@ The table is stored as a byte string with this CBOR:
     [index, elapsed, clock, [[id, sequence, last use], ...],
      [[id, sequence, index, outcome, value], ...], strict version]
 
+The first `index` is that of the last entry that the table has seen, and `elapsed` is the log's
+elapsed time at the last envelope. The first inner list has the sessions, each with its highest
+sequence number. The second has the remembered results, each with the log index of its command.
+
 The table's clock adds up the steps of the log's elapsed time between envelopes. A session expires
 after an idle hour on that clock, and the 65,537th session evicts the least recently used one.
 
@@ -66,7 +70,8 @@ class SessionTable:
     """Keeps the highest sequence number of each session, and the result of that command.
 
     Args:
-        packed: what `pack` returned; empty if the log has had no envelope and no strict entry.
+        packed: what `pack` returned. It is empty if the log has had no envelope, and no upgrade to
+            a strict class.
     """
 
     def __init__(self, packed: bytes = b"") -> None:
@@ -186,7 +191,8 @@ class SessionTable:
         return None
 
     def _expire(self, elapsed_ms: int) -> None:
-        # The elapsed time of a restored or seeded log starts again, so only its steps count.
+        # The table's clock advances only by the forward steps of the log's elapsed time, because
+        # that time starts again from the beginning in a restored or seeded log.
         self._now_ms += max(0, elapsed_ms - self._elapsed_ms)
         self._elapsed_ms, sessions = elapsed_ms, self._sessions
         while sessions and next(iter(sessions.values()))[1] + _IDLE_MS <= self._now_ms:
