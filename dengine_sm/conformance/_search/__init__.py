@@ -1,9 +1,12 @@
-"""The search that runs before any check, so that a finding names the cause of a mistake.
+"""Looks for a plugin's first mistake before any check runs, so that a finding names its cause.
+
+A *history* is a sequence of log entries for a test. It marks the points of *reloads*, at which a
+replica restarts or installs a snapshot.
 
 histories.py       short histories of the workload's commands, with the inputs that real data has
 chains.py          long chains of items, each of which names the one before it
 diagnosis.py       tests one history against the clauses, each before those that depend on it
-first_pass.py      runs the diagnosis on all short histories, and on those of the guided search
+first_pass.py      runs the diagnosis on all short histories, and on the guided search's histories
 guided.py          keeps each history that reaches something new in the author's code, and varies it
 edits.py           the guided search's changes to commands and histories
 runs.py            one history of the guided search, in which a value may refer to an earlier answer

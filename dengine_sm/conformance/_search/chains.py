@@ -1,9 +1,10 @@
-"""Builds long chains from the examples, in which each item names the one before it.
+"""Uses the example commands to build long chains of items, each naming the item before it.
 
 Code that follows such a chain by recursion raises `RecursionError` on every node.
 
-A *link* adds one item. It is *lenient* if its command also accepts an unknown previous item. A
-chain is *cut* if the kit ended it early because the machine got slow.
+A *link* adds one item to a chain. A link is *lenient* if the machine accepts its command even when
+the previous item does not exist. A chain is *cut* if the kit ended it early because the machine got
+slow.
 """
 
 from __future__ import annotations
@@ -31,9 +32,13 @@ _SHORT = 3
 _MOST_VALUES = 5
 _MOST_CANDIDATES = 60
 _BUDGET_S = 1.5
-"""The budget of a `Pace` for building one chain, which is then replayed twice."""
+"""The time that a machine's slowdown may add to building one chain; see `Pace`. The chain is later
+replayed twice, once for each of its ends.
+"""
 _LENIENT_BUDGET_S = 0.25
-"""The budget for a chain of lenient links. It is smaller, since most of those link nothing."""
+"""The same budget for a chain of lenient links. It is smaller, since most lenient links do not
+really connect two items.
+"""
 
 
 @attrs.frozen
@@ -47,13 +52,15 @@ class Chain:
     """Whether the chain was ended early because the machine got slow."""
 
     def passes_in_proportion(self, test: Callable[[], bool]) -> bool:
-        """Run a test of a cut chain, with the limit on recursion cut in the same proportion.
+        """Run `test` under a recursion limit that is lowered to match this cut chain's length.
 
-        Python code that would exceed the usual limit along a whole chain then fails the test, also
-        inside a library. That does not hold for C code from Python 3.12 on, which has a fixed
-        limit, nor for code that raises the limit and restores it.
+        For example, a chain of half the full length gets half the usual limit. Python code that
+        would exceed the usual limit along a whole chain then fails the test, also inside a library.
+        That does not hold for C code from Python 3.12 on, which has a fixed limit, nor for code
+        that raises the limit and restores it.
 
-        A correct machine may fail too, so a failure alone is not yet a finding.
+        The result is True if the test passes, and the machine has not changed the limit. A correct
+        machine may fail too, so a failure alone is not yet a finding.
         """
         usual_limit = sys.getrecursionlimit()
         lower_limit = usual_limit * len(self.names) // LENGTH
@@ -62,7 +69,7 @@ class Chain:
             sys.setrecursionlimit(lower_limit)
             # A pass shows nothing if the machine has set a limit of its own meanwhile.
             return test() and sys.getrecursionlimit() == lower_limit
-        except RecursionError:  # the stack is already deeper than that limit
+        except RecursionError:  # the stack is already deeper than `lower_limit`
             return False
         finally:
             sys.setrecursionlimit(usual_limit)
@@ -70,14 +77,15 @@ class Chain:
 
 @attrs.frozen
 class Link:
-    """A way to add an item to a chain, by repeating an example with other names.
+    """A way to add an item to a chain, by repeating an example command with other names.
 
-    The example names the previous item as `old`. The new item's name is either `new` in the
-    commands, or the value at the position `new` in the answer.
+    `old` is the value in the example that names the previous item. If `new` is a text, it is the
+    value in the example that names the new item. If `new` is a number, the machine chooses the new
+    item's name, and `new` is the position of that name among the values of the machine's answer.
     """
 
     earlier: Sequence[bytes]
-    """The accepted examples in order, ending with the example to repeat."""
+    """The example commands that the machine accepts, in order, up to the example to repeat."""
     old: str
     new: str | int
     is_lenient: bool = False
@@ -85,21 +93,22 @@ class Link:
 
     @property
     def budget_s(self) -> float:
-        """The usual budget for `build`."""
+        """The usual time budget to pass to `build`, which is smaller for a lenient link."""
         return _LENIENT_BUDGET_S if self.is_lenient else _BUDGET_S
 
     def build(self, trial: Trial, length: int, budget_s: float = math.inf) -> Chain:
-        """Return a chain of `length` links.
+        """Apply this link repeatedly to a new machine, and return a chain of `length` links.
 
-        It is shorter if the machine rejects a link, or gets so slow that it would exceed
-        `budget_s`; see `Pace`.
+        The chain is shorter if the machine rejects a link, raises, or answers without a new name.
+        It is also shorter if the machine gets so slow that it would exceed `budget_s`; see `Pace`.
         """
         commands = [*self.earlier]
         names = [self.old]
         link = commands[-1:]
         is_cut = False
 
-        # If a link raises, it is the chain's last one, and the chain's test reports the error.
+        # If a link's command raises, `Case` catches the error, and the chain ends with that link.
+        # The test that later replays the chain reports the error.
         with Case(trial, trial.with_settings(at_once(commands))) as case:
             driver = case.open(is_noted=False)
             answer = driver.apply_all(case.chunks)[-1].value
@@ -135,13 +144,14 @@ class Link:
     def _next(self, names: Sequence[str]) -> tuple[str, list[bytes]]:
         """Return the next item's name, and the commands that add that item.
 
-        The name is empty if it will come from the answer.
+        The name is empty if the machine will choose it, and return it in its answer.
         """
         if isinstance(self.new, int):
             return "", [renamed(self.earlier[-1], self.old, names[-1])]
 
         name = _numbered(self.new, len(names))
-        # An earlier example may have to create the item that the last one links.
+        # The repeated example may only connect an item that an earlier example has created. In that
+        # case, the earlier example is repeated too, to create the new item.
         creating = [example for example in self.earlier[:-1] if self.new in values_in([example])][
             :1
         ]
@@ -153,7 +163,7 @@ class Link:
 
 
 def links_in(trial: Trial, examples: Sequence[bytes]) -> Iterator[Link]:
-    """Yield the ways to build a chain, first those whose command refuses an unknown item."""
+    """Yield the ways to build a chain from the example commands, with the lenient links last."""
     accepted = [*compress(examples, are_accepted(trial, examples))]
     lenient: list[Link] = []
     seen: set[tuple[bytes, ...]] = set()
@@ -181,26 +191,36 @@ def _candidates(trial: Trial, examples: Sequence[bytes]) -> Iterator[Link]:
         values = values_in([example])[:_MOST_VALUES]
         yield from (link(old, new) for old, new in permutations(values, 2))
 
-        # A value that an earlier answer has at the same position may be an id.
+        # The machine may choose ids itself. If this example uses a value from an earlier answer,
+        # the same position in this example's own answer may hold the id of a new item.
         for position in range(len(values_of(bytes(answer or b""))[:_MOST_VALUES])):
             ids = {_value_at(position, earlier) for earlier in answers[:number]}
             yield from (link(old, position) for old in values if old in ids)
 
 
 def _may_be_alias(link: Link, examples: Sequence[bytes]) -> bool:
-    """Tell whether a link that accepts unknown items has two values that may be of one kind."""
+    """Guess whether a lenient link really connects two items, as an alias and its target do.
+
+    The guess is yes if `link.old` occurs in several examples, `link.new` is a value in the command
+    rather than a position in the answer, and either both or neither of them consist of digits.
+    """
     is_shared = sum(link.old in values_in([example]) for example in examples) > 1
     return is_shared and isinstance(link.new, str) and link.old.isdigit() == link.new.isdigit()
 
 
 def visits(examples: Sequence[bytes], link: Link, built: Chain, end: str) -> list[bytes]:
-    """Return the examples with one end of a chain in place of the items of its first link."""
+    """Return variants of the example commands that act on `end`, the first or last item of a chain.
+
+    The examples name the first two items of the chain `built`. Each of those two names is replaced
+    by `end` in turn.
+    """
     rest = [example for example in examples if example not in link.earlier]
     with_end = (
         [renamed(example, name, end) for example in (*rest, *link.earlier)]
         for name in built.names[1::-1]
     )
-    # The examples may use the item under any other name, too.
+    # The examples that did not build the chain may call their item by any other name. So `end` also
+    # replaces each of their first two values.
     others = (
         renamed(example, value, end) for example in rest for value in values_in([example])[:2]
     )

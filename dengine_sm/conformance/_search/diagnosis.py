@@ -1,6 +1,9 @@
 """Tests one history against the clauses, each clause before those that depend on it.
 
-Each test changes one circumstance of a plain run, so the first test that fails names the cause.
+A *history* is a sequence of log entries, with points at which a replica restarts or installs a
+snapshot. The first test simply applies the entries. Each later test changes one circumstance of
+that plain run, so the first test that fails names the cause.
+
 The order matters: a machine that reads a clock fails every later comparison, and a query that
 changes the state spoils a snapshot.
 """
@@ -31,7 +34,9 @@ from dengine_sm.entries import EntryBlock
 
 _PLAIN_TIME = Entry(0, 1, FIRST_TIME_MS, 1, b"")
 _MOST_READS = 400
-"""`with_reads` reads only around this many of the last entries, since large states are slow."""
+"""`Diagnosis.with_reads` reads the state only around this many entries at the end of a history,
+since reading a large state is slow.
+"""
 
 
 class Diagnosis:
@@ -67,7 +72,11 @@ class Diagnosis:
         """
 
     def run(self, tests: Sequence[_Test]) -> tuple[_Test, Finding] | None:
-        """Return the first test that fails, and its finding."""
+        """Run `tests` in order; return the first that fails and its finding, or else None.
+
+        A failure under a clause outside `clauses` is ignored. If `plain_run` has such a failure,
+        the remaining tests are not run.
+        """
         try:
             for test in tests:
                 with Case(self._trial) as case:
@@ -86,8 +95,9 @@ class Diagnosis:
     def plain_run(self, case: Case) -> None:
         """Apply the entries one at a time, and keep the results and state for the other tests.
 
-        No command or read may raise, each entry must have its result, and a second machine that
-        gets no entries must stay empty.
+        No command or read may raise, and each entry must have its result and advance
+        `last_applied()`. A second machine, which gets no entries, must not share the first
+        machine's state.
         """
         trial = self._trial
         bystander = case.open(is_noted=False)
@@ -186,9 +196,9 @@ class Diagnosis:
     def still_rejections(self) -> list[int]:
         """Return the positions in `self.log` of the rejected commands that must change nothing.
 
-        A rejection counts only after a command was accepted at the same time. The first entry with
-        a later time could change the state even though its command is rejected, for example by
-        letting something expire.
+        A rejection counts only if an earlier command with the same timestamps was accepted. The
+        first entry with a later time could change the state even though its command is rejected,
+        for example by letting something expire.
         """
         positions = []
         accepted_at = None
@@ -203,7 +213,8 @@ class Diagnosis:
 
         Afterwards, `last_applied()` and the checksum of a snapshot are checked too.
         """
-        if isinstance(self._trial.unstarted, Adapter):  # its class only ever gets single commands
+        # A `SimpleStateMachine` gets single commands, whatever the chunks are.
+        if isinstance(self._trial.unstarted, Adapter):
             return
 
         driver = case.open()
@@ -263,7 +274,10 @@ def reason_of(result: ApplyResult) -> str:
 def repeats(
     trial: Trial, history: History, clauses: Container[str], test: _Test, finding: Finding
 ) -> Finding | None:
-    """Return the finding of `test` on another history, if it breaks the clause of `finding`."""
+    """Check whether `history` reproduces `finding`; return the new finding if so, or else None.
+
+    It does so if the same `test` fails on `history`, under the same clause.
+    """
     tests = [Diagnosis.plain_run] * (test in _NEED_PLAIN_RUN) + [test]
     found = Diagnosis(trial, history, clauses).run(tests)
     return found[1] if found and (found[0], found[1].clause) == (test, finding.clause) else None
@@ -272,9 +286,10 @@ def repeats(
 def shortest(
     trial: Trial, history: History, clauses: Container[str], test: _Test, finding: Finding
 ) -> Finding:
-    """Shrink the history in which `test` has failed; return the finding of the shortest one.
+    """Shrink the history on which `test` has failed; return the finding of the shortest version.
 
-    If an earlier test fails on the short history, that test's finding is returned instead.
+    If a test that precedes `test` in `TESTS` fails on the short history, that test's finding is
+    returned instead.
     """
 
     def fails(steps: Steps) -> bool:
@@ -287,12 +302,14 @@ def shortest(
     if not history.is_short:
         steps = shortened(steps, fails, trial.shrinking_steps)
 
-    for time_of in filter(None, [_PLAIN_TIME, *steps[:1]]):  # show times only if they matter
+    # Try to give all entries the same time, so that the finding shows times only if they matter.
+    for time_of in filter(None, [_PLAIN_TIME, *steps[:1]]):
         if fails(at_one_time := [step and attrs.evolve(time_of, data=step.data) for step in steps]):
             steps = shortened(at_one_time, fails, trial.shrinking_steps // 4)
             break
 
-    # In the longer history, an earlier test may have been left out, or have passed by chance.
+    # The tests that precede `test` are run on the short history too. On the longer history, one of
+    # them may have been left out, or have passed by chance.
     history = attrs.evolve(history, steps=steps)
     if earlier := Diagnosis(trial, history, clauses).run(
         [*takewhile(lambda other: other is not test, TESTS)]

@@ -1,4 +1,9 @@
-"""Short histories of a workload's commands, with the inputs that real data has."""
+"""Generates short histories of a workload's commands, with the inputs that real data has.
+
+A *history* is a sequence of log entries. A None among them marks a *reload*, at which a replica
+restarts or installs a snapshot. The *examples* are the author's example commands, or else the first
+distinct commands of the workload.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +66,8 @@ class _Spelling(NamedTuple):
 class Histories:
     """Generates the short histories of commands that the kit runs before its checks.
 
-    The caller records in `tally` which commands were accepted, and later histories prefer those.
+    The caller records in `tally` which commands the machine has accepted. Later histories prefer
+    those commands.
     """
 
     def __init__(self, trial: Trial, tally: Tally) -> None:
@@ -141,7 +147,8 @@ class Histories:
         examples = self._examples[:_MOST_EXAMPLES]
         queries = self._trial.workload.queries[:4]
 
-        # An example may remove the chain, so each of its ends gets a history of its own.
+        # An example may delete the chain, and the other end could then no longer be tested. So each
+        # end gets a history of its own.
         for end in built.names[-1], built.names[0]:
             later = visits(examples, link, built, end)
             steps = [*self._steps([]), *self._entries(built.commands, FIRST_TIME_MS), None]
@@ -152,13 +159,16 @@ class Histories:
     def with_other_spellings(self) -> Iterator[History]:
         """Yield histories in which one command spells a value differently from the examples.
 
-        If the commands treat two spellings as one name and `load` does not, or the reverse, a
-        reload changes the state. The history has a reload after that command, after each of the
-        next few examples with the same value, and after a repetition of the examples, when the
+        A reload changes the state if the commands treat two spellings as one name and `load` treats
+        them as two, or if `load` merges two spellings that the commands keep apart.
+
+        Each history has a reload after the respelled command, and after each of the next few
+        examples with the same value. A last reload follows a repetition of the examples, when the
         machine has seen both spellings.
         """
         trial = self._trial
-        # A generated example may be accepted only after later ones.
+        # The machine may accept a generated example only after later examples have run, so the
+        # examples are tried twice in a row.
         log = [*self._examples[:_MOST_EXAMPLES]] * 2
         examples = [*dict.fromkeys(filter(None, compress(log, are_accepted(trial, log))))]
 
@@ -173,7 +183,8 @@ class Histories:
             steps = self._steps([])
             steps += [*self._entries([*examples[:place], command], FIRST_TIME_MS), None]
 
-            # Another example may delete the item, so a reload at the end would not be enough.
+            # A later example may delete the respelled item, so a single reload at the end could
+            # miss the mistake.
             rest = examples[place + 1 :]
             related = [example for example in rest if value in values_in([example])][:_MOST_RELATED]
             for later in rest:
@@ -183,7 +194,10 @@ class Histories:
             yield History(steps)
 
     def malformed(self) -> Steps:
-        """Return a history of examples with a missing or wrong field, likely mistakes first."""
+        """Return entries with malformed commands, such as examples with a missing or wrong field.
+
+        The intact examples come first, and then the likeliest mistakes. There are no reloads.
+        """
         examples = self._examples[:_MOST_EXAMPLES]
         fields = [
             field for example in examples for field in fields_of(example) if field.form != "raw"
@@ -233,8 +247,8 @@ class Histories:
 def _spellings_in(examples: Sequence[bytes]) -> list[_Spelling]:
     """Return the other spellings of all values in the examples, the most promising first.
 
-    A value that several examples share is probably a name. Each such value gets its most likely
-    spelling before any gets its second one.
+    A value that several examples share is probably a name, so its spellings are preferred. Each
+    shared value gets its most likely spelling before any value gets its second spelling.
     """
     counts = Counter(value for example in examples for value in values_in([example]))
 

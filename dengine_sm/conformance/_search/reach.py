@@ -1,6 +1,7 @@
 """Summarizes in three lines what the checks of a passing plugin have covered, and what not.
 
-Each check measures its own figures in `BaseTrial.reach`, and a summary shows the largest of each.
+A *figure* is a named count, such as the entries in the longest log. Each check records its own
+figures in `BaseTrial.reach`, and the summary shows the largest count of each figure.
 """
 
 from __future__ import annotations
@@ -10,7 +11,11 @@ from typing import NamedTuple
 
 
 class _Figure(NamedTuple):
-    """The summary's texts for a figure: the count reached, what lies beyond it, and if it is 0."""
+    """The texts with which the summary describes one figure; `{}` stands for its count.
+
+    `reached` says what the checks have covered, and `beyond` what they have not. If the count is 0,
+    `if_zero` is shown in place of `beyond`, and `reached` is left out.
+    """
 
     reached: str
     beyond: str = ""
@@ -37,7 +42,9 @@ _OF_OTHERS = {
     "steps": _Figure("{:,} steps and faults in one history of nodes", "a longer history"),
 }
 _CUTS = {"cut_chain": "a chain at {:,} items", "cut_log": "a long log at {:,} commands"}
-"""The texts for what a budget has shortened. Only a check that was cut reports such a figure."""
+"""The texts for a chain or a log that the kit has shortened, because the machine got too slow for
+its time budget. Only a check that had to do so reports these figures.
+"""
 _NEXT_PROFILE = {"quick": "standard", "standard": "deep"}
 
 
@@ -50,11 +57,13 @@ def merged(reports: Iterable[Mapping[str, int]]) -> dict[str, int]:
 
 
 def lines(figures: Mapping[str, int], profile: str, *, is_command: bool) -> list[str]:
-    """Return what the checks have reached, what they have not, and which option goes further.
+    """Return three lines: what the checks have covered, what not, and which option tests more.
 
-    `is_command` says whether `dengine-sm conformance` has run them, and not pytest itself.
+    The list is empty if there is no coverage to report. `is_command` is true if
+    `dengine-sm conformance` has run the checks, and false if the author has run pytest directly.
     """
-    # The library applies the log of a `Machine`, so only the search tests the author's code.
+    # For a `Machine`, the library applies the log. So only the figures of `MachineTests`, such as
+    # "calls", say how much of the author's code was tested.
     words = _OF_A_MACHINE if "calls" in figures else _OF_OTHERS
     counts = [(figure, figures[name]) for name, figure in words.items() if name in figures]
     reached = [figure.reached.format(count) for figure, count in counts if count]

@@ -1,7 +1,10 @@
-"""Runs one history of the guided search, in which a value may refer to an earlier answer.
+"""Runs one sequence of commands and queries for `GuidedSearch`, on a new machine.
 
-The search measures its work in *steps*. An ordinary command or query costs about one step, and the
-`*_IN_A_STEP` and `_STEPS_OF_*` constants convert other work into steps.
+A value in a command or query may be a `Reference` to a value in an earlier answer. At a *reload*, a
+new replica takes over the machine's state, from a snapshot or by a restart, to be compared with it.
+
+The search measures its work in *steps*. An ordinary command or query (a `Step`) costs about one
+step, and the `*_IN_A_STEP` and `_STEPS_OF_*` constants convert other work into steps.
 """
 
 from __future__ import annotations
@@ -32,13 +35,18 @@ from dengine_sm.errors import QueryError
 
 _MOST_QUERIES = 8
 _MOST_WATCHED = 150
-"""After this many entries, the state is no longer read around each command, which takes long."""
+"""After this many entries, a run stops comparing the state before and after a rejected command,
+because reading the state takes long.
+"""
 _STATEMENTS_IN_A_STEP = 200
 _BYTES_IN_A_STEP = 1000
 _ENTRIES_IN_A_STEP = 4000
-"""A step costs one more for every this many earlier entries, since a large state is slower."""
+"""The cost of a command or query grows by one step for each this many entries in the log, since a
+machine with a large state is slower.
+"""
 _LAST_TIME_MS = FIRST_TIME_MS + 50 * 365 * 86_400_000
-"""Time stands still from here on. A correct machine need not handle dates in a far future."""
+"""The latest time that an entry can get. A correct machine need not handle dates in a far future.
+"""
 _STEPS_OF_A_START = 20
 _STEPS_OF_A_PROCESS = 60
 
@@ -48,14 +56,14 @@ class Step:
     """A command or a query, with the time that passes before it."""
 
     kind: int
-    """The number of the example from which the message was derived."""
+    """The number of the example command or query from which `message` was derived."""
     message: Message
     is_query: bool = False
     wait_ms: int = 0
 
 
 Plan = Iterator[Step | None]
-"""The steps of a run, which may depend on its answers so far. At a None, a replica is reloaded."""
+"""The steps of a run, which may depend on its answers so far. A None asks for a reload."""
 
 
 class Done(NamedTuple):
@@ -64,19 +72,21 @@ class Done(NamedTuple):
     step: Step
     is_accepted: bool
     counts: dict[int, int]
-    """How often each probe has run during the step."""
+    """For each probe, how often its statement has run during the step."""
     answer: bytes
 
 
 class Run:
-    """Runs one plan, and notices cheaply whether the machine may have broken a clause.
+    """Runs one plan of steps, and notices cheaply whether the machine may have broken a clause.
 
-    A suspicion is not yet a finding: `Diagnosis` then tests the history, and names the clause.
+    If so, it sets `is_suspicious`. A suspicion is not yet a finding: `Diagnosis` then tests the
+    run's history, and names the clause.
 
     Args:
         trial: the trial that provides the machine.
         is_watchful: whether to compare the state before and after each rejected command.
-        reloads: whether to reload a replica where the plan says so, or only to note the place.
+        reloads: whether to reload a replica at each None of the plan. If false, the run only
+            records those positions for `history`.
         until_s: the processor time of this process at which the run ends early.
     """
 
@@ -99,9 +109,11 @@ class Run:
         self.done: list[Done] = []
         self.accepted: list[Step] = []
         self.answers: dict[int, list[bytes]] = defaultdict(list)
-        """The answers so far that are not empty, by the kind of their steps."""
+        """The non-empty answers of the accepted steps so far, by `Step.kind`."""
         self.ids: set[tuple[int, int]] = set()
-        """The kind and position of each value in answers that an accepted command has used."""
+        """The (`Step.kind`, position) of the values in answers that are probably ids, because an
+        accepted command has referred to them.
+        """
         self.query_errors: list[tuple[bytes, QueryError]] = []
 
         self.is_suspicious = False
@@ -113,15 +125,21 @@ class Run:
         self._results: list[ApplyResult] = []
         self._reloads: list[int] = []
         self._queries: dict[bytes, bool] = {}
-        """Whether each query was answered; the latest comes last."""
+        """For each query so far, whether it got an answer rather than a `QueryError`. The query
+        that was asked last comes last.
+        """
         self._accepted_at_ms = 0
 
     def follow(self, plan: Plan, *, restarts: bool = False, elsewhere: bool = False) -> None:
         """Run the steps of a plan, and compare the machine with a replica.
 
-        At each None of the plan, a new replica installs a snapshot, or with `restarts` replays the
-        log and restarts. It then repeats the later commands. With `elsewhere`, a process with
-        another hash seed repeats all commands too. Without `reloads`, there is no replica.
+        At each None of the plan, a new replica installs a snapshot of the machine. With `restarts`,
+        the replica instead replays the log and restarts. The replica then repeats the later
+        commands. A run that was created with `reloads=False` has no replica.
+
+        With `elsewhere`, a process with another hash seed finally repeats all commands, provided
+        that the subject can be loaded there. The run ends early if it becomes suspicious, or
+        exceeds its limit on cost or time.
         """
         trial = self._trial
         with Case(trial) as case:
@@ -148,9 +166,10 @@ class Run:
         trial.discard()
 
     def history(self, *, reloads_before: int | None = None) -> History:
-        """Return what has run as a history with plain bytes, which ends with a reload.
+        """Return the commands that have run as a `History`, with all references resolved.
 
-        `reloads_before` is the position in `self.done` of a step that gets a reload before it too.
+        The history has the run's reloads, and one more at its end. `reloads_before` adds a reload
+        before the step at that position in `self.done`.
         """
         positions = {*self._reloads, len(self._log)}
         if reloads_before is not None:
@@ -180,7 +199,11 @@ class Run:
         return self._open(case, directory)
 
     def _compare(self, driver: Driver, replica: Driver, begin: int) -> None:
-        """Apply the entries from `begin` on to the replica, which has got none of the queries."""
+        """Let the replica catch up, and mark the run as suspicious if it differs from the machine.
+
+        The replica applies the log from position `begin` on. Unlike the machine, it has not been
+        sent the queries between those entries.
+        """
         if later := self._log[begin:]:
             results = replica.apply(EntryBlock.of(later))
             self.is_suspicious |= results != self._results[begin:]
@@ -217,7 +240,8 @@ class Run:
         )
         self.time_ms = min(self.time_ms + step.wait_ms, _LAST_TIME_MS)
 
-        # At a new time, even a rejected command may let something expire.
+        # The first command at a later time may let something expire, even if it is rejected. So the
+        # state is compared only if a command was already accepted at the present time.
         is_still = self._accepted_at_ms == self.time_ms and not driver.has_deadlines
         is_watched = self._is_watchful and is_still and len(self._log) < _MOST_WATCHED
         before = self._state(driver) if is_watched and not step.is_query else None
@@ -263,11 +287,19 @@ class Run:
             return False, None
 
     def reference(self, kind: int, position: int, back: int, example: Any) -> Reference:
-        """Return a reference to an answer so far; `back` may be -1 for the oldest, or too large."""
+        """Return a `Reference` to a value in one of the answers so far to steps of this `kind`.
+
+        `back` counts from the latest answer, and wraps around: -1 selects the oldest answer, and a
+        number that is too large still selects an answer.
+        """
         return Reference(kind, position, back % max(len(self.answers.get(kind, ())), 1), example)
 
     def pinned(self, step: Step) -> Step:
-        """Return the step with its references fixed, so that later answers do not move them."""
+        """Return the step with references that keep pointing at the same answers as now.
+
+        A reference usually counts back from the latest answer, so each new answer changes its
+        target. A pinned reference counts from the oldest answer instead.
+        """
         message = step.message
         for field in message.fields:
             path = field.path
@@ -279,7 +311,7 @@ class Run:
         return attrs.evolve(step, message=message)
 
     def value_of(self, reference: Reference) -> Any:
-        """Return the value in an earlier answer that a reference stands for."""
+        """Return the value that a reference points at, or its `example` if there is none."""
         if answers := self.answers.get(reference.kind):
             answer = answers[-1 - reference.back % len(answers)]
             with suppress(IndexError):
@@ -295,7 +327,10 @@ class Run:
 
 
 def _in_its_thread(driver: Driver, function: Callable[[], bool]) -> bool:
-    """Call a function in the machine's own thread, if it has one, which is much faster."""
+    """Call `function` in the machine's own thread, if the machine has one.
+
+    That is much faster than switching to the machine's thread for each command.
+    """
     if getattr(driver.machine.apply_chunk, "__func__", None) is Adapter.apply_chunk:
         return bool(driver.machine.runner.thread.call(function))
     return function()
