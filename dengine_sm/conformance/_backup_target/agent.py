@@ -51,7 +51,10 @@ class TargetAgent(Agent):
         await _patiently(super().purge)
 
     async def restore(self, directory: str) -> None:
-        """Restore the backup into a data directory, whose node may become the backup's writer."""
+        """Restore the backup into a data directory.
+
+        A node that starts in that directory is allowed to take over as the backup's writer.
+        """
 
         def restore() -> None:
             with closing(Retrying(self._open(self._name))) as target, TemporaryDirectory() as files:
@@ -81,10 +84,13 @@ class TargetAgent(Agent):
         return await asyncio.to_thread(_result, self._target.target, method, *arguments)
 
     async def in_outage(self, codes: list[int], duration_s: float, *call: Any) -> Any:
-        """Call the target once while all of its I/O fails, and return its answer.
+        """Call a method of the target once while all I/O fails, and return a summary of its result.
 
-        `codes` has the errno for files and the errno for sockets. `ObjectExistsError` and
-        `ObjectMissingError` are returned by their names, and any other error as None.
+        `call` is the method's name and its arguments. The outage ends with the call, or after
+        `duration_s`. `codes` has the errno for files and the errno for sockets.
+
+        `ObjectExistsError` and `ObjectMissingError` are returned by their names, and any other
+        error as None.
         """
         limits = resource.getrlimit(resource.RLIMIT_NOFILE)
         restore = partial(resource.setrlimit, resource.RLIMIT_NOFILE, limits)

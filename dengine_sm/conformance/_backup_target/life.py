@@ -1,7 +1,11 @@
-"""The check RESTORE: a seeded history of a real node with a backup, and a reference replica.
+"""The check RESTORE: a real node with a backup runs random steps beside a reference replica.
 
-A node ships about one object a second, and seldom competes with another writer. So the history also
-calls the target directly, on a second backup whose expected objects are kept in a dict.
+A node ships about one object a second, and seldom competes with another writer. So some steps also
+call the target directly, on a second backup whose expected objects are kept in a dict.
+
+A *victim* is a process into whose calls the kit injects faults. The *witness* is a process that
+gets no faults, and checks what the backup holds. A *rival* is a second caller, which competes with
+the call that gets a fault.
 """
 
 from __future__ import annotations
@@ -61,7 +65,7 @@ async def check_life(trial: BaseTrial, open_backup: Open, hide: Callable[[str], 
     """Run the check RESTORE on a random history of steps, and add any finding to the trial."""
     counts = {name: count * trial.effort(1, 3, 15) for name, count in _STEPS.items()}
     counts |= {f"disturb {call} {fault}": 1 for call in _FAULTS for fault in _FAULTS[call].split()}
-    # The large steps come last, because they would slow all others.
+    # The steps that write much data come last, because that data would slow all later steps.
     history = [*draw_history(trial.rng, counts), *map(Step, ["outage", "large", "restore", "age"])]
     trial.note_reach("steps", len(history))
     await run_life(trial, partial(TargetLife, trial, open_backup, hide), history)
@@ -225,7 +229,10 @@ class TargetLife(Life):
             await self._expect_list(reader, prefix)
 
     async def outage(self) -> None:
-        """Call each method of the target while all I/O fails, so that its own retries fail too."""
+        """Call the target's methods while all I/O fails, so that the target's own retries fail too.
+
+        Each call must raise or give the true answer, and must not hide the outage.
+        """
         await self._expect_create(self.witness, "kept", b"x")
         for *codes, methods in _OUTAGES:
             for method in methods.split():
@@ -237,7 +244,7 @@ class TargetLife(Life):
         if method != "create":
             await self._expect_create(self.witness, name, b"x")
 
-        # The target connects and sees the backup before the outage.
+        # This call lets the target connect and see the backup before the outage begins.
         await self._expect_list(host, "")
 
         errors = " or ".join(errno.errorcode[code] for code in codes)
@@ -257,7 +264,8 @@ class TargetLife(Life):
         observed = "it returns, and has had no effect" if answer == "done" else answer
         what = f"{method}() hides an outage"
         if answer == [] and errno.ENOENT in codes and self.trial.profile == "quick":
-            # Such a target passed in release 0.4.0, so the default profile does not fail it.
+            # A target that lists nothing for a vanished directory passed in release 0.4.0, so the
+            # default profile does not fail it.
             what = "outages: list() is empty if the directory vanishes, as on an unmounted disk"
             self.trial.partly_tested(what, "use the profile standard")
         else:
@@ -291,6 +299,7 @@ class TargetLife(Life):
         """Inject a fault into a `create`, while a second caller competes for the same name.
 
         The second caller lists, reads and creates that name. It must see the whole object or none.
+        The first caller's object has `times` times 100 kB.
         """
         ours, theirs = self._content() * times, self._content()
 
@@ -303,14 +312,16 @@ class TargetLife(Life):
 
         attempt = await disturbed("create", name, ours, rival=rival, may_raise=_EXISTS)
         if attempt.has_returned and lacks_sync(attempt.operations):
-            # Such a target passed in release 0.4.0, so the default profile does not fail it.
+            # A target that syncs no file passed in release 0.4.0, so the default profile does not
+            # fail it.
             is_tolerated = self.trial.profile == "quick"
             require("the file of a new object", is_tolerated, "an fsync", attempt.operations)
             what = "durability: create syncs no file, so a power failure can lose objects"
             self.trial.partly_tested(what, "use the profile standard")
 
-        # If the rival began only after the call, `ObjectExistsError` means that the target's own
-        # retry has found the object of its first attempt. So the name is taken.
+        # The rival must find the name taken if the call has returned. That also holds if the call
+        # raised `ObjectExistsError` before the rival began: the target has then retried by itself,
+        # and found the object that its first attempt had created.
         if attempt.has_returned or (attempt.outcome == _EXISTS and not attempt.has_raced):
             expect("a rival's create of a name that is taken", _EXISTS, attempt.rival)
 

@@ -32,7 +32,10 @@ this URL opens the backup target under test.
 
 
 class Retrying:
-    """Wraps a target, and retries its calls while it is unavailable, as a node does."""
+    """Wraps a target, and retries its calls while it is unavailable, as a node does.
+
+    After `timeout_s`, a call gives up and raises the target's `TargetUnavailableError`.
+    """
 
     name = URL
     timeout_s = 30.0
@@ -89,7 +92,9 @@ def open_scratch(url: str, name: str) -> BackupTarget:
 
 
 def probe(url: str) -> list[str]:
-    """Check that a URL gives a new backup for each scratch name; return the names that it tried.
+    """Check that a URL selects an empty backup if a random name replaces its `{scratch}`.
+
+    The result is a list of the one name that was tried.
 
     Raises:
         PluginError: no plugin accepts the URL, or its target breaks the contract.

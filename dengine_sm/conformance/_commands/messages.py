@@ -1,7 +1,8 @@
 """The kit's only parser of commands, queries and answers: words, JSON, CBOR or raw bytes.
 
-The kit does not know a machine's format, so it guesses. A *reading* is one way to split the bytes
-into values. A *document* is the JSON or CBOR part of a message, which words may precede.
+The kit does not know a machine's format, so it guesses. A *message* is a parsed command, query or
+answer. A *reading* is one way to split its bytes into values. A *document* is the JSON or CBOR part
+of a message; words may come before the document, as in `add {"id": 1}`.
 """
 
 from __future__ import annotations
@@ -25,7 +26,9 @@ _WORDS = [
     re.compile(pattern)
     for pattern in (r"([^\s:,;=|&?\0]+)", r"([^\s\0]+)", r"([^\W_]+)", r"([\w-]+)")
 ]
-"""Ways to split a text. The first is the usual one; the others find ids such as `a:1` and `#1`."""
+"""The patterns of a word, one for each way to split a text. The first is the usual one. The others
+find ids such as `a:1` and `#1`.
+"""
 _NUMBER = re.compile(r"0|-?[1-9][0-9]{0,30}")
 _MOST_ANSWER_BYTES = 4096
 _MOST_VALUES = 24
@@ -36,22 +39,27 @@ MOST_OFFSET = 24
 _MARK = "\1field\1"
 """A placeholder for a field's value, at which the encoded message is split."""
 _FIRST_KEY = ...
-"""The end of a path that leads to the first key of an object, and not to one of its values."""
+"""A special last element of a `Path`. The path then leads to the first key of a dict, and not to
+one of the dict's values.
+"""
 
 
 @attrs.frozen
 class Reference:
     """Stands for a value in the answer to an earlier command or query of the same history.
 
-    A token often depends on the log index, so a copy of it would be wrong once the history changes.
+    An answer's value, such as a token, often depends on the log index. A literal copy of the value
+    would therefore be wrong once an earlier command is added or removed.
     """
 
     kind: int
-    """The number of the example from which that command or query was derived."""
+    """The number of the example from which the earlier command or query was derived."""
     position: int
     """The position of the value among those that `values_of` finds in the answer."""
     back: int
-    """Which of those answers is meant: 0 is the latest, 1 the one before, and -1 the oldest."""
+    """Which answer to a command or query of this `kind` is meant: 0 is the latest, 1 the one before
+    it, and -1 the oldest.
+    """
     example: Any
     """The value that the reference replaces. It gives the type, and is used if no answer exists."""
 
@@ -76,7 +84,7 @@ class Field:
 
     @property
     def takes_text(self) -> bool:
-        """Whether a text in this field keeps the field's type."""
+        """Whether the field can hold any text without changing its type."""
         return self.form == "words" or (self.form != "raw" and isinstance(self.value, str | bytes))
 
     @functools.cached_property
@@ -90,7 +98,10 @@ class Field:
         return data.join(self._around)
 
     def holding(self, value: Any) -> bytes:
-        """Return the message with a value in this field. Raw bytes take a number, cut to size."""
+        """Return the encoded message with `value` in this field.
+
+        In a message of raw bytes, `value` must be a number, and is truncated to the field's size.
+        """
         if self.form == "raw":
             value = (int(value) % 256 ** len(self.value)).to_bytes(len(self.value))
         return self.spliced(ENCODERS[self.form](value))
@@ -98,20 +109,20 @@ class Field:
 
 @attrs.frozen(eq=False)
 class Message:
-    """A command or a query. Its tree is never changed, so messages share their parts."""
+    """A parsed command, query or answer. Its tree is never changed, so messages can share parts."""
 
     form: str
-    """`words`, `json`, `cbor` or `raw`."""
+    """The format that the kit has guessed: `words`, `json`, `cbor` or `raw`."""
     tree: list[Any]
-    """Two items: a list of [separator, word] pairs, and what follows those words, which is a
-    document or a list of pieces of raw bytes.
+    """A list of two items. The first has the leading words, as [separator, word] pairs. The second
+    has the rest of the message: a document, a list of pieces of raw bytes, or None.
     """
     reading: int = 0
     """Distinguishes the ways to split the same bytes into fields; 0 is the usual way."""
 
     @functools.cached_property
     def places(self) -> list[Field]:
-        """Each value and each container of the message."""
+        """A `Field` for each value and for each container (list or dict) in the message."""
         pairs, document = self.tree
         words = [
             Field(self, (0, position, 1), word)
@@ -130,7 +141,7 @@ class Message:
 
     @functools.cached_property
     def fields(self) -> list[Field]:
-        """The places that hold a single value."""
+        """The message's single values: its `places` without the lists and dicts."""
         return [place for place in self.places if not isinstance(place.value, dict | list)]
 
     @functools.cached_property
@@ -140,7 +151,7 @@ class Message:
 
     @functools.cached_property
     def constant(self) -> bytes:
-        """The bytes of a message that has no references."""
+        """The encoded message. For a message with references, use `encoded` instead."""
         words, document = self.tree
         parts = [part for pair in words for part in pair] + (document if self.form == "raw" else [])
         head = b"".join(map(bytes_of, parts))
@@ -153,7 +164,7 @@ class Message:
         return Message(self.form, _replaced(self.tree, path, value))
 
     def encoded(self, resolve: Callable[[Reference], Any]) -> bytes:
-        """Return the bytes of this message, with a value in place of each reference."""
+        """Return the encoded message, with `resolve(reference)` in place of each reference."""
         message = self
         for field in self.fields if self.references else ():
             if isinstance(field.value, Reference):
@@ -161,9 +172,10 @@ class Message:
         return message.constant
 
     def window(self, at: int, size: int) -> Field:
-        """Return `size` pieces of raw bytes, from position `at`, joined into one field.
+        """Join `size` pieces of a raw message, from position `at`, and return them as one field.
 
-        If a reference is among them, the field is only the piece at `at`.
+        A piece is at first a single byte. If one of the pieces is a reference, nothing is joined,
+        and the field is only the piece at `at`.
         """
         pieces = self.tree[1] or [b""]
         if all(type(piece) is bytes for piece in pieces[at : at + size]):
@@ -176,7 +188,7 @@ def _text_of(value: object) -> str:
 
 
 def bytes_of(value: object) -> bytes:
-    """Return a value as it appears among words."""
+    """Return the bytes of a value as a word of a text command, such as b"5" for 5."""
     if isinstance(value, bytes):
         return value
     try:
@@ -194,7 +206,11 @@ ENCODERS: dict[str, Callable[[Any], bytes]] = {
 
 
 def converted(value: Any, like: Any, form: str) -> Any:
-    """Return `value` converted to the type of `like` if that is possible, such as "7" to 7."""
+    """Return `value` converted to the type of `like` if that is possible, such as "7" to 7.
+
+    `form` is the `Message.form` of the message that will hold the value. Words have no types, so a
+    value for the form `words` is returned unchanged.
+    """
     if form == "words" or (type(value) is type(like) and form != "raw"):
         return value
     if isinstance(like, bytes):
@@ -213,7 +229,10 @@ def _word(text: str) -> str | int:
 
 
 def _pairs(text: str, words: re.Pattern[str]) -> list[list[Any]]:
-    """Split a text into [separator, word] pairs; any remainder ends the list as [remainder]."""
+    """Split a text into [separator, word] pairs, where each separator precedes its word.
+
+    Any text after the last word is added as a list of one item.
+    """
     *parts, end = words.split(text, _MOST_PIECES)
     pairs: list[list[Any]] = [
         [gap, _word(word)] for gap, word in zip(parts[::2], parts[1::2], strict=True)
@@ -222,7 +241,10 @@ def _pairs(text: str, words: re.Pattern[str]) -> list[list[Any]]:
 
 
 def _document(data: bytes, text: str, is_text: bool) -> Message | None:
-    """Parse data that ends in JSON, or is CBOR after an optional one-byte opcode; else None."""
+    """Parse `data` as a message with a JSON or CBOR document; return None if it has no document.
+
+    JSON may follow some words, and CBOR may follow a one-byte opcode.
+    """
     if bracket := re.search(r"[{\[]", text):
         with suppress(ValueError, RecursionError):
             document = json.loads(text[bracket.start() :])
@@ -231,7 +253,8 @@ def _document(data: bytes, text: str, is_text: bool) -> Message | None:
     for start in () if is_text else (0, 1):
         with suppress(Exception):  # not everything that decodes can be encoded
             value = codec.decode_any(data[start:])
-            # Other data may begin with valid CBOR by chance.
+            # Data in another format may begin with valid CBOR by chance. So the decoded value must
+            # account for all of the bytes.
             is_whole = len(codec.encode(value)) >= len(data) - start
             if is_whole and isinstance(value, dict | list):
                 return Message("cbor", [[[data[:start]]] * start, value])
@@ -258,7 +281,10 @@ def readings(data: bytes) -> Iterator[Message]:
 
 
 def fields_of(data: bytes) -> list[Field]:
-    """Return the fields of all readings that are worth replacing, up to `MOST_FIELDS`."""
+    """Return the fields of a command that are worth replacing with other values.
+
+    They may come from several readings of `data`, and there are at most `MOST_FIELDS`.
+    """
     first, *others = readings(data)
     if first.form == "raw":
         sizes = product((8, 4, 2, 1), range(MOST_OFFSET))
@@ -268,7 +294,8 @@ def fields_of(data: bytes) -> list[Field]:
         return others[0].fields[:8] + windows
 
     fields = first.fields if first.form == "words" else first.places
-    # The keys of a nested object are often the caller's data.
+    # The keys of a nested dict are often the caller's data, such as names. So the first key of each
+    # dict counts as a field too.
     nested = [
         field
         for field in fields

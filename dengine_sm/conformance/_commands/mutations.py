@@ -1,4 +1,4 @@
-"""Hostile values for the fields of a command."""
+"""Extreme and malformed ("hostile") values for the fields of a command, to provoke errors."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ _DAY = re.compile(r"\d{4}-\d\d-\d\d")
 _DAYS = ("9999-12-31", "0001-01-01", "2024-02-29", "2023-02-30", "0000-00-00", "10000-01-01")
 _INSTANTS = ("9999-12-31T23:59:59-23:59", "0001-01-01T00:00:00+23:59", "2024-01-01T00:00:00")
 _DEPTHS = (600, 300, 5000)
-"""The depths of nested values to try. A parser accepts the two smaller depths, at which a copy or
-an encoder may still exceed the recursion limit.
+"""The depths of nested lists to try. A parser accepts the two smaller depths, but code that copies
+or encodes the parsed value may still exceed the recursion limit.
 """
 _DIGITS = (b"9" * 4300, b"9" * 5000)
 """The longest integer that Python converts to and from text, and a longer one."""
@@ -66,11 +66,14 @@ FIXED: Sequence[bytes] = (
     *(b" ", b"\n", b"\0", b"\x80", b"\xef\xbb\xbf{}", b"\xff\xfe{\0}\0", b"-" * 10_000 + b"1"),
     *dict.fromkeys(value for values in _HOSTILE.values() for value in values if value),
 )
-"""Commands that are hostile whatever the format."""
+"""Whole commands that are extreme or malformed, to try whatever format the machine uses."""
 
 
 def with_odd_texts(field: Field) -> list[bytes]:
-    """Return a variant of a command for each of `_ODD_TEXTS`, if its field takes a text."""
+    """Return variants of the field's command, with each of `_ODD_TEXTS` in the field.
+
+    The list is empty if the field takes no text. A CBOR text gets no surrogate.
+    """
     if not field.takes_text:
         return []
     if field.form == "words" or isinstance(field.value, bytes):
@@ -81,7 +84,7 @@ def with_odd_texts(field: Field) -> list[bytes]:
 
 
 def mutants_of(field: Field) -> list[bytes]:
-    """Return a variant of a command for each hostile value in its field."""
+    """Return variants of the field's command, each with an extreme or malformed value in it."""
     if field.form == "raw":
         return [*map(field.spliced, _extremes(len(field.value)))]
     similar = _lookalikes(bytes_of(field.value)) if field.takes_text else _reshaped(field.value)

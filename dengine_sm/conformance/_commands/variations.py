@@ -23,7 +23,11 @@ _MOST_VARIANTS = 120
 
 
 def ordinary_fields(command: bytes) -> list[Field]:
-    """Return a command's fields that hold a single value, except a first word that is a verb."""
+    """Return the fields of a command that hold a text, bytes or a number, and so can be varied.
+
+    If the command begins with an alphabetic word and has further fields, that word is left out: it
+    probably selects the operation, as in `deposit 5`. So is the first byte of a binary command.
+    """
     message = next(readings(command))
     if message.form == "raw":
         return message.fields[1 : messages.MOST_OFFSET]
@@ -70,8 +74,8 @@ def similar_to(text: str) -> list[str]:
 def other_spellings(field: Field) -> list[bytes]:
     """Return variants of the field's command that spell its value differently, likeliest first.
 
-    A machine may take these for the same name: another case, leading zeros, spaces around it, no
-    punctuation, decomposed letters, and a number as a text or the reverse.
+    A machine may take these spellings for the same name: another case, leading zeros, spaces around
+    the name, no punctuation, decomposed letters, a number as a text, and a text as a number.
     """
     if field.form == "raw" or type(field.value) not in (str, bytes, int):
         return []
@@ -101,7 +105,10 @@ def other_spellings(field: Field) -> list[bytes]:
 
 
 def separators_in(constants: Iterable[object]) -> list[str]:
-    """Return the punctuation in some code's short string constants, which may separate names."""
+    """Return the characters that some code may use to join names, such as ":" or "/".
+
+    They are the characters, other than letters and digits, in its strings of length 1 or 2.
+    """
     texts = (constant for constant in constants if isinstance(constant, str) and len(constant) <= 2)
     return sorted({char for text in texts for char in text if not char.isalnum()})
 
@@ -109,9 +116,10 @@ def separators_in(constants: Iterable[object]) -> list[str]:
 def with_separators(
     examples: Sequence[bytes], separators: Sequence[str]
 ) -> Iterator[tuple[int, bytes, str]]:
-    """Yield (position of an example, variant, name), where the variant has a separator in the name.
+    """Yield variants of the example commands in which a name contains a separator, as in `a:a`.
 
-    Code that joins names into one key may split such a key in the wrong place.
+    Each item is (position of the example, variant, original name). Code that joins names into one
+    key may split such a key in the wrong place.
     """
     names: dict[str, tuple[int, Field]] = {}
     for position, example in enumerate(examples):
@@ -125,14 +133,17 @@ def with_separators(
 
 
 def shape_of(text: str) -> str:
-    """Return a pattern that names of one kind share, such as `a-99` for `job-12`."""
+    """Return a pattern that names of one kind share, such as `a-99` for `job-12`.
+
+    `a` stands for a series of lower-case letters, `A` for one of capitals, and `9` for one digit.
+    """
     return re.sub("[0-9]", "9", re.sub("[A-Z]+", "A", re.sub("[a-z]+", "a", text)))
 
 
 def alike(text: str) -> list[str]:
-    """Return similar values with the same `shape_of`, those of the same length first.
+    """Return the values of `similar_to(text)` that have the same pattern as `text`; see `shape_of`.
 
-    The list is empty for "0".
+    Values of the same length as `text` come first. The list is empty if `text` is "0".
     """
     others = (
         other for other in similar_to(text) if shape_of(other) == shape_of(text) and text != "0"
@@ -154,7 +165,7 @@ def holding_text(field: Field, text: str) -> bytes:
 
 
 def with_texts(command: bytes, new_for: Callable[[str], str | None]) -> bytes:
-    """Return a command with the text of each ordinary field replaced by `new_for(text)`.
+    """Return a command in which each of its `ordinary_fields` holds `new_for(its old text)`.
 
     A field stays unchanged if `new_for` returns None or an empty text.
     """
@@ -186,8 +197,8 @@ def varied(examples: Sequence[bytes]) -> list[bytes]:
         for _ in range(rng.choice([1, 1, 2])):
             if fields := ordinary_fields(command):
                 text = text_of(field := rng.choice(fields))
-                # A value from another example makes commands use the same item, as in a transfer to
-                # oneself.
+                # A value that is taken from the examples makes two commands or fields name the same
+                # item, as in a transfer to oneself.
                 from_examples = [
                     value for value in known if value[:1].isdigit() == text[:1].isdigit()
                 ]

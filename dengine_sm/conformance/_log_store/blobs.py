@@ -85,7 +85,10 @@ async def _blobs(trial: StoreTrial, connections: Sequence[StoreClient]) -> None:
     newer: list[tuple[Any, bytes]] = []
 
     async def overtaken() -> AsyncIterator[bytes]:
-        """Yield two chunks; between them, another writer finishes a blob and trims up to it."""
+        """Yield two chunks of a blob, while another writer overtakes its upload.
+
+        Between the chunks, the other writer finishes a newer blob, and trims all older blobs.
+        """
         yield b"before "
         newer.append(await write(second, 100))
         await second.call("trim_blobs", newer[-1][0])

@@ -1,7 +1,7 @@
 """The fault scenarios of the check NODES, one for each call that a node makes of a store.
 
-A scenario makes its call with a fault, lets a second caller (the rival) compete with it, and checks
-what must hold afterwards.
+A scenario makes its call through `disturbed`, which injects the fault, and lets a second caller
+(the *rival*) compete with the call. The scenario then checks what must hold afterwards.
 """
 
 from __future__ import annotations
@@ -82,7 +82,10 @@ class Calls:
         return records
 
     async def _fill(self) -> tuple[Place, list[Record]]:
-        """Append three records; return the place before the unread records, and those records."""
+        """Append three records, and read all records that this object has not read yet.
+
+        Return the place from which the reading began, and the records.
+        """
         start = self._place
         for _ in range(3):
             await self._append(self._witness)

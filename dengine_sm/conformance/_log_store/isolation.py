@@ -1,4 +1,7 @@
-"""The check of STORE-11: two logs on the same servers, one's name a prefix of the other's."""
+"""The check of STORE-11: two logs on the same servers must not affect each other.
+
+The name of one log is a prefix of the other's name.
+"""
 
 from __future__ import annotations
 
@@ -76,8 +79,8 @@ class _Log:
 
 async def neighbours(trial: StoreTrial) -> None:
     """STORE-11: each log is made, filled, trimmed and closed beside the other."""
-    # One name is the other plus a digit, so a store that appends numbers confuses "name" + "12"
-    # with "name1" + "2".
+    # One log's name is the other's plus a digit. A store that appends numbers to a log's name would
+    # then confuse "name" + "12" with "name1" + "2".
     stem = random_name()[:-1]
     keys = [trial.key() for _ in range(36)]
 
@@ -90,11 +93,13 @@ async def neighbours(trial: StoreTrial) -> None:
 
     await short.trim()
     await long.compare("after another log was trimmed")
-    await short.fill(keys[24:])  # The manifests of the two logs have had the same version numbers.
+    # Until this call, the manifests of the two logs have had the same version numbers.
+    await short.fill(keys[24:])
     await long.compare("after another log was filled again")
 
     await long.fill(keys[12:])
-    # The longer log gets more records, so that its trim covers all positions of the other log.
+    # The log `long` gets more records than `short`, so that its trim covers all of the positions
+    # that `short` uses.
     await long.fill([trial.key() for _ in range(12)])
     await long.trim()
     await short.compare("after another log was filled and trimmed")

@@ -1,4 +1,4 @@
-"""The check NODES: a seeded history of real nodes on the store, beside a reference replica."""
+"""The check NODES: real nodes on the store run random steps beside a reference replica."""
 
 from __future__ import annotations
 
@@ -68,11 +68,12 @@ async def nodes(trial: StoreTrial) -> None:
 async def _is_shared_by_forks(trial: StoreTrial) -> bool:
     """Tell whether a forked process can read what another has written to the store.
 
-    The contract does not require that, but the tests with kills need it.
+    The contract does not require that, but the steps that kill a node's process need it.
     """
     name = trial.new_name()
     sign = ""
-    # A fork does not start if the store's library hangs in a handler of `os.register_at_fork`.
+    # A forked process does not start if the store's library hangs in a handler that it has passed
+    # to `os.register_at_fork`. That raises `StartError`.
     with suppress(MismatchError, ProcessFailedError, StartError):
         for _ in range(2):
             host = Host(StoreAgent(trial, name), trial.recovery_s)

@@ -49,7 +49,10 @@ class Proxy:
         return self._ports[host, port]
 
     def cut(self, directions: Direction) -> None:
-        """Hold back the bytes of all connections, and of new ones until `heal`."""
+        """Hold back the bytes that flow in `directions`, on all existing connections.
+
+        New connections are cut in the same way, until `heal` is called.
+        """
         self._cut_for_new = directions
         for direction, gate in self._gates:
             if direction in directions:
@@ -102,5 +105,5 @@ async def _carry(
             await gate.wait()
             writer.write(data)
             await writer.drain()
-    await gate.wait()  # the end of a connection does not cross a cut either
+    await gate.wait()  # a cut also holds back the news that the other side has closed
     writer.close()

@@ -253,8 +253,8 @@ async def _restart_during_appends(
         # Poll, so that the writers are in the middle of a call when the servers are killed.
         while len(written) < count:  # noqa: ASYNC110
             await asyncio.sleep(0)
-        # The hook is not called in a thread, because a server that is set to end with its parent
-        # would end with that thread.
+        # The hook is not called in a separate thread. It starts the servers, and a server that is
+        # set to die with its parent would die as soon as that thread ends.
         if inspect.isawaitable(restarting := hook()):
             await restarting
 
@@ -326,7 +326,8 @@ async def places(trial: StoreTrial) -> None:
 
     for place in wrong.values():
         other = await first.another()
-        with suppress(DataLossError):  # `append` may leave this to `read`
+        # `append` need not detect a wrong place: a store may leave that to `read`.
+        with suppress(DataLossError):
             written[await other.call("append", trial.key(), "log", b"", place)] = "log", b""
         await other.close()
 
@@ -336,7 +337,8 @@ async def places(trial: StoreTrial) -> None:
 async def _refused(connection: StoreClient, place: Place, what: str) -> None:
     """Expect `read` and `tail` to raise `DataLossError` for a place that the log does not have."""
     for method in "read", "tail":
-        other = await connection.another()  # a store may stay broken after a loss
+        # Each call gets a new connection, because a store may stay unusable after `DataLossError`.
+        other = await connection.another()
         try:
             observed = await other.call(method, place)
         except DataLossError:

@@ -89,8 +89,8 @@ async def _records(
     async def write_all() -> None:
         await append_from_the_start()
         await together(map(write, writers))
-        # A store that searches for a duplicate from the given place now has to search the whole
-        # log.
+        # This append names the start of the log as its place. A store that searches for a duplicate
+        # key from the given place on therefore has to search the whole log.
         await append_from_the_start()
         await write_record(writers[0], written, b"end")
 
@@ -116,7 +116,8 @@ async def _records(
         await first.call("trim", kept.position)
         await compare_trimmed(late, written, kept, end)
 
-    # A trim that stops early must not leave a hole, which a reader would skip or wait in.
+    # A trim may stop early, but must not leave a gap between the remaining records. A reader would
+    # skip such a gap, or wait in it.
     for trimmed in range(0, kept.position, max(kept.position // 8, 1)):
         other = await first.another()
         await is_trimmed(other, place_of(records[trimmed - 1]) if trimmed else Place(), records)
@@ -153,7 +154,7 @@ async def _blobs(trial: StoreTrial, writer: StoreClient, reader: StoreClient) ->
     try:
         writer.attempts = reader.attempts = _ATTEMPTS
         observed = await reader.read_blob(large := await writer.write_blob(many))
-    except StoreUnavailableError:  # each lost answer starts the blob again
+    except StoreUnavailableError:  # each lost answer has made the whole blob start again
         trial.partly_tested("a blob of many chunks", "let the store repeat a chunk that fails")
         writer.attempts = reader.attempts = math.inf
         chunks[:] = [b"few", b"chunks"]
@@ -163,8 +164,9 @@ async def _blobs(trial: StoreTrial, writer: StoreClient, reader: StoreClient) ->
     writer.attempts = reader.attempts = math.inf
     expect(f"a blob of {len(chunks)} chunks", digest(b"".join(chunks)), digest(observed))
 
-    # There are enough blobs for their numbers to gain a digit. The blobs have equal chunks, because
-    # a store that deduplicates chunks must not delete the shared ones when it trims one blob.
+    # There are more than ten blobs, so that a store that numbers them needs a further digit. The
+    # blobs have equal chunks, to test that a store that deduplicates chunks does not delete the
+    # shared chunks when it trims one blob.
     small = [[b"equal", b"equal", b"%d" % number] for number in range(11 * min(trial.scale, 10))]
     references = [await writer.write_blob(blob_chunks) for blob_chunks in small]
     await writer.publish(b"kept")

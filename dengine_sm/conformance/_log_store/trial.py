@@ -43,7 +43,8 @@ async def together(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     try:
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(call) for call in calls]
-    except BaseExceptionGroup as errors:  # a `StartError` is no `Exception`
+    # `ExceptionGroup` would miss a `StartError`, which is no subclass of `Exception`.
+    except BaseExceptionGroup as errors:
         first = errors.exceptions[0]
         raise first from first.__cause__
     return [task.result() for task in tasks]
@@ -103,7 +104,7 @@ class StoreTrial(BaseTrial):
         try:
             await check(self)
         except BaseException:
-            with suppress(Exception):  # there is a finding already
+            with suppress(Exception):  # an error of the cleanup must not hide the check's error
                 await self.cleanup.aclose()
             raise
         await self.cleanup.aclose()
@@ -119,7 +120,7 @@ class StoreTrial(BaseTrial):
         return result
 
     def new_name(self, name: str = "") -> str:
-        """Add a scratch log's name to `self.names` and return it; by default, a random name."""
+        """Record `name`, or else a random name, in `self.names` as a scratch log, and return it."""
         self.names.append(name or random_name())
         return self.names[-1]
 
@@ -173,10 +174,12 @@ class StoreClient:
         """The place of the record that was read last."""
 
     async def _ask(self, what: str, call: Callable[[Paced], Awaitable[T]]) -> T:
-        """Repeat a call of the store while it is unavailable, within the trial's time limit.
+        """Make a call of the store, and repeat it while the store is unavailable.
 
-        `call` gets a function with which to wrap the chunks of a blob, so that each new chunk
-        restarts the time limit. The outcome is added to the trial's history.
+        The call gives up after `self.attempts` failures, and fails the check after the trial's time
+        limit. `call` gets a function with which to wrap the chunks of a blob, so that each new
+        chunk restarts the time limit. The outcome is added to `trial.history`, which a finding
+        shows.
         """
         what = f"{self.label}.{what}"
         cause = "no answer"
@@ -222,12 +225,12 @@ class StoreClient:
                 self._trial.history.append(f"{what} {outcome}")
 
     async def call(self, method: str, *arguments: Any) -> Any:
-        """Call a method of the store."""
+        """Call a method of the store by its name, with retries while the store is unavailable."""
         what = f"{method}({', '.join(map(_brief, arguments))})"
         return await self._ask(what, lambda _: getattr(self.store, method)(*arguments))
 
     async def open(self, identity: str = "") -> StoreClient:
-        """Open the store, and check its attributes."""
+        """Open the store, check that it has the attributes of an open store, and return `self`."""
 
         async def attempt(_: Paced) -> Identity:
             try:
@@ -260,12 +263,12 @@ class StoreClient:
             return "trimmed records"
 
     async def append(self, data: bytes) -> int:
-        """Append a record with a new key."""
+        """Append a record with a new key, and return the record's position."""
         position: int = await self.call("append", self._trial.key(), "log", data, self.place)
         return position
 
     async def tail(self) -> int:
-        """Ask for the end of the log."""
+        """Return the position at which the log ends, as the store's `tail` reports it."""
         position: int = await self.call("tail", self.place)
         return position
 

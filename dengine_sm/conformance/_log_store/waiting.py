@@ -81,9 +81,12 @@ async def _idle(trial: StoreTrial, reader: StoreClient) -> None:
         counting.cancel()
 
     cpu_share = (time.process_time() - cpu_s) / idle_s
-    # A store that waits without asking its servers may be faster than a round trip.
+    # A read has waited if it took a little longer than a round trip to the servers. `_POLL_S` is
+    # always enough, because a store that waits without asking its servers may be faster than a
+    # round trip.
     least_s = min(round_trip_s + _LEAST_WAIT_S, _POLL_S)
-    # A busy computer slows most reads, and a sound store may wake for nothing now and then.
+    # A few faster reads are tolerated, because a correct store may wake without a record now and
+    # then. The share is small, because a busy computer slows most reads even of a busy loop.
     waits = sum(read_s < least_s for read_s in reads_s) < max(5, len(reads_s) / 8)
     observed = f"{len(reads_s)} reads in {idle_s:.1f} s, a busy loop"
     require("read of an idle log", waits, "that it waits for a record, or sleeps", observed)
