@@ -67,13 +67,14 @@ def _ending(last: _Last) -> Ending:
 def _commands(trial: Trial) -> tuple[list[bytes], list[_Last]]:
     """Return a list of commands that the machine accepts in that order, and some ways to end a log.
 
-    The second list has, for each kind of command, a few commands with which a history may end. It
-    is empty for a `Machine`, and has only a put and a delete if only an engine is under test.
+    The second list has, for each kind of command, a few commands with which a history may end. If
+    only an engine is under test, it has just a put and a delete. For a `Machine`, the second list
+    is empty, and the first has random commands, which the machine may also reject.
     """
     rng = Random(trial.seed)  # noqa: S311 - no secret
 
-    # For a `Machine` or a mere engine, the library's own code applies the entries. That code stores
-    # all kinds of command alike, so few endings are needed.
+    # For a `Machine`, or if only an engine is under test, the library's own code applies the
+    # entries. That code stores all kinds of command alike, so few endings are needed.
     if trial.logs_effects:
         return rng.choices(trial.commands, k=_DRAWN), []
     if trial.is_only_an_engine:

@@ -118,8 +118,8 @@ def read_beside(name: str, read: Callable[..., object], *arguments: Any) -> None
 def log_to_observe(trial: Trial) -> Chunks:
     """Return chunks of commands for `observe` to apply.
 
-    They include the author's examples and each kind of command. A `Machine` or a mere engine gets
-    only random commands, because the library's own code applies its entries.
+    They include the author's examples and each kind of command. For a `Machine`, or if only an
+    engine is under test, they are just random, because the library's own code applies the entries.
     """
     entries = trial.effort(300, 2000, 20_000)
     if trial.is_only_an_engine or trial.logs_effects:
