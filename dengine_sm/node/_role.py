@@ -54,8 +54,8 @@ class Role:
     is_temporary: bool = False
     """Whether this is the temporary node of a tool or a client, which commits only on request.
 
-    Such a node offers and deploys no schema or settings, runs no timer, task or maintenance, and
-    deletes history only for a purge.
+    Such a node tells its cluster of no schema or settings, and deploys none. It runs no timer, task
+    or maintenance, and deletes history only for a purge that was requested.
     """
     is_trial: bool = False
     """Whether the node is started only as a test, on a copy of the backed-up data. `auto_restore`
@@ -63,8 +63,8 @@ class Role:
     instance.
     """
     original: Path | None = None
-    """The data directory of which a tool has made the node's copy. A custom machine's answers in
-    the replay are compared with those that a node has acknowledged there.
+    """The original data directory, if a tool runs this node on a copy of it. When a custom machine
+    replays the log, its answers are compared with those that were acknowledged in the original.
     """
     is_service: bool = False
     """Whether the node belongs to the long-running service, as after `serve()` or in
@@ -95,11 +95,15 @@ class Role:
     its backup's writer. Programs that were written for 0.5.0 rely on that error.
     """
     known_log: str = ""
-    """The identity of the shared log that this process has used before."""
+    """The identity of the shared log that this process has used before; empty if there is none. The
+    node refuses to start if its URL now leads to another log.
+    """
     on_locked: Callable[[], None] = lambda: None
     """Is called when the node has locked its directory, before it opens the log."""
     head_start: Callable[[], HeadStart | None] = lambda: None
-    """Returns this process's head start, if any; the node calls it once the directory is locked."""
+    """Returns what this process has prepared while it waited to become the primary worker, if
+    anything. The node calls this function once the directory is locked.
+    """
     on_applied: Callable[[CommitLog, EntryBlock], None] | None = None
     """Is called with the entries of each applied chunk."""
     waiting_workers: Callable[[], list[bool]] = list

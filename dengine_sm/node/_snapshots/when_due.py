@@ -13,8 +13,8 @@ processes with its format only in these cases:
   with edited code, such as a canary that is being withdrawn. A snapshot would make the result of
   its replay permanent.
 - The node runs in a script, which would otherwise publish the whole state each time it runs. A
-  process counts as a script if it is not the service (as after `serve()`), has joined running hosts
-  within the last minute, and would save only its own commands.
+  process counts as a script if it does not belong to the service, has joined running hosts within
+  the last minute, and would save only its own commands.
 
 Once hosts have given different answers to a command, the newest snapshot may have a wrong state. So
 a host that has seen such a difference never leaves its snapshot to a worker, because the worker
@@ -176,8 +176,8 @@ class Leaving(NamedTuple):
     has_joined: bool
     """Whether this node looks like a script that has joined a running cluster.
 
-    That is so if its process is not the service (as after `serve()`), and one of the hosts that
-    keep serving was already running when this node started.
+    That is so if its process does not belong to the service, and one of the hosts that keep serving
+    was already running when this node started. See `Role.is_service`.
     """
     run_s: float
     """The time since this node has started."""
