@@ -1,7 +1,8 @@
 """The check of STORE-12: nodes recover from network faults that neither side is notified of.
 
-Each fault has its own node and proxy. The nodes share one log and one outage. That keeps the check
-short, and if a dead connection holds a lock on the servers, the lock stops the other nodes.
+Each fault has its own node and proxy, but the nodes share one log, and are cut off during the same
+period. That keeps the check short. It also reveals a dead connection that holds a lock on the
+servers, because the lock stops the other nodes.
 """
 
 from __future__ import annotations
@@ -43,13 +44,13 @@ class _Writer:
         self.acknowledged: list[bytes] = []
         self.refused: list[bytes] = []
         self.worked_s = -math.inf
-        """The `time.monotonic()` at the start of the last round in which the node wrote, read, and
-        reported no outage.
+        """The `time.monotonic()` at which the node's latest successful write and read began. They
+        count only if the node reported no outage afterwards.
         """
         self.problem = "no answer"
         self.is_stopped = False
-        """Set to end `run`. Cancelling its task is not enough, because a store may swallow a
-        cancellation, as `asyncio.wait_for` of Python 3.11 does.
+        """Set this to True to end `run`. Cancelling the task of `run` is not enough, because a
+        store may swallow a cancellation, as `asyncio.wait_for` of Python 3.11 does.
         """
         self._cut: tuple[Direction, asyncio.Future[None]] | None = None
         self._trial = trial

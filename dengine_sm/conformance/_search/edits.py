@@ -1,4 +1,7 @@
-"""The guided search's random edits of commands and histories, which use the code's constants.
+"""Edits commands and queries at random for `GuidedSearch`, with constants from the author's code.
+
+A *step* is a command or a query, and a *run* is the sequence of steps that a machine has got so
+far. A value in a step may be a *reference* to a value in an earlier answer; see `Reference`.
 
 A *verb* is a word of the author's code that selects the operation of an example, such as `deposit`.
 """
@@ -38,13 +41,14 @@ _MOST_REFUSALS = 5
 
 
 class Editor:
-    """Makes the search's random edits. Its methods take values from the run so far.
+    """Makes random edits of steps, with constants of the author's code and values of the run.
 
     Args:
         rng: the source of all choices.
         constants: the numbers and texts of the author's code.
         examples: the example steps, from which the editor learns which words are verbs.
-        near: the constants near a branch that was not taken. If given, only these are tried.
+        near: the constants near a branch that was not taken. If it has words or numbers, the editor
+            draws from them instead of from all words or numbers in `constants`.
     """
 
     def __init__(
@@ -68,7 +72,10 @@ class Editor:
         """The constants that may be a length or a count."""
 
     def varied(self, step: Step, run: Run) -> Step:
-        """Return a step with another value or field, two values swapped, or a longer list."""
+        """Return the step with one random edit, or now and then unchanged.
+
+        The edit changes a value, swaps two values, adds or removes a field, or lengthens a list.
+        """
         message = step.message
         rng = self._rng
         if message.form == "raw" and rng.random() < 0.7:
@@ -94,12 +101,17 @@ class Editor:
 
         old = run.value_of(old) if isinstance(old, Reference) else old
         new = self._other(old, message.form, run)
-        if self._is_verb(old) and self._is_verb(new):  # its answers would count for the wrong kind
+        # Another verb would make the step another operation, but its answers would still be filed
+        # under the `kind` of the original example.
+        if self._is_verb(old) and self._is_verb(new):
             return step
         return attrs.evolve(step, message=message.holding(path, new))
 
     def related(self, step: Step, run: Run) -> Step:
-        """Return a step with values from earlier answers and commands, to act on the same item."""
+        """Return the step with some values taken from earlier answers and commands of the run.
+
+        The step is then likely to act on an item that already exists.
+        """
         message = step.message
         rng = self._rng
         back = rng.choice((0, 0, 0, 1, -1, rng.randrange(8)))
@@ -116,7 +128,8 @@ class Editor:
 
         places = [self._field(message)]
         share = rng.choice((0, 0.3, 0.6, 0.9))
-        if message.form == "raw":  # it has no fields, so some bytes make room for an answer
+        # Raw bytes show no boundaries of fields, so a random range of the bytes gets the new value.
+        if message.form == "raw":
             offers = self._some(offers[: rng.choice((1, 99))], 1)
             size = len(offers[0][1]) if isinstance(offers[0][1], bytes) else 0
             window = self._window(message, size)
@@ -139,7 +152,8 @@ class Editor:
                 continue
 
             old = old.example if isinstance(old, Reference) else old
-            # A value that merely looks alike must not crowd out the answers.
+            # Half of the time, only values from answers are candidates. Otherwise, values from
+            # earlier commands that merely look alike could crowd them out.
             from_answers = [offer for offer in offers if offer[2]] if rng.random() < 0.5 else []
             weights = [
                 _likeness(field.name, old, name, value) * (5 if source in run.ids else 1)
@@ -147,7 +161,8 @@ class Editor:
             ]
             ((_, new, source),) = rng.choices(from_answers or offers, weights)
             if source:
-                # Two fields of one kind usually name two different items, as in a transfer.
+                # Two fields that take their ids from the same source usually name two different
+                # items, as in a transfer. So each further field refers to an older answer.
                 new = run.reference(*source, back + sources.count(source), old)
                 sources.append(source)
             elif isinstance(new, Reference):
@@ -188,7 +203,10 @@ class Editor:
 
     @staticmethod
     def with_latest_answers(step: Step) -> Step:
-        """Return a step whose references lead to the latest answers, as after fresh commands."""
+        """Return the step with its references shifted, so that the smallest `back` becomes 0.
+
+        If the step is repeated after the commands that it needs, it then uses their new answers.
+        """
         references = step.message.references
         least = min((reference.back for reference in references), default=0)
         return _with_values(
@@ -202,7 +220,8 @@ class Editor:
         names = [field.value for field in fields if type(field.value) in (str, bytes, int)]
         texts = [name for name in names if not isinstance(name, int)]
         sample = self._some(names, rng.choice((1, len(names) // 2 + 1)))
-        # With these, each repetition of a single step takes another of the earlier items.
+        # If references are varied too, each repetition of a single step acts on another of the
+        # items that earlier answers have named.
         references = steps[0].message.references * (len(steps) == 1 and rng.random() < 0.4)
         return [*rng.choice([[], sample, sample, texts, names, names]), *references]
 
@@ -224,7 +243,10 @@ class Editor:
                 names, refusals = self._names_in(steps), refusals + 1
 
     def count(self, most: int) -> int:
-        """Return a length or a number of repetitions, mostly one that is next to a constant."""
+        """Return a random length or number of repetitions, mostly within 1 of a constant.
+
+        Only constants up to `most` are used, but the result may exceed `most`.
+        """
         rng = self._rng
         sizes = [size for size in self.sizes if size <= most]
         size = rng.choice(sizes if sizes and self._is_aimed else [*sizes, 3, 3, 10])
@@ -234,7 +256,11 @@ class Editor:
         return self._rng.sample(items, min(len(items), count))
 
     def _weight(self, field: Field) -> float:
-        """Return how much a field is worth varying. Changing a verb usually spoils the command."""
+        """Return the weight, up to 1, with which a field is chosen for an edit.
+
+        A field that is probably the verb gets a low weight, since changing the verb usually spoils
+        the command.
+        """
         message = field.message
         path = field.path
         value = field.value
@@ -298,7 +324,8 @@ class Editor:
     def _text(self, old: str, run: Run) -> str:
         rng = self._rng
         choice = self._rng.random()
-        if old in self._words and choice < 0.6:  # the alternatives are near it in the code
+        # The other words that this field accepts are probably near the old word in the code.
+        if old in self._words and choice < 0.6:
             position = self._words[old] + rng.randint(-5, 5)
             return self._all_words[position % len(self._all_words)]
 
@@ -320,7 +347,10 @@ class Editor:
         return rng.choice(similar_to(old)[: rng.choice((3, 30))])
 
     def _reshaped(self, message: Message, run: Run) -> Message:
-        """Add or remove a field, or give a list as many items as a constant."""
+        """Return the message with a field added or removed, or with a longer list or dict.
+
+        The new length is usually close to a constant of the author's code.
+        """
         rng = self._rng
         place = rng.choice(
             [place for place in message.places if isinstance(place.value, dict | list)]
@@ -330,7 +360,8 @@ class Editor:
         words = self._word_list
         number = self._number(1, run)
         word = words[position := rng.randrange(len(words))]
-        following = words[(position + 1) % len(words)]  # as in `get("tier") == "gold"`
+        # The next constant in the code is often the value for this key: `get("tier") == "gold"`.
+        following = words[(position + 1) % len(words)]
         extra = rng.choice([following, following, rng.choice(words), number, number, True])
         if message.form != "raw" and rng.random() < 0.2 and message.fields:
             extra = rng.choice(message.fields).value
@@ -354,7 +385,7 @@ class Editor:
         return message.holding(path, new)
 
     def _window(self, message: Message, size: int = 0) -> Field:
-        """Choose some pieces of raw bytes, and return them as one field."""
+        """Choose a random range of a raw message's bytes, and return the range as one field."""
         count = len(message.tree[1]) or 1
         rng = self._rng
         size = size or rng.choice((1, 2, 4, 4, 8, count))
@@ -382,7 +413,11 @@ def _numbers_in(constants: Constants) -> list[float]:
 
 
 def _lengthened(old: Any, count: int, *, is_words: bool, is_same: bool) -> Any:
-    """Return a list or a dict with `count` items, which are variants of its last one."""
+    """Return a list or a dict extended to `count` items, by adding variants of its last item.
+
+    With `is_same`, a list gets plain copies instead. With `is_words`, `old` has the words of a text
+    command as [separator, word] pairs, and its last word is extended to a series of `count` words.
+    """
     if isinstance(old, dict):
         key = [*old][-1]
         return old | {_numbered(key, number): old[key] for number in range(1, count - len(old) + 1)}
@@ -390,14 +425,18 @@ def _lengthened(old: Any, count: int, *, is_words: bool, is_same: bool) -> Any:
         return old + [
             _numbered(old[-1], number * (not is_same)) for number in range(1, count - len(old) + 1)
         ]
-    gap, *word = old[-1]  # an unknown number of words precedes the list
+    # It is not known how many of the words precede the command's list, so `len(old)` is ignored.
+    gap, *word = old[-1]
     return old + [
         [gap or " ", *_numbered(word, number * (not is_same))] for number in range(1, count)
     ]
 
 
 def _numbered(value: Any, number: int) -> Any:
-    """Return the variant of a value that has this number. Variant 0 is the value itself."""
+    """Return the `number`th variant of a value, such as "job-14" for "job-12" and 2.
+
+    Variant 0 is the value itself. Some types, such as `bool`, have no other variants.
+    """
     if not number or isinstance(value, bool):
         return value
     if isinstance(value, Reference):
@@ -422,7 +461,10 @@ def _numbered(value: Any, number: int) -> Any:
 
 
 def _with_values(step: Step, olds: Sequence[Any], new_for: Any) -> Step:
-    """Return the step with `new_for(value)` for each value in `olds` among its first 24 fields."""
+    """Return the step with each value that is in `olds` replaced by `new_for(value)`.
+
+    Only the step's first 24 fields are considered.
+    """
     message = step.message
     for field in message.fields[:24] if olds else ():
         if field.value in olds:
@@ -431,7 +473,10 @@ def _with_values(step: Step, olds: Sequence[Any], new_for: Any) -> Step:
 
 
 def _likeness(name: object, value: Any, other_name: object, other: Any) -> float:
-    """Return how likely a field is to take the value of another, such as the id in an answer."""
+    """Score how well the value `other`, such as an id in an answer, would fit in place of `value`.
+
+    The score is higher if the values look alike, and if their fields have similar names.
+    """
     other = other.example if isinstance(other, Reference) else other
     (pattern, length), (other_pattern, other_length) = _outline(value), _outline(other)
     likeness = (4 if pattern == other_pattern else 1) * (2 if length == other_length else 1)
@@ -446,7 +491,11 @@ def _outline(value: Any) -> tuple[str, int]:
 
 @functools.lru_cache(maxsize=4096)
 def _outline_of_text(text: str | bytes) -> tuple[str, int]:
-    """Return a text's pattern of character classes, and its length, which similar ids share."""
+    """Return a text's pattern and its length, which are usually equal for ids of one kind.
+
+    In the pattern, "a" stands for letters or a long hexadecimal number, and "9" for digits. So
+    "job-12" gives ("a-9", 6).
+    """
     if isinstance(text, bytes):
         return "bytes", len(text)
     return re.sub(r"\d+", "9", re.sub(r"[0-9a-fA-F]{8,}|[^\W\d]+", "a", text)), len(text)

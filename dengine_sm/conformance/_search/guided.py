@@ -1,8 +1,13 @@
-"""Keeps each history that reaches something new in the author's code, and varies it further.
+"""A coverage-guided fuzzer: it keeps and varies each history that reaches new code of the author's.
 
-A *probe* counts the runs of one statement; see `Probes`. The *kind* of a step is the number of the
-example from which it was derived. A *context* tells apart steps that take the same path, for
-example by the previous command or by the size of an amount.
+A *step* is a command or a query, and a *history* is a sequence of steps. The *kind* of a step is
+the number of the example command or query from which it was derived. A *run* applies one history to
+a new machine, and its *plan* generates the steps; see `Run`. A None in a plan asks for a *reload*,
+at which a replica restarts or installs a snapshot.
+
+A *probe* counts how often one statement runs; see `Probes`. The *path* of a step is the set of
+statements that it has run, with a rough count of each. A *context* tells apart steps that take the
+same path, for example by the previous command or by the size of an amount.
 """
 
 from __future__ import annotations
@@ -35,12 +40,15 @@ _SHARE_OF_LONG = 0.35
 _STEPS_BETWEEN_SAMPLES = 10_000
 _STEPS_OF_A_DIAGNOSIS = 500
 _MOST_S = 15, 100, 3600
-"""The processor time after which the search gives up, by profile. Spending the budget of steps
-takes several times less, unless a command does much work in native code, which probes do not count.
+"""The processor time after which the search gives up, for `quick`, `standard` and `deep`. The
+search usually spends its budget of steps in a fraction of this time. It takes longer if a command
+does much work in native code, because probes do not count that work.
 """
 
 _Key = tuple[tuple[Any, ...], str, int]
-"""A path, which begins with whether its step was accepted, and the name and value of a context."""
+"""The key of a kept history: (path of its last step, name of a context, value of that context). The
+path is a tuple of whether the step was accepted, followed by (probe, rough count) pairs.
+"""
 
 
 class GuidedSearch:
@@ -54,7 +62,7 @@ class GuidedSearch:
     def __init__(self, trial: Trial) -> None:
         self._trial, self._rng = trial, Random(trial.seed)  # noqa: S311 - no secret
         self._attempts: Counter[int] = Counter()
-        """How many runs have tried to get beyond each probe."""
+        """For each probe, how many runs have aimed at an unreached statement that follows it."""
 
         commands = trial.given_examples or [command for kind in trial.kinds for command in kind[:4]]
         commands = [command for command in commands if len(command) <= _MOST_EXAMPLE_BYTES]
@@ -69,18 +77,24 @@ class GuidedSearch:
             [Step(kind, message, is_query) for message in readings(data)]
             for kind, (data, is_query) in enumerate(examples)
         ]
-        """For each example, its readings and then its variants that have taken a new path."""
+        """For each example, the steps to draw from. The first are the ways to parse the example
+        (see `readings`), and the rest are its variants that have taken a new path.
+        """
 
         examples_read = [steps[0] for steps in self._steps]
         self._new_editor = partial(Editor, self._rng, trial.probes.code.constants(), examples_read)
         self._editors: dict[int | None, Editor] = {None: self._new_editor()}
-        """The editor with all constants, and for some probes one with the constants near them."""
+        """The editors by the probe that they aim at, each with the constants near its probe. The
+        editor under None has all constants of the author's code.
+        """
         self._editor = self._editors[None]
         """The editor of the present run."""
 
         self._readings = [*map(len, self._steps)]
         self._histories: dict[_Key, tuple[list[Step], int, Step]] = {}
-        """For each path in each context, the shortest history: `steps[:count]`, and a last step."""
+        """For each path in each context, the shortest history that ends with that path. A value
+        (steps, count, last) stands for the history `[*steps[:count], last]`.
+        """
         self._keys_with: dict[int, list[_Key]] = defaultdict(list)
         """For each probe, the keys of `_histories` whose paths include it."""
         self._visits: Counter[int] = Counter()
@@ -88,7 +102,7 @@ class GuidedSearch:
         self._accepted: set[int] = set()
         """The kinds that have had at least one accepted step."""
         self._tested = {(probe, 1) for probe in trial.probes.take()}
-        """The probes, each with a rough count, that a fully tested history has reached."""
+        """The (probe, rough count) pairs that were reached by a history that got all tests."""
         self._long_runs: set[Hashable] = set()
         self.has_given_up = False
         """Whether the search has ended before its steps were spent, because they were too slow."""
@@ -104,16 +118,18 @@ class GuidedSearch:
         return steps // (6 if trial.subject.is_durable else 2)
 
     def runs(self) -> Iterator[tuple[Run, History | None]]:
-        """Yield each run, with its history if that needs all tests, and otherwise with None.
+        """Make runs until the budget is spent, and yield (run, history to test or None) for each.
 
-        A history needs all tests if it is suspicious or new, or is drawn as a periodic sample.
+        The caller is to give a yielded history all tests of a `Diagnosis`. A run yields its history
+        if the run is suspicious, has reached something new, or is drawn as a periodic sample.
         """
         budget = self._budget()
         spent = 0.0
         spent_on_long = 0.0
         sampled = 0.0
         until_s = process_time() + self._trial.effort(*_MOST_S)
-        # Reloads use up the budget of a full machine in a few runs, so some without them follow.
+        # For a machine that implements the whole contract itself, reloads use up the budget in a
+        # few runs. So this many extra runs without reloads follow.
         more = 0 if isinstance(self._trial.unstarted, Adapter) else self._trial.if_fast(25)
 
         while self._steps and (spent < budget or (more := more - 1) >= 0):
@@ -143,15 +159,17 @@ class GuidedSearch:
                 yield run, None
 
     def shortened(self, run: Run, fails: Callable[[History], bool]) -> History:
-        """Return the history of a run without the steps that are not needed for `fails`.
+        """Return the history of a run without the steps that are not needed for `fails` to be true.
 
-        The references are resolved anew for each attempt, so a token may change with its index.
+        Each shorter version is run again, so that references to earlier answers get new values. A
+        token in an answer may depend on the log index, which changes when steps are removed.
         """
         best = run.history()
 
         def attempt(steps: list[Step | None]) -> bool:
             nonlocal best
-            # Reloads cannot change the answers of this machine, and so are not needed here.
+            # This run only has to collect the machine's answers. A reload affects only a replica,
+            # so it cannot change those answers, and is left out.
             (again := Run(self._trial, reloads=False)).follow(iter(steps))
             if has_failed := fails(history := again.history()):
                 best = history
@@ -170,11 +188,14 @@ class GuidedSearch:
         return best
 
     def rare_commands(self) -> Iterator[list[tuple[bytes, int]]]:
-        """Yield the kept histories that end with an accepted command, each command with its wait.
+        """Yield kept histories that end with an accepted command, for the tests with faults.
 
-        First come the histories whose last command reaches a statement that the last command of no
-        shorter history reaches, the longest first. The shortest history of each other path follows,
-        and then those of the other contexts.
+        Each history is a list of (command, milliseconds to wait before it). The profile limits the
+        number and the length of the histories.
+
+        First come the histories whose last command runs a statement that no shorter history ends
+        with, the longest first. Next comes the shortest history of each other path, and then come
+        the histories that repeat a path in another context.
         """
         trial = self._trial
         ranked = []
@@ -195,7 +216,12 @@ class GuidedSearch:
             yield [(entry.data, now - then) for entry, (then, now) in zip(log, times, strict=True)]
 
     def _learn(self, done: Sequence[Done]) -> int | None:
-        """Keep what is new in a run. Return the position of its last step with untested code."""
+        """Keep each prefix of a run that ends with a new path or context, or gets there sooner.
+
+        Return the position of the last step that makes the run worth all tests, or None. Such a
+        step reaches a statement that no fully tested history has reached. Except in `quick`, a new
+        rough count of a statement, or a new rough length of an answer, also qualifies.
+        """
         kept: list[Step] = []
         new_at = None
         wait_ms = 0
@@ -217,8 +243,9 @@ class GuidedSearch:
                 new_at = position if reached - self._tested else new_at
                 self._tested |= reached
 
-            # The same path may leave another state after another command, after many of its own,
-            # or with a larger amount. A longer answer shows more of the state.
+            # The same path may leave a different state if it follows another command, has already
+            # been taken many times, or gets a larger amount. A longer answer shows more of the
+            # state. So each of these four circumstances is a context.
             keys: list[_Key] = [(path, "times", _rough(times[path]))]
             if is_command:
                 keys += [(path, "after", previous), (path, "amount", _magnitude(step))]
@@ -234,7 +261,8 @@ class GuidedSearch:
                 if key not in self._histories or len(kept) < self._histories[key][1]:
                     self._histories[key] = kept, len(kept), last
 
-            # Any other step changes nothing, so a kept history can have it only as its last step.
+            # Later steps can depend only on an accepted command, or on an answer that they refer
+            # to. So a kept history can have any other step only as its last step.
             if is_command or (is_accepted and step.kind in sources):
                 kept.append(last)
                 wait_ms, previous = 0, hash((*counts,))
@@ -246,7 +274,10 @@ class GuidedSearch:
         return new_at
 
     def _is_linked(self, step: Step) -> bool:
-        """Tell whether a step is its example with references in place of some of the values."""
+        """Tell whether a step is its example with references in place of some, but not all, values.
+
+        The result is False if the example is in `self.linked` already.
+        """
         if not step.message.references or self._examples[step.kind] in self.linked:
             return False
         literals = [
@@ -261,9 +292,11 @@ class GuidedSearch:
         )
 
     def _in_order(self, run: Run) -> Plan:
-        """Yield the examples in order; retry a rejected one with values from earlier answers.
+        """Yield the example commands twice in order, with the queries at random positions.
 
-        Some are left out, because an example such as `cancel` may use up what a later one needs.
+        A rejected example is retried with values from earlier answers. Except in the first run,
+        some examples are left out, because an example such as `cancel` may use up what a later
+        example needs. A few random steps follow.
         """
         rng = self._rng
         order = list[list[Step]]()
@@ -285,7 +318,11 @@ class GuidedSearch:
         yield from self._more(10, 0, run)
 
     def _plan(self, run: Run, is_long: bool) -> Plan:
-        """Choose a plan. About half of the plans aim at a statement that no run has got past."""
+        """Choose the plan of the next run at random, and set `self._editor` for it.
+
+        If a statement has never run although the statement before it has, about half of the plans
+        aim at such a statement. They use the constants near the statement before it.
+        """
         rng = self._rng
         probes = self._trial.probes
         probe = None
@@ -312,9 +349,14 @@ class GuidedSearch:
         return self._edited(self._parent(probe), run)
 
     def _parent(self, probe: int | None = None) -> list[Step]:
-        """Choose a kept history whose last step reaches `probe`; by default, prefer a rare one."""
+        """Choose a kept history to vary, whose last step runs the statement of `probe`.
+
+        Without `probe`, prefer a history whose last step runs a statement that few runs reach.
+        """
         rng = self._rng
-        if not self._keys_with:  # the first step has raised, under a clause that is left out
+        # No history was kept if the very first step has raised. The search goes on after that only
+        # if the broken clause is not among those under test.
+        if not self._keys_with:
             return [rng.choice(self._steps)[0]]
         probes = rng.choices([*self._keys_with], k=rng.choice((1, 3, 12)))
         probes = probes if probe is None else [probe]
@@ -326,7 +368,10 @@ class GuidedSearch:
         return [*steps[:length], last]
 
     def _last_varied(self, probe: int, run: Run) -> Plan:
-        """Yield a history that ends at a probe, and variants of the step that gets there."""
+        """Yield a kept history whose last step reaches `probe`, with many variants of that step.
+
+        The variants replace the step. They end early if five in a row have missed the probe.
+        """
         rng = self._rng
         editor = self._editor
         *earlier, last = self._parent(probe)
@@ -342,7 +387,8 @@ class GuidedSearch:
     def _last_postponed(self, steps: list[Step], run: Run) -> Plan:
         """Yield a kept history with other steps inserted before its last step.
 
-        The references of the last step are pinned, so that it still acts on the same item.
+        References in the last step keep pointing at the same answers, so that the step still acts
+        on the same item. The step is then run twice, and two variants of it follow.
         """
         rng = self._rng
         editor = self._editor
@@ -350,8 +396,9 @@ class GuidedSearch:
         yield from earlier
         last = run.pinned(last)
         if earlier and rng.random() < 0.35:
-            # A rejection must change nothing only after an accepted command of the same time, so
-            # the wait moves to these steps.
+            # The kit expects a rejected command to change nothing only if a command was accepted
+            # just before, at the same time. So the last step's wait is moved to the first inserted
+            # step, and the last step follows the inserted steps without a wait.
             again = editor.renamed(self._span(earlier[: rng.randint(1, len(earlier))]), run)
             if rng.random() < 0.5:
                 again[-1] = rng.choice((editor.varied, editor.related))(again[-1], run)
@@ -412,7 +459,11 @@ class GuidedSearch:
             yield from editor.repeated(span, editor.count(_SHORT), run)
 
     def _span(self, steps: Sequence[Step]) -> Sequence[Step]:
-        """Choose steps to repeat: the last few, or the last one and those that it needs."""
+        """Choose some of `steps` to repeat.
+
+        The result is either the last few steps, or the last step with the earlier steps that it
+        may need, such as those whose answers it refers to.
+        """
         if self._rng.random() < 0.6:
             return steps[-self._rng.choice((1, 1, 1, 2, 3, 8)) :]
         span, needed = list[Step](), {steps[-1].kind}
@@ -426,7 +477,11 @@ class GuidedSearch:
         return [self._editor.with_latest_answers(step) for step in span]
 
     def _more(self, count: int, reload_at: int, run: Run) -> Plan:
-        """Yield random steps. The odds vary, so that deletions do not always keep a state small."""
+        """Yield `count` random steps, with a reload before the step at position `reload_at`.
+
+        Each call draws new weights for the examples. With fixed weights, the commands that delete
+        items could keep the state small in every run.
+        """
         rng = self._rng
         editor = self._editor
         weights = [
@@ -453,7 +508,11 @@ class GuidedSearch:
             yield editor.delayed(step, run) if rng.random() < waits else step
 
     def _long(self, probe: int | None, run: Run) -> Plan:
-        """Yield a history that repeats its last steps as often as a large constant says."""
+        """Yield a kept history, and then repeat some of its steps very often, to exceed a limit.
+
+        The number of repetitions is close to a large constant of the author's code, or to a default
+        size. A reload and some random steps follow.
+        """
         rng = self._rng
         editor = self._editor
         trial = self._trial
@@ -464,7 +523,9 @@ class GuidedSearch:
             yield from self._long(None, run)
             return
 
-        if probe is None:  # a limit may also be a product of constants, or lie in a library
+        # A limit need not be a constant in the author's code: it may be a product of constants, or
+        # lie in a library. So a default size is tried too.
+        if probe is None:
             sizes.append(min(1100, most))
 
         for _ in range(20):
@@ -472,7 +533,8 @@ class GuidedSearch:
             span = self._span(steps)
             (size,) = rng.choices(sizes, [size**-0.5 for size in sizes])
             key = size, *sorted({step.kind for step in span}), rng.randrange(3)
-            # The same repetition is tried a few times, since other values may be numbered.
+            # The random part of `key` allows the same repetition up to three times, since
+            # `repeated` may choose other values to vary each time.
             if key not in self._long_runs and not span[-1].is_query:
                 break
 
@@ -487,11 +549,14 @@ class GuidedSearch:
 
 
 def _magnitude(step: Step) -> int:
-    """Return about the number of digits of the largest number in a step, up to 10."""
+    """Return roughly how many digits the largest integer in a step has, up to 10.
+
+    Only the step's first 12 fields are considered.
+    """
     numbers = (field.value for field in step.message.fields[:12] if type(field.value) is int)
     return min(max(numbers, default=0).bit_length() // 3, 10)
 
 
 def _rough(count: int) -> int:
-    """Return the same number for similar counts: 1, 2, 3, 4 to 7, 8 to 15, and more."""
+    """Return a count's bucket. 1, 2 and 3 have their own, as do 4 to 7, 8 to 15, and 16 or more."""
     return count if count < 4 else min(count.bit_length() + 1, 6)
