@@ -1,6 +1,6 @@
 """The conformance kit tests that a state machine keeps the contract of `dengine_sm.contract`.
 
-The folders are layers, and each imports only those above it:
+The folders are layers, and each imports only the folders that are listed before it:
 
 _harness/           for any plugin: findings, verdicts, shrinking and processes
 _commands/          the one parser of commands, with ordinary and hostile values for their fields
@@ -22,9 +22,9 @@ workload.py         the commands that the kit applies, and how it reads the stat
 pytest_plugin.py    the kit's options, shared fixtures and summary in pytest
 _option_aliases.py  the names that the options had before they got a prefix
 test_backend.py     the test classes that `dengine-sm conformance` runs on a state machine
-_machine_class.py   checks the class or backend that this command names
-_report.py          the result of this command, in the terminal, as JSON and as a page
-templates/          the template of that page
+_machine_class.py   checks the class or backend that is given to `dengine-sm conformance`
+_report.py          the result of `dengine-sm conformance`: in the terminal, as JSON and as HTML
+templates/          the template of the HTML page
 
 `MachineTests`, for a `Machine` class, is in `application/_hosted/conformance/`.
 """
@@ -48,7 +48,8 @@ __all__ = ["BackupTargetTests", "LogStoreTests", "MachineTests", "StateMachineTe
 
 def __getattr__(name: str) -> Any:
     """Import the kit only on first use, because every pytest run imports this package."""
-    # `import_on_use` would import the suites in turn, but only some of them need Hypothesis.
+    # The helper `import_on_use` does not fit here, because it imports modules in turn until one has
+    # the name. That could import a suite that needs Hypothesis for a caller whose suite does not.
     modules = {
         "BackupTargetTests": "._backup_target.suite",
         "LogStoreTests": "._log_store.suite",

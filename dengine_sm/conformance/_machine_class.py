@@ -68,7 +68,10 @@ def machine_tests_of(name: str) -> type[Any] | None:
 
 
 def class_subject(place: str) -> Subject:
-    """Return the subject for MODULE:CLASS: a state machine of any kind, or a storage engine."""
+    """Return the `Subject` with which the kit tests the class at `place`, a MODULE:CLASS.
+
+    The class may be a state machine of any kind, or a storage engine.
+    """
     load = functools.partial(class_subject, place)
     if tests := machine_tests_of(place):
         from dengine_sm.application import Application
@@ -76,27 +79,29 @@ def class_subject(place: str) -> Subject:
         create = functools.partial(Application, tests.machine)
         return Subject(create, Survives.NOTHING, tests.workload, load)
 
-    named = import_class(place)
+    named_class = import_class(place)
     factory: Factory
-    if is_engine(named):
-        factory = functools.partial(_on_engine, named)
-    elif not callable(named) or (isinstance(named, type) and _SIGNS.isdisjoint(dir(named))):
+    if is_engine(named_class):
+        factory = functools.partial(_on_engine, named_class)
+    elif not callable(named_class) or (
+        isinstance(named_class, type) and _SIGNS.isdisjoint(dir(named_class))
+    ):
         raise ConfigError(
             f"{place}: expected a subclass of Machine or MachineTests, a custom state machine or "
-            f"an engine, observed {named!r:.80}; pytest runs a StateMachineTests class"
+            f"an engine, observed {named_class!r:.80}; pytest runs a StateMachineTests class"
         )
     else:
-        factory = named
+        factory = named_class
 
     workload = with_given_examples(place, None)
-    takes_queries = is_plain(named) or hasattr(named, "handle_query")
-    if workload and hasattr(named, "apply_chunk") and not takes_queries:
+    takes_queries = is_plain(named_class) or hasattr(named_class, "handle_query")
+    if workload and hasattr(named_class, "apply_chunk") and not takes_queries:
         workload = attrs.evolve(workload, reads=key_reads(workload.queries), queries=())
-    return Subject(factory, declared_survives(named), workload, load)
+    return Subject(factory, declared_survives(named_class), workload, load)
 
 
 def is_engine(found: object) -> bool:
-    """Tell whether a class is meant as a storage engine."""
+    """Tell whether a class is meant as a storage engine: it has `open`, `write` and `view`."""
     return all(hasattr(found, method) for method in ("open", "write", "view"))
 
 
@@ -108,7 +113,7 @@ def check_subject(name: str, options: Mapping[str, Any]) -> None:
     """Check a backend or a class as a node does, and verify that the kit has commands for it.
 
     Raises:
-        ConfigError, PluginError: the kit cannot test it.
+        ConfigError, PluginError: the kit cannot test that backend or class.
     """
     if name.endswith(".py") and Path(name).is_file() and not entry_points(group=GROUP, name=name):
         raise ConfigError(f"{name} is a file: name a class in it, as in {name}:Wallet")
@@ -134,7 +139,7 @@ def _check_as_a_node(check: Callable[..., object]) -> None:
     try:
         check()
     except ContractViolationError:
-        # A node's check lists only the symptoms of a faulty engine. The thorough check raises an
-        # error that names their cause.
+        # The check that a node makes lists only the symptoms of a faulty engine. Repeat it in its
+        # thorough form, whose error names the cause.
         check(is_thorough=True)
         raise

@@ -44,7 +44,8 @@ class Fixtures:
     survives: ClassVar[Survives] = Survives.NOTHING
     """The worst event that the stored state survives, as the backend declares it.
 
-    Without this attribute, it is what the class that `open_state_machine` returns declares.
+    If a subclass does not set this attribute, the kit uses the declaration of the class that
+    `open_state_machine` returns.
     """
     workload: ClassVar[Workload | None] = None
     """The commands and reads for a machine that is not key-value."""
@@ -70,7 +71,7 @@ class Fixtures:
     def trial(
         self, request: pytest.FixtureRequest, subject: Subject, conformance_server: Any
     ) -> Iterator[Trial]:
-        """Return a new run for the check of this test."""
+        """Yield a new `Trial`, which gives this test's check its machine and scratch files."""
         places = os.environ.get(EARLIER_VARIABLE, "").splitlines()
         earlier = [*getattr(self, "earlier_versions", ()), *map(earlier_version, places)]
         subject = attrs.evolve(self._adapted(request, subject), earlier_versions=earlier)
@@ -154,7 +155,7 @@ class StateMachineTests(  # pytest runs the tests of the last base first
     """
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
-        """Refuse a subclass that overrides a check, which would pass without having run."""
+        """Refuse a subclass that overrides a check, since the clause could then pass untested."""
         super().__init_subclass__(**kwargs)
         refuse_replacing(cls, [check.__name__ for check in CHECKS.values()])
 

@@ -70,7 +70,10 @@ class Workload:
     repeats them, and varies their names, numbers and dates. A Hypothesis strategy works too.
     """
     reads: Mapping[str, Callable[[Any], Any]] = attrs.field(default=_NO_READS)
-    """Reads that show the whole state together. Each is one call, so one point in time."""
+    """Reads that together show the whole state, by name.
+
+    Each read makes one call of the machine, so that its answer is from one point in time.
+    """
     model: Callable[[], Model] | None = None
     """Constructs the `Model` that gives the expected results. Without a model, a second machine
     gives them, which gets one entry at a time.

@@ -1,4 +1,4 @@
-"""APPLY: results, chunks, and what observers see."""
+"""The APPLY checks: results, chunks, and what other threads read while entries are applied."""
 
 from __future__ import annotations
 
@@ -35,11 +35,13 @@ class ApplyChecks:
 
     @check("APPLY-2")
     def test_apply_2_state_and_last_applied_change_together(self, trial: Trial) -> None:
-        """Read from threads while entries are applied; compare with `last_applied()` around it.
+        """Read from threads while entries are applied; compare each read with `last_applied()`.
 
-        `is_empty` and `entry_term` must agree with `len` and with the log, though a term may be
+        A read must show a state between the `last_applied()` just before it and that just after it.
+
+        `is_empty` must agree with `len`, and `entry_term` with the log, though a term may be
         `None`. `update_last_applied` and `persist_last_applied` must accept the current id, and
-        never move it.
+        must never change `last_applied()`.
         """
         entries = trial.if_fast(trial.effort(60, 300, 3000))
         trial.attempt(small_methods.expect_bookkeeping, trial.sample(entries))
@@ -85,7 +87,7 @@ class ApplyChecks:
 
     @check("APPLY-4")
     def test_apply_4_chunks_do_not_matter(self, trial: Trial) -> None:
-        """Compare results and states with those of single entries; vary an engine's writes.
+        """Compare chunks with the same entries applied one at a time; vary an engine's writes.
 
         The check also builds a large state with the workload's `grow`: 2,600 items in `quick`
         (1,300 in a key-value machine), 12,000 in `standard` and 70,000 in `deep`. One long chunk,
@@ -175,7 +177,8 @@ class ApplyChecks:
                 previous_times = times
 
         trial.explore(run, commands | damaged | damaged | st.just(b""))
-        if trial.is_only_an_engine:  # an engine parses no commands, and READ-3 tests its keys
+        # The rest is not needed for an engine, which parses no commands. READ-3 tests its keys.
+        if trial.is_only_an_engine:
             return
 
         if trial.is_key_value or trial.logs_effects:

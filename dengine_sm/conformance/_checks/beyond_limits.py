@@ -2,6 +2,9 @@
 
 A full cache or history drops items in an order that a snapshot may not preserve. Such a mistake
 shows only if the names are not sorted already, and if a reloaded replica has to drop some items.
+
+To *reload* is to install a snapshot in a new machine, and also to restart a machine on disk. A
+*growth* is a way to add items to one collection, with one command for each item.
 """
 
 from __future__ import annotations
@@ -33,12 +36,16 @@ _Lengths = dict[str, int]
 """The greatest length that each collection among the machine's attributes was seen to have."""
 
 _LEAST_ITEMS = 300
-"""Limits up to this size are left to the search that follows the author's code."""
+"""This module tests only larger limits. Those up to this size are left to `_search/`, which tries
+the numbers in the author's code as counts of commands.
+"""
 _MOST_ITEMS = {"quick": 20_000, "standard": 120_000, "deep": 1_200_000}
 _MOST_BYTES = {"quick": 20 << 20, "standard": 120 << 20, "deep": 500 << 20}
-"""The largest snapshot in each profile. It bounds the memory that large items take."""
+"""The size that a snapshot may reach in each profile. It bounds the memory that large items use."""
 _UNTIMED_ITEMS = 12_000
-"""A larger state grows in stages, to see how long a reload takes."""
+"""The most items that are added before the first reload. A larger state grows in stages, with a
+timed reload after each, to see whether there is time for the next stage.
+"""
 _MOST_FIELDS = 3
 _MARGIN = 100
 _CHUNK = 500
@@ -46,28 +53,35 @@ _SAMPLES = 200
 
 
 def grow_beyond_limits(trial: Trial, growths: Sequence[Growth]) -> None:
-    """Grow each collection past the integers in the author's code; report the untested limits."""
+    """Grow each collection past the limits in the author's code, and test a reload at that size.
+
+    Any integer constant in that code may be a limit. Known limits that were not reached are
+    reported as not tested.
+    """
     code = trial.probes.code
     limits = size_limits(code)
 
     numbers = [_LEAST_ITEMS, *code.constants(), *(limit.items for limit in limits)]
     lengths: _Lengths = {}
-    reached = []
+    reached_sizes = []
 
     for growth in growths:
         most = _most_items(trial, growth)
         size = _MARGIN + max(number for number in numbers if type(number) is int and number <= most)
-        reached.append(_grow(trial, _unsorted(trial, growth, size), size, lengths))
+        reached_sizes.append(_grow(trial, _unsorted(trial, growth, size), size, lengths))
 
     if trial.findings:
         return
 
     for limit in (limit for limit in limits if limit.items > _LEAST_ITEMS):
-        # A full collection may drop most of its items at once, so a fraction shows that it grew.
-        has_grown = lengths.get(limit.attribute, limit.items) >= min([limit.items, *reached]) // 8
+        # A full collection may drop most of its items at once, and so may never be seen at its
+        # limit. An eighth of the expected length therefore counts as evidence that it has grown.
+        has_grown = (
+            lengths.get(limit.attribute, limit.items) >= min([limit.items, *reached_sizes]) // 8
+        )
         if not (growths and has_grown):
             trial.partly_tested(str(limit), "give Workload.grow or an example that adds such items")
-        elif limit.items >= min(reached):
+        elif limit.items >= min(reached_sizes):
             trial.partly_tested(str(limit), _remedy(trial, limit.items))
 
 
@@ -96,9 +110,10 @@ def _unsorted(trial: Trial, growth: Growth, size: int) -> Growth:
 
 
 def _grow(trial: Trial, growth: Growth, size: int, lengths: _Lengths) -> int:
-    """Add `size` items, reload, and add as many again. Return the number before the reload.
+    """Add `size` items, reload, and compare the replicas while as many items are added again.
 
-    A slow machine gets fewer, since each of its commands may rewrite the whole collection.
+    A slow machine gets fewer items, since each of its commands may rewrite the whole collection.
+    Return the number of items that were added before the last reload.
     """
     commands: list[bytes] = []
     with suppress(Exception):  # the format of a command may not hold such large numbers
@@ -123,8 +138,9 @@ def _grow(trial: Trial, growth: Growth, size: int, lengths: _Lengths) -> int:
             replicas.compare()
             _note_lengths(replicas.steady.machine, lengths)
 
-            # A repeated command shows whether its item is known, even if no read does. Among the
-            # recent items, a sample is likely to meet the few that only one replica has dropped.
+            # Repeat some commands, because a command's result shows whether the machine still has
+            # its item, even if no read does. The sample is taken from the recent commands, where it
+            # is likely to include the few items that only one replica has dropped.
             recent = commands[:added][-20 * (added - size) :]
             replicas.propose(*recent[:: -len(recent) // _SAMPLES])
 
@@ -159,7 +175,10 @@ def _grow(trial: Trial, growth: Growth, size: int, lengths: _Lengths) -> int:
 def _fill_and_reload(
     case: Case, replicas: Replicas, commands: Sequence[bytes], until_s: float
 ) -> int:
-    """Apply as many commands as leave time for a reload, and reload; return their number."""
+    """Apply the commands in stages, with a reload after each; return how many were applied.
+
+    Stop early at a finding, or if the next reload would probably end after `until_s`.
+    """
     stages = [len(commands)]
     while stages[-1] > _UNTIMED_ITEMS:
         stages.append(stages[-1] // 2)
@@ -167,11 +186,14 @@ def _fill_and_reload(
     added = 0
     for stage in reversed(stages):
         added += _add(replicas, commands[added:stage], until_s)
-        case.snapshot(replicas.steady)  # an error of this call loses nothing, unlike one in `renew`
+        # Try a snapshot before `renew` takes one. An error here loses no data, so `_grow` only
+        # warns of it, whereas an error within `renew` fails the check.
+        case.snapshot(replicas.steady)
 
         began_s = work_s()
         replicas.renew()
-        next_reload_s = 4 * (work_s() - began_s)  # it may take quadratic time
+        # The next stage has twice the items, and a reload may take quadratic time.
+        next_reload_s = 4 * (work_s() - began_s)
         if case.findings or work_s() + next_reload_s > until_s:
             break
     return added
@@ -189,7 +211,10 @@ def _batches(size: int) -> Iterator[int]:
 
 
 def _add(replicas: Replicas, commands: Sequence[bytes], until_s: float) -> int:
-    """Apply commands until `work_s()` passes `until_s`; return their number."""
+    """Apply commands in chunks, and return how many were applied.
+
+    The first chunk is always applied. No later chunk begins once `work_s()` has passed `until_s`.
+    """
     for start in range(0, len(commands), _CHUNK):
         if start and work_s() > until_s:
             return start
@@ -198,7 +223,11 @@ def _add(replicas: Replicas, commands: Sequence[bytes], until_s: float) -> int:
 
 
 def _item_reads(trial: Trial, growth: Growth, size: int) -> Reads:
-    """Return reads of a few items, old and new, with their names in the workload's queries."""
+    """Return reads that ask for a few of the `size` added items, both old and recent ones.
+
+    The reads are the workload's queries with an item's name in one field. If `growth` has keys, a
+    `get` of each name is included too.
+    """
     ages = {*range(1, size, 1 + size // 20), *(int(size ** (step / 20)) for step in range(20))}
     names = [name for age in sorted(ages) for name in growth.names(size - age)[:1]]
 
@@ -209,7 +238,10 @@ def _item_reads(trial: Trial, growth: Growth, size: int) -> Reads:
 
 
 def _naming_fields(trial: Trial, growth: Growth) -> list[Field]:
-    """Return a few fields of queries whose answer tells an added item from an absent one."""
+    """Return a few fields of the workload's queries in which an item can be looked up by its name.
+
+    A field qualifies if the query answers differently for an added item and for an absent item.
+    """
     fields = [field for query in trial.workload.queries for field in fields_of(query)]
     fields = [
         field for field in fields if field.form != "raw" and type(field.value) in (str, bytes, int)

@@ -1,6 +1,7 @@
-"""Tests a snapshot whose worker threads are delayed during one chunk or very many (SNAP-1).
+"""Tests snapshots whose work is held back while one chunk or very many are applied (SNAP-1).
 
-A chunk *overtakes* a snapshot if it is applied after the snapshot has begun and before it ends.
+A chunk *overtakes* a snapshot if it is applied after the snapshot has begun and before it ends. The
+*first turn* of a snapshot is the part of its coroutine that runs before it is first suspended.
 """
 
 from __future__ import annotations
@@ -38,9 +39,10 @@ _STALLED_S = 0.1
 
 @types.coroutine
 def _with_a_delayed_job(call: Awaitable[Any]) -> Generator[Any, None, Any]:
-    """Await a snapshot's coroutine, but after its first turn, wait for a job in a thread.
+    """Await a snapshot's coroutine, but after its first turn, wait for a dummy job in a thread.
 
-    `Delay` delays that job, and so also the work that the coroutine does in the event loop.
+    `Delay` holds back the snapshot's jobs in threads. Through the dummy job, it also holds back the
+    rest of the coroutine, which runs in the event loop.
     """
     turns = call.__await__()
     try:
@@ -109,7 +111,11 @@ class Delay:
     async def snapshot(
         self, machine: Any, directory: Path, meanwhile: Sequence[Sequence[Entry]], flushes: bool
     ) -> tuple[SnapshotMetadata, list[ApplyResult]]:
-        """Write a snapshot while chunks are applied; return its metadata, and their results."""
+        """Write a snapshot while the chunks in `meanwhile` are applied.
+
+        With `flushes`, the machine is also flushed before the snapshot's work may go on. Return the
+        snapshot's metadata, and the results of the chunks' entries.
+        """
         last = machine.last_applied()
         context = copy_context()
         results = []
@@ -164,10 +170,12 @@ def snapshot_under_load(trial: Trial) -> None:
 def overtake(
     case: Case, driver: Driver, chunks: Sequence[EntryBlock], reads: Reads, is_heavy: bool = False
 ) -> bool:
-    """Apply chunks during a snapshot, which must not show them; tell whether they overlapped it.
+    """Apply chunks during a snapshot, and note a finding if the snapshot shows their effects.
 
-    With `is_heavy`, the snapshot's work is also delayed during a flush, and waits five times as
-    long for the next chunk before it goes on.
+    Return whether the snapshot's work was still held back when the last chunk had been applied.
+
+    With `is_heavy`, that work is also held back during a flush, and waits five times as long for
+    the next chunk before it goes on.
     """
     before = driver.state(reads)
     directory = case.trial.directory()
@@ -179,7 +187,9 @@ def overtake(
     try:
         metadata, results = driver.run(delay.snapshot(driver.machine, directory, blocks, is_heavy))
     except Exception:
-        if delay.chunks == len(chunks):  # a finding is named after the last call of its history
+        # If all chunks were applied, the snapshot is blamed for the error. A finding is named after
+        # the last call in its history, so add the snapshot's call again.
+        if delay.chunks == len(chunks):
             driver.note("generate_snapshot_data(continued)")
         raise
 

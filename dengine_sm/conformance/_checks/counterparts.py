@@ -34,11 +34,11 @@ states, and fields whose values hardly repeat would do so by chance.
 
 
 def lost_answers(*runs: Sequence[Answers]) -> Iterator[tuple[int, str]]:
-    """Yield (number of the state, name of the answer) for information that an upgrade has lost.
+    """Yield (position of the state in a run, name of the answer) for each loss by an upgrade.
 
     Answers are split into parts, such as the fields of JSON. A part is lost if the old version
-    shows it and the new version shows it after replaying the log, but its value is different after
-    the upgrade.
+    shows it and the new version shows it after replaying the log, but its value after the upgrade
+    differs from its value after the replay.
 
     Args:
         runs: three lists with the answers in each state: of the old version, of the new version
@@ -78,8 +78,8 @@ def lost_answers(*runs: Sequence[Answers]) -> Iterator[tuple[int, str]]:
             ]
             for name, path in counterparts
         ]
-        # An unrelated new counter may match too, so a part is lost only if all its counterparts
-        # are.
+        # An unrelated new counter may map one to one to the old part too. So the old part counts as
+        # lost only if every one of its counterparts is lost.
         if losses and all(losses):
             yield min(map(min, losses))
 
@@ -106,7 +106,8 @@ def _parts(value: Any) -> _Parts:
             parts = {(repr(key), "key"): str(key) for key in value}
         case list() | tuple():
             rows = {f"[{index}]": _parts(item) for index, item in enumerate(value)}
-            # The rows of inner lists are left out, or each level would multiply the parts.
+            # Leave out the additional paths of inner lists, which contain "with". Otherwise each
+            # level of nesting would multiply the number of parts.
             plain = [
                 {path: row[path] for path in row if "with" not in path} for row in rows.values()
             ]

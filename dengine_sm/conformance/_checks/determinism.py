@@ -1,4 +1,4 @@
-"""DET: replicas cannot differ."""
+"""The DET checks: replicas that apply the same log must have the same results and state."""
 
 from __future__ import annotations
 
@@ -52,8 +52,9 @@ class DeterminismChecks:
                 hash_seeds.vary_the_hash_seed(trial)
             return
 
-        # A machine that logs effects gets only a replay of its log. The library stores its state,
-        # and a real node would run the commands with their timers.
+        # A machine whose log holds the effects of commands, such as a `Machine`, gets only a replay
+        # of its log. The library stores its state, and a real node would run the commands with
+        # their timers.
         chunks = trial.sample(trial.effort(400, 2000, 20_000))
         trial.attempt(partial(hash_seeds.compare, 1), chunks)
 

@@ -33,8 +33,8 @@ _Timed = Sequence[tuple[bytes, int]]
 _EXPIRIES = [(b"", wait_ms) for wait_ms in (10, 1000, 3_600_000, 366 * 86_400_000)]
 _TOGETHER = 4
 _MOST_STALLS = 3
-"""After this many snapshots in a row that no command could overtake, the search ends. The machine
-then evidently finishes a snapshot before it applies more entries.
+"""After this many snapshots in a row that no command could overtake, no more histories are run. The
+machine then evidently finishes a snapshot before it applies more entries.
 """
 
 
@@ -47,7 +47,7 @@ class _Step:
 
 
 def snapshot_before_each_command(trial: Trial) -> None:
-    """Check snapshots that are each overtaken by one command, or by a few."""
+    """Apply one command, or a few, during each of many snapshots; no snapshot may show them."""
     search = _Search(trial)
     trial.keep(filter(None, [search.first_finding(search.histories())]))
 
@@ -73,7 +73,11 @@ class _Search:
         self._chosen: Counter[object] = Counter()
 
     def first_finding(self, histories: Iterable[list[_Step]]) -> Finding | None:
-        """Run histories until one has a finding, and return that with its shortest history."""
+        """Run histories until one has a finding, and return the finding with a shortened history.
+
+        Return None if all histories pass, or once `_MOST_STALLS` snapshots in a row could not be
+        overtaken.
+        """
         for steps in histories:
             for finding in self.run(steps):
                 return self.shortest(steps, finding)
@@ -113,15 +117,17 @@ class _Search:
             yield first + [_Step(chunk, True) for chunk in in_chunks_of(1, later)]
 
     def _one_by_one(self, commands: _Timed) -> list[_Step]:
-        """Turn commands into steps, each with a snapshot if the command's effect is still rare.
+        """Make each command a step, and choose which steps are applied during a snapshot.
 
         A scratch machine applies the commands to find their effects. Effects differ by the kind of
-        command, by whether a read shows them, and by whether they add or remove items. Each example
-        is a kind of its own.
+        command, by whether a read shows them, and by whether they add or remove items. Each of the
+        workload's examples is a kind of its own. Only the first few commands with each effect get a
+        snapshot, and a rejected command gets none unless it changes what reads show.
         """
         trial = self._trial
         steps = list[_Step]()
-        # An exception ends the history at that command, and `run` meets it again.
+        # If a command raises, the history ends at that command. The exception is not reported here,
+        # because `run` applies the same command and reports it.
         with Case(trial, trial.with_settings([commands])) as case:
             driver = case.open(applied=case.chunks[:-1])
             after = driver.state()
@@ -142,7 +148,10 @@ class _Search:
         return steps
 
     def run(self, steps: list[_Step]) -> list[Finding]:
-        """Run a history up to its first finding, and remove the steps after that."""
+        """Run a history, and return its first finding in a list, or an empty list.
+
+        After a finding, the steps that did not run are deleted from `steps`.
+        """
         trial = self._trial
         commands = [command for step in steps for command in step.commands]
         if not commands:

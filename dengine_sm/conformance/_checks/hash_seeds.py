@@ -40,7 +40,7 @@ def vary_the_hash_seed(trial: Trial) -> None:
 
 
 def compare(hash_seed: int, case: Case) -> None:
-    """Note the first difference between this process and another on the log of a case."""
+    """Apply a case's log here and in a process with `hash_seed`; note the first difference."""
     expect_same_elsewhere(case, case.chunks, hash_seed)
     del case.findings[1:]
 

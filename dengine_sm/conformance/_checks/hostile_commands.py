@@ -71,8 +71,8 @@ def attack_each_field(trial: Trial) -> None:
 
 
 def _take_turns(trial: Trial, queue: deque[tuple[Sequence[bytes], bytes, deque[bytes]]]) -> None:
-    # The fields take turns, because each accepted mutant ends a run. A field that accepts anything
-    # would otherwise use up all runs.
+    # A run applies the mutants of one field, and ends at the first that is accepted. The fields
+    # take turns, because a field that accepts anything would otherwise use up all runs.
     for _ in range(trial.if_fast(trial.effort(100, 2000, 100_000))):
         if trial.findings or not queue:
             break
@@ -81,16 +81,18 @@ def _take_turns(trial: Trial, queue: deque[tuple[Sequence[bytes], bytes, deque[b
         if mutants:
             queue.append(turn)
 
-    # The remaining variants of a field share one run, so that each field gets each value.
+    # When the runs are used up, the remaining mutants of each field are applied in one chunk, so
+    # that each field still gets each hostile value.
     for earlier, _, mutants in queue:
         _renew_after_rejections(trial, [earlier, [mutant for mutant in mutants for _ in "12"]], 0)
 
 
 def _attack(original: bytes, mutants: deque[bytes], case: Case, replicas: Replicas) -> None:
-    """Apply hostile variants of a command until one is accepted; then reload and compare replicas.
+    """Apply hostile variants of a command, and check that replicas still agree afterwards.
 
-    It stops at the accepted variant, because later variants could overwrite what that one has
-    stored.
+    The variants are removed from `mutants` as they are applied. That stops at a finding, or at the
+    first accepted variant, because later variants could overwrite what it has stored. The replicas
+    are then restarted or rebuilt from a snapshot, and are compared under ordinary commands.
     """
     for chunk in case.chunks:
         replicas.apply(chunk)
@@ -159,7 +161,8 @@ def attack_at_once(trial: Trial) -> None:
     count = trial.if_fast(trial.effort(150, 3000, 30_000))
     originals = rng.choices(trial.commands, k=count // 10)
     mutants = [*chain.from_iterable(map(truncations, originals))]
-    if not trial.logs_effects:  # the arguments of a `Machine` come only from its strategies
+    # A `Machine` gets no hostile fields, because its arguments come only from its strategies.
+    if not trial.logs_effects:
         fields = chain.from_iterable(map(fields_of, originals))
         mutants += chain.from_iterable(mutants_of(field) for field in fields)
 
@@ -181,6 +184,12 @@ def look_for_traces(trial: Trial) -> None:
 
 
 def _renew_after_rejections(trial: Trial, chunks: Sequence[Sequence[bytes]], most: int) -> None:
+    """Apply chunks to replicas, and compare the replicas after each chunk.
+
+    The replicas restart or install a snapshot after each of the first `most` chunks that have a
+    rejected command, and once more at the end. A finding ends the run.
+    """
+
     def run(case: Case, replicas: Replicas) -> None:
         nonlocal most
         for chunk in case.chunks:

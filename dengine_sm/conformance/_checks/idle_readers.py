@@ -18,7 +18,7 @@ from dengine_sm.storage._store import directory_bytes
 Write = TypeVar("Write")
 
 _ROUNDS = 5
-"""How many comparisons in a row have to show the growth.
+"""How many comparisons in a row must show larger files with an idle reader before the check fails.
 
 If an engine frees space in the background, its peak size varies severalfold between equal runs.
 """
@@ -40,27 +40,32 @@ def files_stay_small(trial: Trial) -> None:
         rows = [dict.fromkeys([b"a", b"b"], trial.rng.randbytes(64 << 10)) for _ in range(2)]
         _compare(trial, (), partial(_peak_of_engine, rows * 64))
     elif trial.subject.is_durable:
-        # SQLite's write-ahead log has up to 1,000 pages anyway, and a chunk adds at least one.
+        # Thousands of chunks are needed. SQLite's write-ahead log grows to 1,000 pages even without
+        # a reader, and a chunk may add only one page.
         count = affordable_length(trial, None, trial.if_fast(trial.effort(2600, 5000, 50_000)))
         chunks = at_once(*zip(trial.rng.choices(trial.commands, k=count)))
         _compare(trial, chunks, _peak_of_machine)
 
 
 def _compare(trial: Trial, chunks: Chunks, measure: Callable[[Case, bool], _Peak]) -> None:
-    """Compare the peak sizes of the files; `measure` is told whether to add an idle reader."""
+    """Note a finding if the files get much larger with an idle reader, `_ROUNDS` times in a row.
+
+    `measure` makes the writes, and returns the peak size of the files. Its second argument says
+    whether to add the idle reader.
+    """
     for number in range(1, _ROUNDS + 1):
         has_grown = False
 
         # Each round has its own case, which closes its two states and reports any exception.
         with trial.case(chunks) as case:
-            alone = measure(case, False).size_bytes
-            beside_reader, writes = measure(case, True)
-            has_grown = beside_reader > alone * 3 // 2 + (1 << 20)
+            alone_bytes = measure(case, False).size_bytes
+            beside_reader_bytes, writes = measure(case, True)
+            has_grown = beside_reader_bytes > alone_bytes * 3 // 2 + (1 << 20)
 
             if has_grown and number == _ROUNDS:
                 case.history = ["a thread reads, and then stays idle", f"{writes} writes follow"]
-                expected = f"about {alone} bytes, as without the reader"
-                observed = f"{beside_reader} bytes"
+                expected = f"about {alone_bytes} bytes, as without the reader"
+                observed = f"{beside_reader_bytes} bytes"
                 case.add("size of the files beside an idle reader", expected, observed)
 
         if not has_grown:
@@ -96,7 +101,11 @@ def _peak(
     write: Callable[[Write], object],
     read: Callable[[], None] | None,
 ) -> _Peak:
-    """Make the writes. After the first few, another thread calls `read`, and stays idle."""
+    """Make the writes, and return the largest size that the directory was seen to have.
+
+    If `read` is given, another thread calls it once after the first few writes, and then stays
+    alive but idle.
+    """
     step = len(writes) // 32
     sizes = []
 

@@ -42,7 +42,10 @@ def _directories(trial: Trial) -> list[Path]:
 
 
 def machines(trial: Trial) -> None:
-    """Fill, reset, rebuild and destroy one machine beside running and stopped ones."""
+    """Check that filling, resetting, rebuilding and destroying a machine leaves others intact.
+
+    There are four other machines. If the state is durable, two of them are stopped meanwhile.
+    """
     with trial.case(trial.sample(40)) as case:
         _beside_machines(case, *_directories(trial))
 
@@ -105,7 +108,7 @@ def _live_and_die(case: Case, driver: Driver, directory: Path) -> Iterator[str]:
         yield "was rebuilt from a snapshot"
 
     driver.stop()
-    # No machine has ever started on the second directory.
+    # Destroy this state, and then that of a new directory on which no machine has ever started.
     for state_directory in directory, case.trial.state_directory():
         if destroy := destroy_method(case.trial.subject.create(state_directory)):
             case.history.append("destroy_state()")
@@ -170,7 +173,8 @@ def _destroy(engine: ModelledEngine, directory: Path, keys: list[bytes]) -> None
     known = identity.read_bytes() if identity.exists() else None
     shutil.rmtree(directory)
     directory.mkdir()
-    # With its old identity, the engine shows any rows that are left on the server.
+    # Put the identity file back. With its old identity, an engine on a database server shows any
+    # rows that `destroy_state` has left there.
     if destroy and known:
         identity.write_bytes(known)
 

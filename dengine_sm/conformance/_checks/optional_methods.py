@@ -98,7 +98,7 @@ class _Asked:
 
 
 def keys_of(driver: Driver) -> list[bytes]:
-    """Return some keys of a machine: those that its workload reads, and those that it scans."""
+    """Return some keys of a machine: those that its workload's reads get, and those in a scan."""
     asked = _Asked(driver.machine)
     for ask in driver.reads.values():
         with suppress(Exception):  # the read may need the real machine, and fail on the proxy
@@ -110,7 +110,10 @@ def keys_of(driver: Driver) -> list[bytes]:
 
 
 def expect_bytes(trial: Trial, method: str) -> None:
-    """Test the type of each answer of `get` or `handle_query`, in an empty and a filled state."""
+    """Check the type of each answer of `method`, both in an empty state and in a filled state.
+
+    `method` is "get" or "handle_query". `read` raises if an answer has the wrong type.
+    """
     with trial.case(trial.sample(60)) as case:
         driver = case.open()
         for chunks in (), case.chunks:

@@ -30,9 +30,9 @@ class ReadChecks:
     def test_read_1_threads_see_whole_chunks(self, trial: Trial) -> None:
         """Read from threads while entries are applied; compare with the state at chunk ends.
 
-        Reads pause at their calls while chunks are applied. Chunks, a flush and reads pause at
-        theirs while another thread reads. The files must not grow because a thread has read and is
-        idle since.
+        Reads are paused at the function calls within them while chunks are applied. Chunks, a flush
+        and reads are paused in the same way while another thread reads. The files must not grow
+        because a thread has read once and then stays idle.
 
         An engine gets every call from another thread, 32 concurrent views, and reads during writes
         of 2,500 rows. A read is paused at its calls during a write or a flush, a write of up to
@@ -105,7 +105,8 @@ class ReadChecks:
 
         trial.explore(run)
         if not (trial.findings or trial.is_only_an_engine):
-            # Try every combination too, on twenty items and with the machine's own keys.
+            # Also try every combination of prefix, start and limits, on a state of twenty items.
+            # The prefixes and starts are taken from the machine's own keys.
             with trial.case(trial.large_sample(20)) as case:
                 driver = case.open(is_noted=False, applied=case.chunks)
                 keys = [key for key, _ in driver.state()[_SCAN]]
@@ -174,10 +175,10 @@ class ReadChecks:
 
     @check("READ-5")
     def test_read_5_queries_change_nothing(self, trial: Trial) -> None:
-        """Ask between chunks, from threads and with hostile bytes; compare with other replicas.
+        """Query between chunks, from threads and with hostile bytes; compare with other replicas.
 
-        A machine that is asked after each chunk must end with the same results and state as one
-        that is never asked. Queries from other threads must see whole chunks. Hostile queries,
+        A machine that gets queries after each chunk must end with the same results and state as one
+        that gets none. Queries from other threads must see whole chunks. Hostile queries,
         which are derived from the workload's queries and commands, must return bytes or raise
         `QueryError`, and change nothing. Without `Workload.queries`, the clause is not tested. A
         query that reads the clock or uses randomness gets a warning.

@@ -1,4 +1,4 @@
-"""Checks a machine that starts after a fault. Each finding's headline says what was observed."""
+"""Checks the `last_applied()` and the state of a machine that has restarted after a fault."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ from dengine_sm.storage.engine import Engine
 AFTER_THE_CRASH = "after the crash"
 WENT_BACK = "last_applied() went back"
 _NEAR_CHUNKS = 12
-"""A wrong state is compared with those of this many chunks before and after `last_applied()`."""
+"""How many chunks before and after `last_applied()` are searched for one whose state equals a wrong
+state. A match lets the finding say whether the state is too old or too new.
+"""
 
 
 def expect_kept(case: Case, when: str, durable: LogId, observed: LogId, clause: str = "") -> None:
@@ -61,7 +63,10 @@ def expect_state_of_its_id(
 
 
 def _ends_with(case: Case, state: Mapping[str, Any], index: int) -> list[int]:
-    """Return the log indexes that have this state, among 0 and the ends of chunks near `index`."""
+    """Return the log indexes at which `state` would be the expected state.
+
+    Only 0 and the ends of the chunks shortly before and after `index` are tried.
+    """
     ends = [chunk.last_id.index for chunk in case.chunks]
     earlier = [end for end in ends if end < index][-_NEAR_CHUNKS:]
     later = [end for end in ends if end > index][:_NEAR_CHUNKS]
@@ -81,8 +86,8 @@ def _remark(last: LogId, index: int) -> str:
 def warn_of_missing_flush(trial: Trial) -> None:
     """Advise the author of an engine without `flush` to add that method.
 
-    Call this only if a crash between two calls has lost flushed writes. A flush cannot repair a
-    state that is torn, or a loss by a crash within a compaction.
+    Call this only if a crash between two calls has lost flushed writes. The advice would be wrong
+    for a torn state, or for a loss by a crash within a compaction, since a flush prevents neither.
     """
     engine = type(engine_of(trial.unstarted))
 

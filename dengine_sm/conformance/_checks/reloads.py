@@ -1,4 +1,4 @@
-"""Finds the rare state that a snapshot or a restart changes (SNAP-2).
+"""Searches for a rare state that a snapshot or a restart does not preserve (SNAP-2).
 
 After each chunk of short histories, a machine is reloaded from a snapshot or by a restart, and its
 Python objects are compared with those of the reloaded copy. A difference is no finding, because a
@@ -50,10 +50,11 @@ def reload_and_probe(trial: Trial) -> None:
                 run = partial(_reload_each, chunks, defaultdict(list))
                 run_on_replicas(trial, chunks, run, query_reads(pool.queries))
 
-    # States without a difference get some probes too, since native objects cannot be compared.
+    # Even if no reload has changed a Python object, some states get further commands, because a
+    # change inside a native object would not have been seen.
     count = trial.effort(12, 100, 2000) * (8 if any(states) else 1)
-    for alike in islice(cycle(states.values()), trial.if_fast(count)):
-        run_on_replicas(trial, trial.rng.choice(alike), partial(_probe, changing))
+    for histories in islice(cycle(states.values()), trial.if_fast(count)):
+        run_on_replicas(trial, trial.rng.choice(histories), partial(_probe, changing))
 
 
 def _reload_each(chunks: Chunks, states: _States, case: Case, replicas: Replicas) -> None:
@@ -86,8 +87,8 @@ def _probe(changing: set[int], case: Case, replicas: Replicas) -> None:
     kinds = case.trial.kinds
     replicas.apply(EntryBlock.of(case.log))
     replicas.renew()
-    # Commands that change nothing come first, so that they all run on the very state that was
-    # reloaded.
+    # Kinds of command that are not known to change the state come first, so that they all run on
+    # exactly the state that was reloaded.
     before = objects_of(replicas.steady.machine)
     for kind in rng.sample(range(len(kinds)), min(len(kinds), 12)):
         if kind not in changing:

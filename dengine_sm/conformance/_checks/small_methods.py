@@ -94,7 +94,8 @@ def expect_reset(case: Case) -> None:
 def _warn_of_kept_metadata(case: Case, driver: Driver) -> None:
     """Warn if a machine that was reset still names a snapshot.
 
-    Nothing here fails the check, because a node never calls `snapshot_metadata`.
+    Nothing here fails the check, not even an exception, because a node never calls
+    `snapshot_metadata`.
     """
     with suppress(Exception):
         if driver.machine.snapshot_metadata() is not None:

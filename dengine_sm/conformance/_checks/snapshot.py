@@ -58,8 +58,8 @@ class SnapshotChecks:
         The snapshot's work in the event loop, in thread pools and in new threads is delayed while
         one command is applied. That is repeated for each example and each kind of command, in
         states where it has an effect, beside long texts, and among 1,100 items (`standard`: 2,600).
-        The work is also delayed for as many chunks, new values for all items, and a flush.
-        `snapshot_metadata` must return the latest record.
+        The work is also delayed during 1,100 chunks (`standard`: 2,600), new values for all items,
+        and a flush. `snapshot_metadata` must return the metadata that was recorded last.
 
         An engine gets each kind and size of write to each kind and size of row while a view is
         open. It holds views of different ages across megabytes of writes and a flush, one of them
@@ -83,7 +83,8 @@ class SnapshotChecks:
             blame_the_snapshot(case, metadata.last_included.index)
 
         trial.explore(run)
-        # For these machines, the library writes the snapshots, between two chunks or from a view.
+        # For an engine or a `Machine`, this library's own code writes the snapshots, either between
+        # two chunks or from a view of the engine. So fewer tests are needed.
         is_ours = trial.is_only_an_engine or trial.logs_effects
         if not (trial.findings or is_ours or isinstance(trial.unstarted, Adapter)):
             each_command.snapshot_before_each_command(trial)
@@ -151,7 +152,8 @@ class SnapshotChecks:
             reloads.reload_and_probe(trial)
         upgrades.check_readable_formats(trial)
         trial.attempt(small_methods.expect_reset, trial.sample(40))
-        if not trial.findings and not trial.is_only_an_engine:  # a short history is clearer
+        # The large state is skipped after a finding, since a short history is easier to understand.
+        if not trial.findings and not trial.is_only_an_engine:
             size_checks.renew_a_large_state(trial)
         # Random histories may have no key that expires after the snapshot, so add one.
         if trial.is_key_value:
@@ -160,7 +162,7 @@ class SnapshotChecks:
 
     @check("SNAP-3")
     def test_snap_3_equal_states_give_identical_bytes(self, trial: Trial) -> None:
-        """Compare snapshots with those of the engine in memory, and install them crosswise.
+        """Compare snapshots with those of `MemoryEngine`, and install a snapshot of that engine.
 
         For a custom machine with `has_reproducible_snapshots`, the checksums must be equal after
         other chunks, a restart and an install, and in another process.
@@ -210,7 +212,8 @@ class SnapshotChecks:
         growth, item_bytes = items
         size = trial.effort(24, 64, 512) << 20
         count = size // item_bytes
-        # A smaller state would hide a copy of itself among the buffers, so it is not measured.
+        # If the full state takes too long to build, nothing is measured. A copy of a smaller state
+        # could not be told from the machine's ordinary buffers.
         if not trial.has_engine and trial.affordable(count, _FILL_BUDGET_S) < count:
             what = f"the memory for a snapshot of {count:,} items, which take too long to add"
             trial.partly_tested(what, "let Workload.grow store a longer text, or speed up commands")
@@ -219,7 +222,9 @@ class SnapshotChecks:
         with trial.case() as case:
             directory = trial.directory()
             first = Case(trial, trial.with_settings(at_once(growth.earlier))).chunks
-            command = None if trial.workload.grow else growth.command  # a lambda is not pickled
+            # The workload's `grow` may be a lambda, which cannot be pickled. With None, the other
+            # process takes `grow` from its own copy of the workload.
+            command = None if trial.workload.grow else growth.command
             process = trial.spawn(_fill, directory, first, command, count, item_bytes)
             # Allow as much growth as applying has caused, because a snapshot fills the same buffers
             # of the engine.
@@ -228,7 +233,9 @@ class SnapshotChecks:
             if next(process) > size // 2:
                 not_bound("after a start, over half of the state is in memory anyway")
 
-            # A page of these large rows may be most of the state; small rows test the engine below.
+            # Allow for the rows that an engine's scan loads at once, although with such large rows
+            # that page may be most of the state. `scan_in_bounded_memory` below tests the engine's
+            # paging with small rows.
             page = next(process)
             most += 2 * page
             for call in ("generate_snapshot_data", "apply_snapshot_from_file"):
@@ -248,7 +255,7 @@ class SnapshotChecks:
 
     @check("SNAP-5")
     def test_snap_5_a_failed_snapshot_changes_nothing(self, trial: Trial) -> None:
-        """Cancel snapshots, write one into no directory, and install a damaged one."""
+        """Cancel snapshots, write one into a missing directory, and install a damaged one."""
 
         def run(case: Case) -> None:
             driver = case.open(applied=case.chunks)
@@ -279,7 +286,7 @@ class SnapshotChecks:
 
 
 def has_its_checksum(case: Case, metadata: SnapshotMetadata, directory: Path) -> bool:
-    """Note a finding unless the machine has returned the checksum that a node verifies."""
+    """Tell whether `metadata` has the checksum of the snapshot's files; note a finding if not."""
     if not (is_right := metadata.checksum == checksum_of(directory)):
         expected = "dengine_sm.snapshots.checksum_of(new_snapshot_dir), of the finished files"
         place = defined_at(case.trial.unstarted, "generate_snapshot_data")
@@ -345,9 +352,10 @@ def _error(driver: Driver, call: Coroutine[Any, Any, Any]) -> str:
 
 
 def _large_items(trial: Trial) -> tuple[Growth, int] | None:
-    """Return a way to add items to the state, and the size of a long text that an item holds.
+    """Return a way to add items to the state, and the size of a long text that an item can hold.
 
-    Return None if the state cannot grow, or if no item holds any size in `_ITEM_BYTES`.
+    Return None if the state cannot grow, or if no item holds any size in `_ITEM_BYTES`. The check
+    is skipped if the state is declared to be bounded, or if the machine's log holds effects.
     """
     if trial.workload.is_bounded:
         not_bound("the state is declared to be bounded")
@@ -421,8 +429,8 @@ def _copy(subject: Subject, directory: Path, empty: Path) -> Iterator[int]:
 def _growth(process: Process) -> int:
     """Return the peak growth of another process's memory during one step of its work, in bytes.
 
-    The process runs a generator. That must yield its memory size when the step begins, and yield
-    again when the step ends.
+    The process runs a generator, which must yield the process's memory size when the step begins,
+    and yield again when the step ends.
     """
     before: int = next(process)
     highest = before

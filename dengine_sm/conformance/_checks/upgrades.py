@@ -1,4 +1,6 @@
-"""Tests each of `readable_formats` with an earlier class, or with a snapshot of it (SNAP-2).
+"""Tests the upgrade from each of a machine's `readable_formats` (SNAP-2).
+
+For each format, the author gives the earlier version's class, or a snapshot that it has written.
 
 The reference for an upgraded state is the new code's replay of the old log. The two may differ,
 because a new version may record more than an old snapshot holds. So the check compares only those
@@ -44,7 +46,7 @@ _MOST_EXAMPLES = 40
 
 
 def check_readable_formats(trial: Trial) -> None:
-    """Test the earlier versions that are given, and report the other formats as not tested."""
+    """Test the upgrade from each of `earlier_versions`; report the other formats as not tested."""
     current_format = getattr(trial.unstarted, "snapshot_format", "")
     readable, given = (
         [current_format, *getattr(trial.unstarted, "readable_formats", ())],
@@ -164,9 +166,9 @@ class _Sample:
 def _histories(trial: Trial) -> Iterator[tuple[Chunks, Sequence[bytes]]]:
     """Yield histories for an earlier version, each with the commands that follow the upgrade.
 
-    Random commands seldom take an item through a workflow, so its late stages would be in no old
-    snapshot. Hence the examples run in their order, with an upgrade after each one, and they also
-    precede a third of the random histories.
+    Random commands seldom take an item through a whole workflow, so no old snapshot would hold an
+    item in a late stage. Hence the workload's examples run in their order, with an upgrade after
+    each example. The first few or all of the examples also precede a third of the random histories.
     """
     rng = trial.rng
     examples = trial.given_examples[:_MOST_EXAMPLES]
@@ -186,12 +188,12 @@ def _upgrade_from(trial: Trial, earlier: Create, format: str) -> None:
     added: set[bytes] = set()
     histories = []
     for chunks, following in _histories(trial):
-        known = _accepted_part(trial, earlier, format, chunks)
-        accepted.update(command for chunk in known for command, _ in chunk)
+        usable_chunks = _accepted_part(trial, earlier, format, chunks)
+        accepted.update(command for chunk in usable_chunks for command, _ in chunk)
         if _has_same_commands(trial, format):
-            known = _without_added(trial, earlier, format, chunks, added)
-        if known:
-            histories.append((known, following))
+            usable_chunks = _without_added(trial, earlier, format, chunks, added)
+        if usable_chunks:
+            histories.append((usable_chunks, following))
         trial.discard()
 
     _warn_of_added(trial, format, added)
@@ -219,7 +221,8 @@ def _upgrade_from(trial: Trial, earlier: Create, format: str) -> None:
 def _accepted_part(trial: Trial, earlier: Create, format: str, chunks: Chunks) -> Chunks:
     """Return the commands of a history that the earlier version accepts, one in each chunk.
 
-    The rejected commands are left out, because the new version may accept them.
+    The rejected commands are left out, because the new version may accept them. The result is empty
+    if the earlier version raises.
     """
     entries = [entry for chunk in chunks for entry in chunk]
     with Case(trial, [entries]) as case, closing(_open(case, earlier)) as old:
@@ -234,8 +237,8 @@ def _without_added(
     """Return `chunks`, with each command that only the new version accepts made empty.
 
     After such a command, the two versions have different states and cannot be compared. So both
-    versions run the history repeatedly, until no such command is left. The first one found in each
-    run is put into `added`. Other differences and exceptions are left for `_sample` to report.
+    versions run the history repeatedly, until no such command is left. The first such command of
+    each run is put into `added`. Other differences and exceptions are left for `_sample` to report.
     """
     while indexes := _newly_accepted(trial, earlier, format, chunks):
         # The later commands may be accepted only as a consequence of the first.
@@ -251,7 +254,8 @@ def _without_added(
 def _newly_accepted(trial: Trial, earlier: Create, format: str, chunks: Chunks) -> dict[int, bytes]:
     """Return the commands of a history that only the new version accepts, by their log indexes.
 
-    Return nothing if the first result that differs between the versions has another cause.
+    The result is empty if either version raises. It is also empty unless the first result that
+    differs between the versions belongs to a command that the new version has added.
     """
     with Case(trial, chunks) as case:
         log = _logged(case, format)
@@ -272,10 +276,12 @@ def _newly_accepted(trial: Trial, earlier: Create, format: str, chunks: Chunks) 
 def _accepts_in_old_state(case: Case, earlier: Create, format: str, at: int) -> bool:
     """Tell whether the new version accepts a command in the state in which the old one rejects it.
 
-    The earlier version applies the log before position `at`. The new version installs a snapshot of
-    that state, and applies the command at `at`. If it succeeds, the new version has added the
-    command. Otherwise, any success in a replay was due to changed effects of the preceding
-    commands.
+    The command is at position `at` of the log, and the caller has seen the old version reject it.
+    The old version applies the log before that position. The new version installs a snapshot of
+    that state, and applies the command.
+
+    If the command succeeds, the new version has added it. If not, it has succeeded in a replay only
+    because the preceding commands have other effects in the new version.
     """
     new = case.open()
     if at:
@@ -319,8 +325,8 @@ def _logged(case: Case, format: str, start: int = 0, stop: int | None = None) ->
 def _sample(case: Case, earlier: Create, format: str, later: Sequence[bytes]) -> list[_Sample]:
     """Run a history on the earlier version, and upgrade the resulting state in each way.
 
-    The ways are a replay of the log, the old snapshot, and the old directory. Return one sample
-    with all answers, or no sample if the earlier version raises.
+    The ways are a replay of the log, the old snapshot and, for a durable state, the old directory.
+    Return one sample with all answers, or no sample if the earlier version raises.
     """
     trial = case.trial
     log = _logged(case, format)
@@ -335,17 +341,18 @@ def _sample(case: Case, earlier: Create, format: str, later: Sequence[bytes]) ->
             # earlier version's own snapshot loses.
             old.install(metadata, directory)
             old.reads = {name: partial(_if_known, read) for name, read in old.reads.items()}
-            due = _answers(trial, old, last, later)
+            old_answers = _answers(trial, old, last, later)
     except Exception:  # no fault of the new version
         return []
 
     history = [f"{format!r} applies {case.describe(entry.data)}" for entry in log if entry.data]
     case.history = [*history]
-    again = (replayed := case.open(name=_REPLAYED)).apply(log)
+    replayed_results = (replayed := case.open(name=_REPLAYED)).apply(log)
     if _has_same_commands(trial, format):
         what = f"result of an entry, although same_commands_as lists {format!r}"
-        case.expect_same_results(what, log, *map(_without_reasons, (results, again)))
-        # Without a version entry, hosts may see either format in the same entry.
+        case.expect_same_results(what, log, *map(_without_reasons, (results, replayed_results)))
+        # An upgrade with `same_commands_as` logs no change of version, so different hosts may see
+        # either format in the same entry. The results must be equal with the new format too.
         current_format = getattr(trial.unstarted, "snapshot_format", "")
         as_current = case.open(name=f"with Entry.format {current_format!r}").apply(
             _logged(case, current_format)
@@ -367,13 +374,17 @@ def _sample(case: Case, earlier: Create, format: str, later: Sequence[bytes]) ->
             if (opened := case.open(home, name=_OPENED)).last_applied() == log.last_id:
                 new[_OPENED] = _answers(trial, opened, last, later)
 
-    pairs = zip(results, again, strict=True)
+    pairs = zip(results, replayed_results, strict=True)
     if any(old_result.succeeded and not new_result.succeeded for old_result, new_result in pairs):
-        kept = {name: due[name] for name in old.reads if due[name] == new[_INSTALLED].get(name)}
+        kept = {
+            name: old_answers[name]
+            for name in old.reads
+            if old_answers[name] == new[_INSTALLED].get(name)
+        }
         case.history = [*history, "the new code replays these, and rejects one; test Entry.format"]
         case.expect_same(f"the state after a replay of {format!r}", kept, new[_REPLAYED])
 
-    return [_Sample(history, later[:-1], due, new)]
+    return [_Sample(history, later[:-1], old_answers, new)]
 
 
 def _if_known(read: Callable[[Any], Any], machine: Any) -> Any:

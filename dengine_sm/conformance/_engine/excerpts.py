@@ -1,4 +1,8 @@
-"""Picks the few calls that explain an engine's failure from thousands of calls."""
+"""Picks the few calls that explain an engine's failure from thousands of calls.
+
+A *history* has a line of text for each call of the engine. A *remark* is a line that explains
+something in words. A *rollover* is the start of a new file, such as the next segment of a journal.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +25,14 @@ _REMARK = re.compile(r" |[^(]*($|\([a-z]+ )")
 
 
 class Upkeep(str):
-    """A line of a history, which says that the call before it has compacted or begun a file."""
+    """A line of a history that says that the preceding call made a compaction or a rollover."""
 
 
 def noting_upkeep(note: Callable[[str], None], directory: Path) -> Callable[[str], None]:
-    """Wrap the `note` of an open engine, so that it also adds `Upkeep` lines; that is slower."""
+    """Wrap `note`, which adds an engine's calls to a history, so that it also adds `Upkeep` lines.
+
+    The wrapper is slower, because it lists `directory` after each call that may change a file.
+    """
     files = files_in(directory)
     previous = ""
 
@@ -43,11 +50,11 @@ def noting_upkeep(note: Callable[[str], None], directory: Path) -> Callable[[str
 
 
 def calls_about(key: bytes | None, opening: str | None, calls: Sequence[str]) -> list[str]:
-    """Return the calls that concern a failure; a line with counts replaces each run of others.
+    """Shorten a history to the calls that concern its failure.
 
     The calls that stay are the nearest writes of the key, the compactions and rollovers that may
-    have lost it, the latest flush, restart and remarks, and the failed call. A short history stays
-    whole.
+    have lost it, the latest flush, restart and remarks, and the failed call. Each run of other
+    calls becomes one line that counts them. A short history stays whole.
 
     Args:
         key: the key of the wrong row. With None, every write counts.
@@ -86,7 +93,11 @@ def calls_about(key: bytes | None, opening: str | None, calls: Sequence[str]) ->
 
 
 def _suspect_upkeep(calls: Sequence[str], written: int) -> list[int]:
-    """Return the places of the first `Upkeep` after a write, and of the latest of a few kinds."""
+    """Return the positions in `calls` of the `Upkeep` lines that may explain a lost write.
+
+    These are the first such line after the position `written`, and the last occurrence of each of
+    the `_MOST_UPKEEP` most recent distinct lines.
+    """
     places = [position for position, call in enumerate(calls) if isinstance(call, Upkeep)]
     latest = {calls[position]: position for position in places}
     following = [position for position in places if position > written]
@@ -112,7 +123,10 @@ def _with_key(call: str, key: bytes | None) -> str:
 
 
 def _left_out(calls: Iterable[str]) -> str:
-    """Describe some calls in one line. Reads have no count, since a history omits many of them."""
+    """Return one line that counts the calls that are left out of a history, by method.
+
+    Reads are mentioned without a count, since a history does not record all of them.
+    """
     counts = Counter(map(method_of, calls))
     parts = [f"{counts[name]} of {name}()" for name in _COUNTED if counts[name]]
     parts += ["reads"] * any(counts[name] for name in ("get", "get_many", "scan"))

@@ -44,12 +44,12 @@ def hold(engine: ModelledEngine, seconds: float, writes: int) -> Iterator[None]:
     rng = Random(0)  # noqa: S311 - no secret
     keys = [b"row %04d" % number for number in range(_ROWS)]
     engine.write({key: rng.randbytes(8) for key in keys})
-    unread = engine.view()
-    scanned = engine.view()
-    compare_next = scanned.begin_scan()
+    unread_view = engine.view()
+    scanned_view = engine.view()
+    compare_next = scanned_view.begin_scan()
     compare_next(10)
 
-    changed, writes_made = [*keys[:: _ROWS // 20], keys[-1], b"new"], 0
+    changed_keys, writes_made = [*keys[:: _ROWS // 20], keys[-1], b"new"], 0
     end_s = time.monotonic() + seconds
     while (now_s := time.monotonic()) < end_s or (
         writes_made < writes and now_s < end_s + _GRACE_S
@@ -58,7 +58,11 @@ def hold(engine: ModelledEngine, seconds: float, writes: int) -> Iterator[None]:
         # engine expire old versions of rows.
         while True:
             engine.write(
-                {changed[writes_made % len(changed)]: rng.randbytes(8) if writes_made % 5 else None}
+                {
+                    changed_keys[writes_made % len(changed_keys)]: rng.randbytes(8)
+                    if writes_made % 5
+                    else None
+                }
             )
             writes_made += 1
             if writes_made >= writes or time.monotonic() > now_s + _TICK_S:
@@ -67,11 +71,11 @@ def hold(engine: ModelledEngine, seconds: float, writes: int) -> Iterator[None]:
         yield
 
     engine.flush()
-    engine.compare(changed)
+    engine.compare(changed_keys)
     engine.note(f"View.scan(continued after {seconds:g} s and {writes_made} writes)")
     compare_next(None)
-    for view in unread, scanned:
-        view.get(changed)
+    for view in unread_view, scanned_view:
+        view.get(changed_keys)
         view.scan()
 
 
@@ -86,7 +90,8 @@ def _effort(trial: Trial) -> tuple[float, int]:
 
 def _hold_elsewhere(subject: Subject, directory: Path, *effort: Any) -> Iterator[None]:
     with closing(subject.open_engine(directory)) as engine:
-        # `MemoryEngine` has no timeout, and its other checks would end long before this one.
+        # Skip `MemoryEngine`, whose views cannot time out. Its other checks are so fast that they
+        # would end long before this test does.
         if type(engine.engine) is not MemoryEngine:
             yield from hold(engine, *effort)
 
@@ -103,9 +108,12 @@ def held_views(trial: Trial, engine: ModelledEngine) -> None:
         trial.partly_tested("views that are held for seconds", LOAD_REMEDY)
         return
     try:
-        # After another failure, `in_engine_terms` may have awaited this process already.
+        # The process may have been awaited already: after another check has failed,
+        # `operations.in_engine_terms` runs this test too.
         list(() if process.connection.closed else process)
-    except ProcessFailedError:  # the cause may only be that a fixture has restarted a server
+    except ProcessFailedError:
+        # Repeat the test here, since the process may have failed only because a fixture has
+        # restarted the database server.
         engine.write(dict.fromkeys(engine.rows))
         list(hold(engine, *_effort(trial)))
 
@@ -132,7 +140,9 @@ class HoldingFixtures:
                     if of.subject.load and trial.has_engine:
                         directory = trial.directory()
                         process = trial.spawn(_hold_elsewhere, directory, *_effort(trial))
-                processes[key] = process  # after a `StartError`, the next test tries again
+                # This line is not reached if the kit could not start its process in time and raised
+                # `StartError`. The next test then tries again.
+                processes[key] = process
             return processes[key]
 
         with ExitStack() as cleanup:
@@ -140,7 +150,7 @@ class HoldingFixtures:
 
     @pytest.fixture(autouse=True)
     def _hold_views(self, request: pytest.FixtureRequest, _holder: Any) -> None:
-        # During START-1 the fork server is still loading.
+        # Do not begin during START-1, the first check, because the fork server is still loading.
         if clause_of(request.node) in ("", "START-1"):
             return
         siblings = (item for item in request.session.items if item.parent is request.node.parent)

@@ -66,7 +66,7 @@ _MARKERS = (
 data.
 """
 _ENGINE_CALLS = {"apply_chunk(": "write(", "start(": "open(", "stop(": "close("}
-"""The call of the engine that each call of the key-value machine makes."""
+"""Maps a call of the key-value machine to the call of the engine that it makes."""
 _READERS = 32
 """The number of threads that hold a view at once. It is the most threads that the default executor
 of a node's event loop has.
@@ -89,9 +89,11 @@ def run_scenarios(trial: Trial) -> str | None:
 def run_on_engine(trial: Trial, *runs: Callable[[Trial, ModelledEngine], None]) -> None:
     """Call each run with an open, empty engine, until one raises, which is noted as a finding.
 
-    If other threads have read before a finding, its run is repeated in one thread. The finding then
-    either comes from that simpler run, or says that it needs two threads. Nothing is done if the
-    machine has no engine, or if the trial has a finding already.
+    If a run has failed after reading in other threads, it is repeated in a single thread. If it
+    fails again, that simpler finding is reported. Otherwise the first finding is reported, with a
+    remark that it needs two threads.
+
+    Nothing is done if the machine has no engine, or if the trial has a finding already.
     """
     for run in runs if trial.has_engine and not trial.findings else ():
         random_state = trial.rng.getstate()
@@ -109,8 +111,9 @@ def run_on_engine(trial: Trial, *runs: Callable[[Trial, ModelledEngine], None]) 
 def in_engine_terms(trial: Trial, finding: Finding) -> Finding:
     """Restate a finding of the key-value machine for the author of the engine below it.
 
-    If direct calls of the engine fail too, their finding is returned, since it names the wrong row.
-    Otherwise the history of a crash gets the engine's calls in place of the machine's commands.
+    The engine is tested directly first. If that fails too, the direct test's finding is returned,
+    since it names the wrong row. Otherwise a finding of a CRASH clause gets a history that names
+    the engine's methods in place of the machine's. Any other finding is returned unchanged.
     """
     run_on_engine(trial, many_writes, edges, old_views, large_writes, large_values, ranges)
     if trial.findings:
@@ -129,8 +132,12 @@ def _attempt(
 ) -> list[Finding]:
     """Run a scenario on a new engine, and return its finding in a list, if there is one.
 
-    A failed scenario is repeated with `suspects`, which has the key of a wrong row, if any. That
-    slower run shows which calls have replaced a file, and whether a restart has changed the answer.
+    A scenario that fails is run a second time, more slowly, if the engine has files or a wrong row
+    was read after a restart. The second run shows which calls have replaced a file, and whether a
+    restart has changed the answer. Its finding is preferred if it shows either of these.
+
+    `suspects` is None in the first run. In the second run, it has the key of the wrong row, if any,
+    which is then read before and after each restart. `shorten` drops calls from the history.
     """
     random_state = trial.rng.getstate()
     key = None
@@ -178,7 +185,10 @@ def _upkeep_calls(finding: Finding) -> list[str]:
 
 
 def _of_upkeep(finding: Finding, engine: ModelledEngine) -> Finding:
-    """Add the methods that have compacted or rolled over to the source of a finding."""
+    """Point a finding at the source lines of the engine's methods that compacted or began a file.
+
+    The line that the finding's `observed` text names is quoted too.
+    """
     places = [defined_at(engine.engine, method_of(call)) for call in _upkeep_calls(finding)]
     return attrs.evolve(finding, source=lines_at([finding.observed, *places]))
 
@@ -202,10 +212,13 @@ def _of_restart(error: MismatchError, engine: ModelledEngine, history: Sequence[
 
 @contextmanager
 def _beside(engine: ModelledEngine, calls: str, *reads: Callable[[], object]) -> Iterator[Any]:
-    """Repeat each read in its own thread during the block, so that it also overlaps native code.
+    """Repeat each read in a thread of its own while the `with` block writes to the engine.
 
-    The futures of the threads are yielded. Without other threads, the reads run before and after
-    the block, and a view stays open during it.
+    Unlike a paused call, such a read also overlaps the engine's native code. The futures of the
+    threads are yielded, and `calls` describes the reads in the history.
+
+    Within `without_threads`, the reads instead run before and after the block, and a view stays
+    open during the block.
     """
 
     def repeat(read: Callable[[], object], has_ended: threading.Event) -> None:
@@ -274,36 +287,36 @@ def large_writes(trial: Trial, engine: ModelledEngine) -> None:
             trial.partly_tested(str(limit), "lower it in a subclass")
 
     keys = list(rows)
-    sampled = [keys[0], keys[-1], *rng.sample(keys, 20)]
+    sampled_keys = [keys[0], keys[-1], *rng.sample(keys, 20)]
     _write_watched(engine, rows)
     if trial.profile == "quick" and trial.subject.is_durable:  # one scan of all rows is enough
-        engine.get(sampled)
+        engine.get(sampled_keys)
         engine.reopen()
-        engine.compare(sampled)
+        engine.compare(sampled_keys)
     else:
-        _compare_twice(trial, engine, sampled)
+        _compare_twice(trial, engine, sampled_keys)
 
-    kept = keys[::50]
-    old = engine.view()
-    _write_watched(engine, dict.fromkeys(keys) | {key: rng.randbytes(8) for key in kept})
-    old.get(sampled)  # an engine may keep too few old versions
-    old.close()
+    kept_keys = keys[::50]
+    old_view = engine.view()
+    _write_watched(engine, dict.fromkeys(keys) | {key: rng.randbytes(8) for key in kept_keys})
+    old_view.get(sampled_keys)  # an engine may keep too few old versions
+    old_view.close()
 
-    asked = [*kept[:500], *kept[:12], *rng.sample(keys, MOST_KEYS)][:MOST_KEYS]
-    rng.shuffle(asked)
-    engine.get_many(asked)
-    _compare_twice(trial, engine, sampled)
+    asked_keys = [*kept_keys[:500], *kept_keys[:12], *rng.sample(keys, MOST_KEYS)][:MOST_KEYS]
+    rng.shuffle(asked_keys)
+    engine.get_many(asked_keys)
+    _compare_twice(trial, engine, sampled_keys)
 
 
 def large_values(trial: Trial, engine: ModelledEngine) -> None:
     """Write megabytes at once beside an open view; then shrink and delete the values."""
     engine.write({b"small": b"1"})
-    old = engine.view()
+    old_view = engine.view()
     most = longest_value(trial)
     noise = trial.rng.randbytes(most)
     keys = [b"large %03d" % number for number in range(trial.effort(12, 80, 600))]
     _write_watched(engine, {key: key + noise[number:] for number, key in enumerate(keys)})
-    old.scan()
+    old_view.scan()
     engine.compare(keys[:2])
     engine.write(
         {key: noise[: most >> number] if number < 5 else None for number, key in enumerate(keys)}
@@ -312,7 +325,7 @@ def large_values(trial: Trial, engine: ModelledEngine) -> None:
 
 
 def _write_watched(engine: ModelledEngine, rows: Changes) -> None:
-    """Write while another thread tests that the first and the last row change together."""
+    """Write rows, while another thread checks that the first and the last row change together."""
     ends = [next(iter(rows)), list(rows)[-1]]
     whole = [[*map(source.get, ends)] for source in (engine.rows, rows)]
 
@@ -370,7 +383,8 @@ def ranges(trial: Trial, engine: ModelledEngine) -> None:
     One scan is interleaved with other reads of its view.
     """
     rng = trial.rng
-    # Wherever a page ends, the next key extends the last one or follows it closely.
+    # Engines scan in pages. With these suffixes, wherever a page ends, the next key extends the
+    # page's last key or sorts just after it, so an engine that resumes wrongly misses a row.
     tails = (b"", b"\0", b"\0\0", b"\1", b"\xff", b"\xff\0", b"\xff\xff")
     keys = [b"p%03d" % number + tail for number in range(600) for tail in tails]
     engine.write({key: rng.randbytes(4) for key in [*keys, *_ALIKE]})
@@ -399,15 +413,18 @@ def ranges(trial: Trial, engine: ModelledEngine) -> None:
 
 
 def old_views(trial: Trial, engine: ModelledEngine) -> None:
-    """Keep views of several ages open, one of them in a scan, while all rows change."""
+    """Check that views of several ages keep their rows while later writes change the engine's rows.
+
+    One view is in the middle of a scan meanwhile.
+    """
     rng = trial.rng
     views = []
-    empty = engine.view()
+    empty_view = engine.view()
     engine.write(numbered(rng, 2500))
     keys = [*engine.rows, *(b"new %d" % number for number in range(500))]
     engine.write({FEW_KEYS[0]: rng.randbytes(longest_value(trial))})
-    scanned = engine.view()
-    compare_next = scanned.begin_scan()
+    scanned_view = engine.view()
+    compare_next = scanned_view.begin_scan()
     compare_next(10)
     for _ in range(3):
         engine.write(random_changes(rng, keys, 1500))
@@ -424,13 +441,14 @@ def old_views(trial: Trial, engine: ModelledEngine) -> None:
     engine.compare(keys[:20])
     engine.note("View.scan(continued after later writes)")
     compare_next(None)
-    for view in [views[1], empty, scanned, views[2], views[0]]:
+    for view in [views[1], empty_view, scanned_view, views[2], views[0]]:
         view.get([*keys[:5], *FEW_KEYS[:2], *rng.sample(keys, 20)])
         view.scan()
         view.close()
         engine.write(random_changes(rng, keys, 50))
 
-    # A node's limited scan ends early, and its thread may hold the closed view during a write.
+    # A node's scan with a limit leaves its iterator unfinished. The node's thread may still hold
+    # that iterator, and with it the closed view, during the next write.
     with engine.view() as view:
         compare_next = view.begin_scan()
         compare_next(1)
@@ -509,20 +527,23 @@ def latest_generation(source: Engine | SharedReader, count: int, least: int, wha
 def concurrent_writes(trial: Trial, engine: ModelledEngine) -> None:
     """Read and flush in threads while large writes change every row."""
     count = 2500
-    raw = engine.engine
+    raw_engine = engine.engine
     ends = (b"row %05d" % 2, b"row %05d" % (count - 1))
-    scan = partial(latest_generation, raw, count, 0, "a scan during a write")
+    scan = partial(latest_generation, raw_engine, count, 0, "a scan during a write")
 
     def get() -> None:
-        latest = engine.rows[ends[0]]  # the model changes after the write has returned
+        # `engine.rows` changes only after a write has returned, so no read may show an older value.
+        latest = engine.rows[ends[0]]
         for key in ends * 2:
-            if (value := raw.get(key)) is None or value < latest:
-                observed = repr(value) + defined_at(raw, "get")
+            if (value := raw_engine.get(key)) is None or value < latest:
+                observed = repr(value) + defined_at(raw_engine, "get")
                 raise MismatchError("Engine.get() during a write", f"{latest!r} or later", observed)
             latest = value
 
     engine.write(generation(1, count))
-    with _beside(engine, "get(), flush() and View.scan()", scan, get, get, raw.flush) as reads:
+    with _beside(
+        engine, "get(), flush() and View.scan()", scan, get, get, raw_engine.flush
+    ) as reads:
         for number in range(2, trial.effort(8, 40, 400)):
             if any(read.done() for read in reads):
                 break  # a reader has failed

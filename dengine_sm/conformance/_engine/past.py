@@ -18,7 +18,7 @@ from dengine_sm.storage._model import MOST_KEYS, Changes, MismatchError, Modelle
 
 _ROW_BYTES = 1000
 _ROUNDS = 16
-"""The number of rounds that change old rows, and then write other, newer rows."""
+"""The number of rounds in `above_an_old_state`. Each changes old rows, and then writes new rows."""
 _SELDOM_READ = b"seldom read"
 _SELDOM_WRITTEN = b"seldom written"
 _LIVES = [
@@ -27,16 +27,18 @@ _LIVES = [
     for deletes in product((True, False), repeat=length)
     for gap in (1, 3)[:length]
 ]
-"""Every order of up to three deletions (True) and overwrites (False) of one row, each with the
-number of rounds between them.
+"""The sequences of changes that old rows undergo, as pairs (changes, rounds between two changes).
+
+They cover every order of up to three changes, where True is a deletion and False an overwrite.
 """
 
 
 def runs(trial: Trial) -> list[Callable[[Trial, ModelledEngine], None]]:
-    """Return `above_an_old_state` in the sizes of the trial's profile, the smallest first.
+    """Return variants of the test `above_an_old_state`, as many as the trial's profile allows.
 
-    An engine may merge its files after a number of bytes, of rows or of writes, and a restart may
-    reset that count.
+    They differ in their numbers of rows and writes, and in their restarts. An engine may merge its
+    files after a number of bytes, of rows or of writes, and a restart may reset that count. The
+    list is empty if the machine has no engine.
     """
     sizes = [(4000, 2, False), (4000, 2, True), (1600, 150, False), (12_000, 4, True)]
     sizes += [(32_000, 8, False), (300_000, 100, True)]
@@ -56,8 +58,8 @@ def above_an_old_state(
 ) -> None:
     """Change rows of a large, old state; read them again after later writes, flushes and restarts.
 
-    The later writes have as many bytes as the old state, but reuse their keys. So whatever an
-    engine merges them into stays smaller than the old state.
+    The later writes have as many bytes as the old state, but overwrite each other's rows. So the
+    files into which an engine merges them stay smaller than the old state.
 
     Args:
         trial: the run of the check.
@@ -71,11 +73,11 @@ def above_an_old_state(
     engine.write(old)
     _settle(trial, engine)
     plan = _plan(old)
-    changed = _Changed(engine)
+    changed_rows = _Changed(engine)
     others = cycle([key + b"+" for first in range(0, 24, 3) for key in keys[first::24]])
     count = max(rows // _ROUNDS // writes, 1)
     for number in range(_ROUNDS):
-        changed.write(plan[number])
+        changed_rows.write(plan[number])
         for _ in range(writes):
             engine.write({key: trial.rng.randbytes(_ROW_BYTES) for key in islice(others, count)})
 
@@ -84,25 +86,25 @@ def above_an_old_state(
         elif number == 5:  # an open view may prevent a merge, so only some rounds have one
             view = engine.view()
         elif number == 10:
-            view.get([*changed.watched])
+            view.get([*changed_rows.watched])
             view.scan()
             view.close()
 
         if restarts or number in (7, _ROUNDS - 1):
-            changed.compare()
+            changed_rows.compare()
 
     # Each flush or restart may make another small file, however large the engine's buffer is.
     for number in range(_ROUNDS, len(plan)):
-        changed.write(plan[number])
+        changed_rows.write(plan[number])
         if trial.profile == "quick" and number not in (_ROUNDS, len(plan) - 1):
             engine.flush()
         else:
             _settle(trial, engine)
-            changed.compare()
+            changed_rows.compare()
 
 
 def steady_runs(trial: Trial) -> list[Callable[[Trial, ModelledEngine], None]]:
-    """Return `steady_state` for short, medium and long values."""
+    """Return variants of the test `steady_state`, for short, medium and long values."""
     scale = trial.effort(1, 4, 40)
     shapes = [([8], 2100), ([100] * 4, 600), ([3000] * 3, 600), ([4, 60, 1000, 70_000], 130)]
     return [
@@ -132,7 +134,8 @@ def steady_state(
     keys = [*busy, _SELDOM_WRITTEN]
 
     for number in range(1, rounds + 1):
-        # The gaps double, since an engine's counter of versions or of reads may wrap around in one.
+        # One row is written, and another is read, only in rounds 1, 2, 4, 8 and so on. An engine's
+        # counter of versions or of reads may wrap around within such a growing gap.
         ends_a_gap = number.bit_count() == 1
 
         rows: dict[bytes, bytes | None] = {key: rng.randbytes(size) for key, size in busy.items()}
@@ -166,9 +169,11 @@ def _settle(trial: Trial, engine: ModelledEngine) -> None:
 
 
 def _plan(old: dict[bytes, bytes]) -> dict[int, list[dict[bytes, bytes | None]]]:
-    """Return three writes for each round: one row, adjacent deletions, and scattered changes.
+    """Plan the changes to the `old` rows, as three writes for each round, by the round's number.
 
-    Each of the first `_ROUNDS` rounds begins to change its own part of the old rows.
+    The first write changes a single row, the second deletes adjacent rows, and the third changes
+    scattered rows. Each of the first `_ROUNDS` rounds begins to change its own part of the old
+    rows. Some rows change again in later rounds, so the plan has more than `_ROUNDS` rounds.
     """
     plan: dict[int, list[dict[bytes, bytes | None]]] = defaultdict(lambda: [{}, {}, {}])
     keys, size = [*old], len(old) // _ROUNDS
@@ -207,7 +212,8 @@ class _Changed:
             self._engine.write(rows)
             for key, value in rows.items():
                 self._lives[key].append(value)
-            # Of adjacent deletions, the first and the last are enough, since scans show the others.
+            # Of adjacent deleted rows, only the first and the last are read again with `get`, since
+            # scans cover the rows between them.
             is_a_range = len(keys) > 2 and all(value is None for value in rows.values())
             self.watched |= dict.fromkeys([keys[0], keys[-1]] if is_a_range else keys)
             self._get(keys[::8])
@@ -234,11 +240,11 @@ class _Changed:
 
 
 def each_write_beside_a_view(trial: Trial, engine: ModelledEngine) -> None:
-    """Open a view, as a snapshot does, make one or two writes of a row, and then read the view.
+    """Check that a view, as a snapshot opens one, does not show writes made after it was opened.
 
-    Every kind of write meets every kind of row: absent, stored, overwritten or deleted, either just
-    now or before a restart. The view is unread until then, or in the middle of a scan. Then
-    every size of write meets every size of row.
+    One or two puts or deletes are tried on every kind of row: absent, stored, overwritten or
+    deleted, either just now or before a restart. During these writes, the view is either still
+    unread or in the middle of a scan. Then values of every size replace values of every size.
     """
     pasts = [(), (b"1",), (b"0", b"1"), (b"1", None)]
     changes = [change for length in (1, 2) for change in product((b"2", None), repeat=length)]

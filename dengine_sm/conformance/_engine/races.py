@@ -1,4 +1,4 @@
-"""Pauses an engine's read, write or flush at its steps, while another of them runs (READ-1).
+"""Pauses an engine's read, write or flush at its steps, while a second call runs (READ-1).
 
 A *step* is a call or a return within the paused call; see `overlap`.
 """
@@ -48,9 +48,10 @@ def _get_and_view(engine: Engine, keys: Sequence[bytes], allowed: Sequence[_Valu
 
 
 def paused_reads(trial: Trial, engine: ModelledEngine) -> None:
-    """Let each kind of write overtake a read at each step of the read; then read again.
+    """Pause a read at each of its steps while its rows are overwritten, deleted or inserted.
 
-    Each attempt has rows of its own, which no read has put into a cache yet.
+    The rows are then read again, which reveals an old value that the paused read has put into a
+    cache. Each attempt has rows of its own, which no earlier read has cached.
     """
     most = trial.if_fast(trial.effort(30, 120, 600))
     races = [*product((_get, _view), _CHANGES)][: trial.effort(4, 6, 6)]
@@ -62,7 +63,7 @@ def paused_reads(trial: Trial, engine: ModelledEngine) -> None:
         engine.write({key: old for keys in race_keys for key in keys if old})
 
     if trial.subject.is_durable:
-        engine.reopen()  # a write may fill a cache too
+        engine.reopen()  # this empties any cache that the writes have filled
 
     with ThreadPoolExecutor(1) as thread:
         for (read, (_, new)), race_keys in zip(races, pairs, strict=True):
@@ -75,7 +76,7 @@ def paused_reads(trial: Trial, engine: ModelledEngine) -> None:
 
 
 def paused_writes(trial: Trial, engine: ModelledEngine) -> None:
-    """Read at each step of each kind of write; then read again.
+    """Pause each kind of write at each of its steps to read its rows; read them afterwards too.
 
     The later writes are large enough to make an engine move its buffer into a file, or merge files.
     """
@@ -114,10 +115,13 @@ def paused_flushes(trial: Trial, engine: ModelledEngine) -> None:
 def _race(
     engine: ModelledEngine, thread: Executor, read: _Read, rows: Changes, step: int | None
 ) -> int:
-    """Overlap a write and a read of its first two rows; return the steps of the paused call.
+    """Overlap a write of `rows` with a read of the first two; return the paused call's step count.
 
-    The read is paused at `step`; with None, the write is paused at every step. Without other
-    threads, the write is made between two reads and under an open view, and the result is 0.
+    The read is paused at `step` while the write runs. If `step` is None, the write is instead
+    paused at every step while the read runs.
+
+    Within `without_threads`, nothing is paused, and the result is 0. The write is then made between
+    two reads, while a view is open.
     """
     keys, steps = [*rows][:2], 0
     allowed = [[*map(source.get, keys)] for source in (engine.rows, rows)]

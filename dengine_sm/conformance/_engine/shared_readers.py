@@ -1,4 +1,8 @@
-"""Tests shared readers beside busy, stopped and killed writers; see `SupportsSharedReaders`."""
+"""Tests shared readers beside busy, stopped and killed writers; see `SupportsSharedReaders`.
+
+A *shared reader* is a read-only handle on an engine's directory, which any process may open. The
+*writer* is the engine itself, and a *shared view* is a view that a shared reader has opened.
+"""
 
 from __future__ import annotations
 
@@ -87,24 +91,26 @@ def _in_one_process(case: Case, directory: Path) -> None:
         for number in (2, 3):
             note("Engine.open(beside a shared reader in this process)")
             with _writer(subject, directory) as writer:
-                held = reader.view()
+                held_view = reader.view()
                 writer.write(generation(number, _ROWS))
                 with _reader(subject, directory) as other:
                     _latest(other, number)
                 _latest(reader, number)
                 note("Engine.close(while a shared view is open)")
 
-            with closing(held):
-                case.expect("the write that a held shared view shows", number - 1, _shown_by(held))
+            with closing(held_view):
+                case.expect(
+                    "the write that a held shared view shows", number - 1, _shown_by(held_view)
+                )
 
         note("Engine.open(after it was closed beside a shared view)")
         with _writer(subject, directory) as writer:
-            late = reader.view()
+            late_view = reader.view()
             note("SharedReader.close(while a view is open)")
             reader.close()
-            with suppress(Exception), closing(late):  # the view may raise now, but not crash
-                late.get(b"absent")
-            del late
+            with suppress(Exception), closing(late_view):  # the view may raise now, but not crash
+                late_view.get(b"absent")
+            del late_view
             writer.write(generation(_latest(writer, 3, "the writer's state") + 1, _ROWS))
 
     case.expect("files that are open after everything was closed", [], open_files(directory))
@@ -128,8 +134,8 @@ def _beside_killed_writers(case: Case, directory: Path) -> None:
     with _reader(trial.subject, directory) as reader, ThreadPoolExecutor(_THREADS) as pool:
         for kills_left in reversed(range(trial.effort(3, 8, 200))):
             note("SharedReader.view(in threads, while another process writes)")
-            with closing(reader.view()) as held:
-                first = _shown_by(held)
+            with closing(reader.view()) as held_view:
+                first = _shown_by(held_view)
                 for _ in range(10):
                     latest = max([latest, next(writer), *writer.available()])
                     latest = max(pool.map(_latest, [reader] * _THREADS, [latest] * _THREADS))
@@ -137,7 +143,7 @@ def _beside_killed_writers(case: Case, directory: Path) -> None:
                 note("kill(the writer)")
                 latest = max([latest, *writer.kill()])
                 trial.kill(writer)
-                case.expect("the write that a held shared view shows", first, _shown_by(held))
+                case.expect("the write that a held shared view shows", first, _shown_by(held_view))
 
             try:
                 latest = _latest(reader, latest, "a shared view after the writer was killed")
@@ -161,12 +167,14 @@ def _read_beside_stops(
 ) -> None:
     """Stop the writer with SIGSTOP several times, and expect reads not to wait for it.
 
-    One blocked read is allowed, because a stop may hit the few instructions that publish a write.
+    One blocked read is allowed, because the signal may stop the writer within the few instructions
+    that make a write visible to readers.
     """
     case.history.append("SharedReader.view(while the writer is stopped by SIGSTOP)")
     blocked = 0
     for _ in range(_STOPS):
-        # Empty the pipe, or the writer would be blocked there, and not be within a write.
+        # Drain the pipe on which the writer reports. If the pipe were full, the signal would find
+        # the writer blocked on it, and not within a write to the engine.
         writer.available()
         time.sleep(case.trial.rng.random() * 0.002)
         os.kill(writer.pid, signal.SIGSTOP)

@@ -31,7 +31,7 @@ def small_writes(trial: Trial) -> Iterator[Changes]:
 
 
 def writes_of_every_size(trial: Trial) -> Iterator[Changes]:
-    """Yield writes that replace a value of each size by one of each size, or by none.
+    """Yield writes in which one key's value changes between every two sizes, or is deleted.
 
     Some writes also copy that value to a second key, or change hundreds of other rows. Together
     the writes have over 8 MiB in `quick`.

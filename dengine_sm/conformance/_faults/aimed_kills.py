@@ -1,12 +1,12 @@
 """Aims kills at the calls of a long history that rename, shrink or delete a file.
 
-A compaction happens in one call among thousands, so a random kill seldom meets it. A first run
+A compaction happens in one call among thousands, so a random kill seldom hits it. A first run
 notes how each call changes the files. Then the history is repeated up to a chosen call, and the
 process dies after the first change within that call, the next time after the second, and so on.
 
-Compactions and rollovers are a plugin's *upkeep*. The files that an interrupted upkeep leaves often
-do no harm until the next upkeep finds them. So after further kills, the plugin gets more calls
-until its upkeep recurs.
+A plugin's *upkeep* is a compaction, or a rollover to a new file. The files that an interrupted
+upkeep leaves often do no harm until the next upkeep finds them. So after a kill within an upkeep,
+the plugin can be given more calls until that upkeep recurs.
 """
 
 from __future__ import annotations
@@ -44,7 +44,9 @@ _CatchUp = Callable[[Any, Sequence[Call]], Call]
 
 _RESTARTS = {"stop", "start", "reopen"}
 _PURE = re.compile("builtins|zlib|binascii|re|time|select|_(struct|json|heapq|thread|asyncio)")
-"""Modules whose native functions change no file, and run too often to list the files each time."""
+"""The modules whose native functions change no file. The files are not listed at calls of these
+functions, because that would happen too often.
+"""
 _MOST_FILES = 300
 _MOST_LOOKS = 500
 _MOST_REPEATS = 3
@@ -53,7 +55,7 @@ _LONG = 100
 
 @attrs.frozen
 class _Aim:
-    """A call of the history that is worth a kill."""
+    """A call of the history that changes files, so that a kill within it may do harm."""
 
     at: int
     cost_s: float
@@ -89,7 +91,10 @@ class AimedKills:
         (self._aims,) = trial.spawn(_survey, trial.directory(), opener, calls, self._budget_s / 5)
 
     def in_any_call(self) -> Iterator[Kill]:
-        """Yield kills within the calls that change files, the most destructive calls first."""
+        """Yield kills within the calls that change files, beginning with calls that destroy data.
+
+        The profile limits the number of kills, and the time that they take.
+        """
         return self._kills(self._aims, self._trial.effort(12, 80, 1000))
 
     def in_upkeep(self) -> Iterator[Kill]:
@@ -101,8 +106,9 @@ class AimedKills:
             is_first_call = all(call[0] != name for call in self._calls[: aim.at])
             is_set_up = is_first_call and not losses_in(aim.upkeep)
 
-            # If the first call of a method destroys nothing, it is a set-up, which never recurs. A
-            # restart follows every kill anyway.
+            # Two kinds of call are left out. The first call of a method only sets up files if it
+            # destroys none, and that never recurs. The upkeep of a restart recurs after every kill
+            # anyway.
             if aim.upkeep and not is_set_up and name not in _RESTARTS:
                 if aim.upkeep in firsts:
                     others.append(aim)
@@ -116,7 +122,9 @@ class AimedKills:
     ) -> Sequence[Call]:
         """Make calls in a new process until the interrupted upkeep recurs; flush, and kill it too.
 
-        A second compaction, or the checkpoint of a clean stop, could repair the damage unseen.
+        The calls also end when `later` or their time budget runs out. The process is killed right
+        after the flush, because one more compaction, or the checkpoint of a clean stop, could
+        repair the damage before it is seen.
 
         Args:
             kill: a result of `in_upkeep`.
@@ -148,7 +156,8 @@ class AimedKills:
 
     def _kills(self, aims: Iterable[_Aim], most: int) -> Iterator[Kill]:
         trial = self._trial
-        self._until_s = work_s() + self._budget_s  # the comparisons in this process count too
+        # The budget also covers the time in which the caller checks the state after each kill.
+        self._until_s = work_s() + self._budget_s
 
         for aim in aims:
             calls = self._calls[: aim.at + 1]
@@ -174,7 +183,10 @@ class AimedKills:
 
 
 def _lines(calls: Sequence[Call], upkeep: Effect, changes: int | None) -> Iterator[str]:
-    """Describe the last flush, and the call that was killed after `changes` or at its end."""
+    """Yield the lines that describe a kill in a finding: the last flush, and the killed call.
+
+    `changes` is the number of changes to files that the call had made, or None if it had returned.
+    """
     flushes = [position for position, call in enumerate(calls[:-1]) if call[0] in Driver.FLUSHES]
     for position in *flushes[-1:], len(calls) - 1:
         yield f"{_method(calls[position])}(), as call number {position + 1}"
@@ -194,10 +206,11 @@ def _method(call: Call) -> str:
 def _survey(
     subject: Subject, directory: Path, opener: _Opener, calls: Sequence[Call], most_s: float
 ) -> Iterator[list[_Aim]]:
-    """Make the calls, and yield those to aim at.
+    """Make the calls without a kill, and yield one list of the calls in which to kill later runs.
 
     These are the first, the third and the last call with each effect on the files. Effects that
-    destroy data come first, except those of a restart, whose many steps would use up the kills.
+    destroy data come first, except those of a restart, whose many steps would use up the kills. No
+    more calls are made after `most_s` seconds of work, or once there are over `_MOST_FILES` files.
     """
     owner = opener(subject, directory)
     files = files_in(directory)
@@ -224,7 +237,10 @@ def _survey(
 def _die(
     subject: Subject, directory: Path, opener: _Opener, calls: Sequence[Call], changes: int
 ) -> Iterator[bool]:
-    """Make the calls; in the last, exit without any cleanup after `changes` changes of files."""
+    """Make the calls, and exit as if killed once the last call has made `changes` changes to files.
+
+    If the last call returns before that, yield True instead.
+    """
     files: Files | None = None
     effects, looks, lock = Counter[Effect](), Counter[str](), threading.Lock()
 
@@ -233,21 +249,25 @@ def _die(
         module = event == "c_call" and (function.__module__ or type(function.__self__).__module__)
         if files is not None and module and (function is print or not _PURE.fullmatch(module)):
             looks[function.__name__] += 1
-            if looks[function.__name__] > _MOST_LOOKS:  # a look after each row would take minutes
+            # Stop listing the files for a function that is called very often, such as once for each
+            # row, since that would take minutes.
+            if looks[function.__name__] > _MOST_LOOKS:
                 return
             with lock:  # no other thread may begin its next change before the exit
                 # The many writes that fill one file count as a few changes.
                 if effect := effect_on(files, files := files_in(directory)):
                     effects[effect] = min(effects[effect] + 1, _MOST_REPEATS)
                 if effects.total() >= changes:
-                    os._exit(1)  # a child of the plugin must not seem to have finished
+                    # Exit with an error status. This may be a child process of the plugin, which
+                    # must not seem to have finished its work.
+                    os._exit(1)
 
     def watch_its_thread(event: str, _arguments: object) -> None:
         if event.startswith(("open", "os.")) and not sys.getprofile():
             sys.setprofile(watch)
 
-    # A watched thread is several times slower. So after a long history, a running thread of the
-    # plugin is watched only from its first use of a path.
+    # A thread with a profile function is several times slower. So in a long history, the plugin's
+    # threads get that function only when they open a file or call `os` during the last call.
     threading.setprofile(watch if len(calls) < _LONG else None)
     owner = opener(subject, directory)
     for call in calls[:-1]:
@@ -280,7 +300,7 @@ def _go_on(
     yield None
 
     files = files_in(kill.directory)
-    awaited = kill.upkeep
+    awaited_changes = kill.upkeep
     began_s = work_s()
     count = 0
     for call in first, *later[1:]:
@@ -288,9 +308,12 @@ def _go_on(
         count += 1
 
         effect = effect_on(files, files := files_in(kill.directory))
-        # The killed call may already have created the file, which is then replaced.
-        awaited -= effect | {("creates", name) for change, name in effect if change == "replaces"}
-        if not awaited or work_s() - began_s > most_s:
+        # If the killed call has already created a file, the repeated upkeep replaces that file. So
+        # a replacement also counts as the awaited creation.
+        awaited_changes -= effect | {
+            ("creates", name) for change, name in effect if change == "replaces"
+        }
+        if not awaited_changes or work_s() - began_s > most_s:
             break
     yield count, work_s() - began_s
 

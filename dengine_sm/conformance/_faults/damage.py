@@ -45,7 +45,8 @@ def _damages(
             yield f"{name} is cut from {len(content)} to {size} bytes", name, content[:size]
 
         for value in values:
-            # The lowest bit leaves a digit a digit, so that the file still parses.
+            # In an alphanumeric value, flip the lowest bit. A digit then stays a digit, so that the
+            # file still parses.
             flipped = value[:-1] + bytes([value[-1] ^ (1 if value.isalnum() else 64)])
             if value in content:
                 event = f"a bit in {name} is flipped: {value!r} becomes {flipped!r}"
@@ -61,7 +62,7 @@ def damage_files(trial: Trial) -> None:
     """Start on damaged copies of a stopped machine's files; each read must be right or raise."""
     rng = trial.rng
     growth = trial.growth
-    sound = trial.directory()
+    intact_directory = trial.directory()
     if trial.is_key_value:
         # An engine may skip a whole damaged block, so there must be sound blocks after it. The
         # values are random, so that they are not compressed, and can be found in the files.
@@ -76,7 +77,7 @@ def damage_files(trial: Trial) -> None:
         history, keys = [*trial.sample(50), *in_chunks_of(1, items)], keys_in(items[-12:])
 
     with trial.case(history) as case:
-        driver, states = case.open(sound), {}
+        driver, states = case.open(intact_directory), {}
         for chunk in ((), *case.chunks):
             driver.apply_all([chunk] if chunk else [])
             states[driver.last_applied()] = state = driver.state(key_reads(keys))
@@ -91,8 +92,8 @@ def damage_files(trial: Trial) -> None:
         bits = 0 if trial.is_key_value or trial.has_engine else trial.effort(60, 400, 5000)
         words = sorted({*re.findall(rb"\w{2,}", repr([*state.values()]).encode())})
         values += rng.sample(words, min(len(words), bits // 2))
-        for event, name, content in _damages(sound, values, rng, bits):
-            copy = shutil.copytree(sound, trial.directory() / "state")
+        for event, name, content in _damages(intact_directory, values, rng, bits):
+            copy = shutil.copytree(intact_directory, trial.directory() / "state")
             (copy / name).write_bytes(content)
             case.history = [f"entries 1 to {len(case.log)} are applied", "stop()", event, "start()"]
             for what, last, state in trial.spawn(_look, copy, keys, bits > 0):
@@ -120,8 +121,8 @@ def break_descriptors(directory: Path, inherited: set[int]) -> None:
                 with socket.socket(fileno=os.dup(fd)) as connection:
                     connection.shutdown(socket.SHUT_RDWR)
 
-    # Also forbid opening files again, unless a connection pool would then wait for a new
-    # connection.
+    # Also keep the plugin from opening its files again. This is left out if the plugin has sockets,
+    # because a connection pool would then wait for a new connection that it cannot open.
     if not has_connections:
         hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (0, hard))

@@ -1,4 +1,7 @@
-"""Tells how a call has changed a plugin's files, which reveals a compaction or a rollover."""
+"""Tells how a call has changed a plugin's files, which reveals a compaction or a rollover.
+
+A *rollover* is the start of a new file, such as the next segment of a journal.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,10 @@ def files_in(directory: Path | str) -> Files:
 
 
 def effect_on(before: Files, after: Files) -> Effect:
-    """Return what has happened between two results of `files_in`."""
+    """Return which files were created, written, shortened, replaced or deleted, by their names.
+
+    `before` and `after` are results of `files_in`.
+    """
 
     def change(path: str) -> str:
         if not ((old := before.get(path)) and (new := after.get(path))):
@@ -49,7 +55,10 @@ def losses_in(effect: Effect) -> Effect:
 
 
 def upkeep_in(effect: Effect) -> Effect:
-    """Return the changes that mark a compaction, or else a rollover; none for a plain write."""
+    """Return the changes that indicate a compaction or a rollover; none for a plain write.
+
+    These are the changes that destroy data, or, if there are none, the creations of files.
+    """
     created = frozenset((change, name) for change, name in effect if change == "creates")
     return losses_in(effect) or created
 

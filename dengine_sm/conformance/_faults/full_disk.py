@@ -22,7 +22,9 @@ written, and with 1.01 that file can grow by only a part of a record.
 """
 
 OWN_TEST = "make a write fail in a test of your own"
-"""The remedy for a plugin that the limit does not reach, because it buffers or is on a server."""
+"""The advice for the author of a plugin whose writes do not fail under the limit on file size,
+because it buffers them or stores them on a server.
+"""
 
 _NO_CORRUPTION = (
     "StorageError, but not CorruptionError, after which a node rebuilds the state instead of "
@@ -42,7 +44,7 @@ Look = tuple[LogId | None, Mapping[str, Any]]
 
 @attrs.frozen
 class FullDiskOutcome:
-    """The outcome of the calls that met a full disk."""
+    """What happened when a machine applied and flushed chunks while its disk was full."""
 
     durable: LogId
     """The machine's `last_applied()` at the latest `flush` that returned."""
@@ -55,7 +57,10 @@ class FullDiskOutcome:
     is_corruption: bool = False
 
     def expected_error(self, has_engine: bool) -> str:
-        """Return what the call should have raised, with the remedy; empty if it has raised that."""
+        """Return the error that the failed call should have raised, as text for a finding.
+
+        The text is empty if no call failed, or if the call raised the right error.
+        """
         if self.is_corruption:
             return f"{_NO_CORRUPTION}; {_REMEDY_OF_ENGINES if has_engine else _REMEDY}"
         return "" if self.is_storage_error else "StorageError"
@@ -64,7 +69,7 @@ class FullDiskOutcome:
 def fill_disk(
     subject: Subject, directory: Path, chunks: Sequence[EntryBlock], size: float
 ) -> Iterator[Any]:
-    """Apply half of the log, then go on while no file can grow beyond a limit.
+    """Apply half of the log, go on while no file can grow beyond a limit, and then recover.
 
     Args:
         subject: the state machine.
@@ -73,9 +78,9 @@ def fill_disk(
         size: the limit, as a multiple of the size of the machine's largest file.
 
     Yields:
-        The `FullDiskOutcome`. Then, without the limit, a `Look` after a new start, and another
-        `Look` after the rest of the log and a restart. Without the limit, each call of the machine
-        is preceded by its line for the history, so that an error is blamed on the right call.
+        First the `FullDiskOutcome`, after which the limit is lifted. Then a `Look` after a restart,
+        and another `Look` after the rest of the log and a second restart. Between these, a string
+        names each step before it is made, so that the caller can blame an error on the right call.
     """
     driver = subject.open(directory)
     half = (len(chunks) + 1) // 2  # the log may begin with an extra chunk of settings
@@ -99,7 +104,8 @@ def fill_disk(
         if chunk.first_index > driver.last_applied().index:
             driver.apply(chunk)
 
-    # Records after a torn record may be unreadable at the next start.
+    # Restart once more. If the full disk has left a torn record, the records that were appended
+    # after it may be unreadable at the next start.
     yield "stop()"
     driver.stop()
     yield "start()"

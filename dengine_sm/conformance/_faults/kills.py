@@ -21,8 +21,8 @@ from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 
 Call = tuple[Any, ...]
-"""The name of a method of a `Driver` or of a `ModelledEngine`, or `flush_beside`, followed by its
-arguments.
+"""A call to make in another process, as a name followed by the arguments. The name is that of a
+method of `Driver` or `ModelledEngine`, or "flush_beside" for the function below.
 """
 METHODS = {"apply": "apply_chunk", "snapshot": "generate_snapshot_data", "reopen": "close and open"}
 """Maps the name of a call to that of the plugin's method, where the two differ."""
@@ -44,12 +44,15 @@ class ReturnedCall:
 
     @property
     def is_durable(self) -> bool:
-        """Whether the call promises that everything applied is kept."""
+        """Whether the call promises that the entries up to `last_applied` survive a crash."""
         return self.call in (*Driver.FLUSHES, "flush_beside", "stop")
 
 
 def with_calls(chunks: Iterable[EntryBlock], after: Iterable[str]) -> list[Call]:
-    """Return calls that apply chunks, each followed by the calls that an item of `after` names."""
+    """Return an "apply" call for each chunk, each followed by further calls without arguments.
+
+    `after` has one string for each chunk, which names those calls, as in "flush stop start".
+    """
     calls: list[Call] = []
     for chunk, names in zip(chunks, after, strict=False):
         calls += [("apply", chunk), *((name,) for name in names.split())]
@@ -59,9 +62,11 @@ def with_calls(chunks: Iterable[EntryBlock], after: Iterable[str]) -> list[Call]
 def flush_beside(
     driver: Driver, chunks: Iterable[EntryBlock], paused: str, step: int | None, each: int = 1
 ) -> int:
-    """Flush in another thread while the next `each` chunks are applied, as `overlap` does.
+    """Overlap a flush in another thread with applying chunks, `each` chunks at a time.
 
-    `paused` is "flush" or "apply_chunk". Return the number of steps of that call.
+    `paused` is "flush" or "apply_chunk". That call is paused at its `step`, or at every step for
+    None, while the other call runs. A step is a function call or a return; see `overlap`. Return
+    the number of steps of the paused call.
     """
     rest, is_apply = iter(chunks), paused != "flush"
     calls = [driver.machine.flush, lambda: driver.apply_all(islice(rest, each))]
@@ -80,7 +85,11 @@ def make(owner: Any, directory: Path, name: str, *arguments: Any) -> None:
 
 
 def work(subject: Subject, directory: Path, calls: Iterable[Call]) -> Iterator[ReturnedCall]:
-    """Make the calls from the first chunk that the machine lacks, and yield each that returns."""
+    """Start a machine and make the calls; yield a `ReturnedCall` for the start and for each call.
+
+    The calls before the first chunk that the machine lacks are skipped. So a new process goes on
+    from the state that a killed process has left.
+    """
     _RUNNING.append(driver := subject.open(directory))
     first = last = driver.last_applied()
     yield ReturnedCall("start", first)
@@ -96,5 +105,5 @@ def work(subject: Subject, directory: Path, calls: Iterable[Call]) -> Iterator[R
 def kill_somewhere(process: Process, rng: random.Random) -> list[ReturnedCall]:
     """Kill a process after a random number of calls and a delay; return its finished calls."""
     steps = [*islice(process, rng.randrange(12))]
-    time.sleep(rng.random() * 0.002)  # this picks a random instant, and waits for nothing
+    time.sleep(rng.random() * 0.002)  # the delay only makes the instant of the kill random
     return [*steps, *process.kill()]

@@ -1,4 +1,4 @@
-"""Notices clocks, randomness, environment, files and network while a machine applies (DET-2).
+"""Detects a machine's use of clocks, randomness, environment, files and network (DET-2).
 
 It also notices functions whose results depend on the C library. Python reports every call to a
 profile function, and files and sockets to an audit hook, which stays until the process ends. Calls
@@ -51,8 +51,8 @@ _ENGINE = StoredEngine.write.__code__.co_filename, ServerStore.write.__code__.co
 nondeterministic while such a file is on the stack, because an engine may use clocks and files.
 """
 _UNWATCHED = {"importlib._bootstrap", "_frozen_importlib", "logging", "logging.handlers"}
-"""The modules whose callees are not reported. They run a module's body or a log handler, which is
-no part of applying an entry.
+"""The modules of imports and logging. Nothing is reported while one of them is on the stack, since
+the body of an imported module, or a log handler, is no part of applying an entry.
 """
 _TELEMETRY = {"loguru", "opentelemetry", "prometheus_client", "sentry_sdk", "structlog"}
 _MACHINERY = _TELEMETRY | {
@@ -131,7 +131,7 @@ class NondeterminismDetector:
         because the socket may lead to the machine's own storage.
         """
         self.sql: dict[str, bool] = {}
-        """The source lines that called `sqlite3`, and whether one of their calls has raised."""
+        """Maps each source line that called `sqlite3` to whether a call from that line raised."""
 
         places = directory, directory.resolve(), os.devnull, *zoneinfo.TZPATH, *target_packages()
         self._allowed = tuple(os.path.join(str(place), "") for place in places)
@@ -140,7 +140,9 @@ class NondeterminismDetector:
         self._sees_sql = sees_sql
         _add_audit_hook()
 
-        # A profile function is not told a call's arguments, so `__enter__` wraps these functions.
+        # Find the modules that hold a function of `_CONVERSIONS`, so that `__enter__` can wrap it
+        # there. Its arguments decide whether it reads the clock, and a profile function cannot see
+        # the arguments.
         self._conversions = [
             (vars(module), function)
             for module in [*sys.modules.values()]
@@ -175,7 +177,8 @@ class NondeterminismDetector:
         if not self._is_armed:
             return
 
-        # The owner may be any object: `hash`, `==` and `isinstance` would run its code.
+        # `owner` is the object whose built-in method is called, and may be any object. Only its
+        # type is examined, because `hash`, `==` and `isinstance` could run the object's own code.
         owner: Any = getattr(function, "__self__", None) if event in _CALL_EVENTS else None
         if issubclass(type(owner), _SQLITE) and (place := _blamed(frame, _MAY_TIME)):
             self.sql[place] = self.sql.get(place) or event == "c_exception"
@@ -229,7 +232,11 @@ class NondeterminismDetector:
             self._notice(event, _blamed(caller, _MACHINERY))
 
     def _may_open(self, file: object) -> bool:
-        """Tell whether a file is the machine's, a time zone, a package's data, or open already."""
+        """Tell whether the machine may use a file or directory without a report of nondeterminism.
+
+        It may use its own directory, the null device, time zone files, the files of installed
+        packages, and a descriptor that is open already.
+        """
         if not isinstance(file, str | bytes | os.PathLike):
             return file is not None
         path = os.path.join(os.fsdecode(file), "")
@@ -343,15 +350,20 @@ def apply_watched(
                 driver.state() if reads else driver.apply(chunk)
         return detector
 
-    # SQLite treats a replaced function a little differently from its own. So only a second machine
-    # gets such functions, and its errors do not count.
-    if (plain := run(directory, sees_sql=False)).sql:
+    # SQLite treats a replaced clock or random function a little differently from its built-in one.
+    # So the first run leaves SQLite alone. If that run has used SQLite, a second machine runs with
+    # the replaced functions, and any exception that it raises is ignored.
+    if (plain_detector := run(directory, sees_sql=False)).sql:
         has_now = any(b"now" in entry.data.lower() for chunk in chunks for entry in chunk)
         with suppress(Exception):
-            second = run(Path(mkdtemp(dir=directory.parent)), sees_sql=True)
-            for what, place in second.found.items():
-                # In an index or a CHECK, SQLite's own function refuses a command's text "now".
-                if "SQLite" in what and not (has_now and "'now'" in what and plain.sql.get(place)):
-                    plain.found.setdefault(what, place)
+            sql_detector = run(Path(mkdtemp(dir=directory.parent)), sees_sql=True)
+            for what, place in sql_detector.found.items():
+                # A command may pass the text "now" to a date function in an index or a CHECK. The
+                # built-in function refuses that, so if the line raised in the first run, it has not
+                # read the clock.
+                if "SQLite" in what and not (
+                    has_now and "'now'" in what and plain_detector.sql.get(place)
+                ):
+                    plain_detector.found.setdefault(what, place)
 
-    yield plain.found, plain.traffic
+    yield plain_detector.found, plain_detector.traffic

@@ -11,7 +11,9 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 _TIME_VALUES = dict.fromkeys(["date", "time", "datetime", "julianday", "unixepoch"], slice(1))
-"""Which arguments of each date function are times. Without them, the function reads the clock."""
+"""Maps each date function of SQLite to the slice of its arguments that are times. A call without
+such an argument reads the clock.
+"""
 _TIME_VALUES |= {"strftime": slice(1, 2), "timediff": slice(2)}
 _KEYWORDS = "current_date", "current_time", "current_timestamp"
 _NAMES = {*_TIME_VALUES, *_KEYWORDS, "random", "randomblob"}
@@ -31,7 +33,8 @@ def replace_functions(db: sqlite3.Connection, notice: Callable[[str], None]) -> 
     if id(db) not in _REPLACED:
         with suppress(sqlite3.Error):  # it is closed, or belongs to another thread
             rows = sqlite3.Cursor(db).execute("PRAGMA function_list").fetchall()
-            # A schema that is not trusted may not call Python's functions.
+            # Ignore `PRAGMA trusted_schema` from now on. If it were turned off, SQLite would refuse
+            # to call the Python replacements from a `DEFAULT`, a trigger or a view.
             db.set_authorizer(
                 lambda _, name, *__: sqlite3.SQLITE_IGNORE * (name == "trusted_schema")
             )
