@@ -14,7 +14,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import dataclass
 from multiprocessing.connection import Connection as Pipe
 from pathlib import Path
@@ -95,8 +95,12 @@ def _answer(
     step: Callable[[], None],
     interval_s: float,
     ledger: Callable[[], Ledger],
+    measuring: AbstractContextManager[object],
 ) -> None:
-    """Answer the requests, and call `step` at each interval between "start" and "stop"."""
+    """Answer the requests, and call `step` at each interval between "start" and "stop".
+
+    Each answer is sent within `measuring`, and the parent measures the process right after it.
+    """
     stopped = threading.Event()
 
     def repeat() -> None:
@@ -117,8 +121,9 @@ def _answer(
         elif request == "ledger":
             progress.ledger = ledger()
 
-        progress.python_blocks = sys.getallocatedblocks()
-        pipe.send(progress)
+        with measuring:
+            progress.python_blocks = sys.getallocatedblocks()
+            pipe.send(progress)
 
 
 def _prepare(name: str, full_caches: bool) -> None:
@@ -158,7 +163,7 @@ def serve(pipe: Pipe, name: str, full_caches: bool, config: NodeConfig, rate: fl
             shop.execute_many(Shop.stock, [(new_note(),) for _ in range(ORDERS)])
 
         _thread(watch, progress).start()
-        _answer(pipe, progress, step, 1 / rate, lambda: shop.query(Shop.ledger))
+        _answer(pipe, progress, step, 1 / rate, lambda: shop.query(Shop.ledger), nullcontext())
         logging.disable()  # closing the connection ends the watch with an error
 
 
@@ -167,14 +172,19 @@ def visit(pipe: Pipe, name: str, full_caches: bool, where: Path | str) -> None:
     _prepare(name, full_caches)
     writer = _Writer(name)
 
+    # The client is measured between its visits. An open connection would pass for growth whenever
+    # a busy computer makes the visits longer.
+    visiting = threading.Lock()
+
     def report() -> Ledger:
         with connect(Shop, where, readonly=True) as shop:
             return shop.query(Shop.ledger)
 
     def step() -> None:
-        with connect(Shop, where) as shop:
-            writer.write(shop)
-        report()
-        gc.collect()  # a real job would exit, and closed connections must not pass for a leak
+        with visiting:
+            with connect(Shop, where) as shop:
+                writer.write(shop)
+            report()
+            gc.collect()  # a real job would exit, and closed connections must not pass for a leak
 
-    _answer(pipe, writer.progress, step, _CLIENT_EVERY_S, report)
+    _answer(pipe, writer.progress, step, _CLIENT_EVERY_S, report, visiting)
