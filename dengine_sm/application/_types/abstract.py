@@ -33,7 +33,10 @@ def concrete_origin(hint: Any) -> Any:
 
 
 def concrete_repr(hint: Any) -> str:
-    """Return the `repr` that a hint would have with built-in collections and plain dates."""
+    """Return a hint's `repr`, with the names of the classes that its values are read back as.
+
+    For example, `Sequence` becomes `list`, and freezegun's `FakeDate` becomes `datetime.date`.
+    """
     return re.sub(r"[\w.]+", lambda name: _SPELLINGS.get(name[0], name[0]), repr(hint))
 
 
@@ -48,7 +51,10 @@ def is_allowed(cls: type, abstract: type) -> bool:
 
 
 def abstract_checker(abstract: type) -> Callable[[Any], Any]:
-    """Return a function that returns a value if it fits `abstract`, or else raises TypeError."""
+    """Return a function that checks values against an abstract class such as `Sequence`.
+
+    The function returns its argument if `is_allowed` accepts it, and otherwise raises TypeError.
+    """
     concrete = CONCRETE[abstract]
 
     def check(value: Any) -> Any:

@@ -81,7 +81,11 @@ def _base_value(value: Any) -> Any:
 
 
 def _scalar(cls: type, value: Any) -> Any:
-    """Convert a value to the scalar class `cls`, also the `0` that `sum` returns for no items."""
+    """Convert a value to the scalar class `cls`, where that loses no data.
+
+    An instance of a subclass, such as a `StrEnum` member, becomes a plain value. An `int` is
+    converted for a `Decimal`. So is 0 for a `timedelta`, because `sum` returns 0 for no items.
+    """
     if type(value) is int and (cls is Decimal or (cls is timedelta and value == 0)):
         return cls(value)
     return _base_value(value)
@@ -107,7 +111,9 @@ def _structure(type_: Structure, value: Any) -> Any:
     """
     with suppress(TypeError):
         call_codec(type_).encode(value)
-        return value  # a copy would lose the stored fields that only newer code knows
+        # The value fits already. A copy of it would lose the stored fields that only newer code
+        # knows.
+        return value
 
     fields = type_.fields
     if isinstance(type_, TypedKeys) and isinstance(value, Mapping):

@@ -10,15 +10,20 @@ fails where a copy is proven and a value is lost, and gets a warning where a rec
 After the command has removed a record, any built record may be a copy of it.
 
 In old code, a copy such as `replace(user)` does not get the fields that newer code has added. The
-command fails if it removes the original while the copy keeps one of its strings or large numbers,
-or if it overwrites another record with an unchanged copy. An argument that equals a removed record
-counts as its copy. In a list, a constructed record overwrites only an equal one; replacing another
-that has the newer field fails, also by assigning the container.
+command fails in these cases, if a newer value is lost:
 
-For an older caller, the node runs the command to find the overwritten record, rolls back, and runs
-the command again with the stored value. If the argument overwrites nothing, resetting a stored
-value to the default fails. Timers and tasks whose arguments are missing the field count as older
-callers, and so does a task's thread that runs in its context, as with `asyncio.to_thread`.
+- It removes the original, and stores a copy that shares a string or a large number with the
+  original. An argument that equals a removed record also counts as a copy of that record.
+- It overwrites another record with an unchanged copy.
+- It replaces a list item with a built record that is not equal to the item. In a list, a built
+  record gets the newer fields only of an equal item. Assigning a whole container counts too.
+
+An *older caller* is a caller whose code lacks a field that the node's code has. For such a caller,
+the node runs the command to find the record that the argument overwrites. It then rolls back, and
+runs the command again with that record's value of the field in the argument. If the argument
+overwrites nothing, resetting a stored value to the default fails. Timers and tasks whose arguments
+are missing the field count as older callers. So does a thread that runs in such a task's context,
+as with `asyncio.to_thread`.
 """
 
 from __future__ import annotations
@@ -40,15 +45,15 @@ Trace: TypeAlias = tuple[str, str, Any]
 """A feature that a copy of a record shares with its original, and by which the copy is recognised.
 
 It is `(class name, field name, value)`, where the value is the `id` or the `repr` of something in
-that field. An empty field name stands for the whole record; the value is then the `repr` of all
-fields that this code knows.
+that field. An empty field name stands for the whole record. The value is then the `repr` of all
+fields that this code knows, and the trace is called the record's *content*.
 """
 
 _CACHED_NUMBERS = frozenset(range(-5, 1025))
 """The integers for which CPython 3.15 has only one object, so that sharing one proves no copy.
 
-The same holds for single characters. Earlier versions of CPython stop at 256, but this range is
-used on them too, so that all nodes refuse the same commands.
+Single characters are shared in the same way. Earlier versions of CPython share integers only up to
+256, but this range is used on them too, so that all nodes refuse the same commands.
 """
 
 
@@ -90,10 +95,11 @@ def content_of(shape: RecordShape, data: Any) -> Trace:
 
 
 def only_equal(content: Trace) -> Trace:
-    """Relabel a record's content, a result of `content_of`, as "equal, but perhaps no copy".
+    """Relabel a `Trace` from `content_of`, to mean "equal to a record, but perhaps not its copy".
 
-    The label is for an argument that equals a record from an earlier state, but shares no object
-    with it. The caller may have made that argument from scratch, so it causes only a warning.
+    The label is for a command's argument that equals a record which the caller has read from an
+    earlier state, but shares no object with that record. The caller may have made the argument from
+    scratch, so it causes only a warning.
     """
     return content[0], "=", content[2]
 
@@ -132,10 +138,10 @@ def _values_in(shape: Shape, data: Any) -> Counter[Value]:
 def _scalars(shape: Shape, data: Any, field: str = "") -> Iterator[tuple[str, int | str]]:
     """Yield the scalars in encoded data by which a copy can be recognised, with their fields.
 
-    A string or a large number is yielded as its `id`. Each read from the state makes new objects
-    for these, whereas even a deep copy shares them with its original. Other scalars are yielded as
-    their `repr`. Values that many records share, such as 0, booleans and enum members, are left
-    out.
+    A string of two or more characters, or a large number, is yielded as its `id`. Each read from
+    the state makes new objects for these, whereas even a deep copy shares them with its original.
+    Other scalars are yielded as their `repr`. Values that many records share are left out, such as
+    0, booleans, enum members and the defaults of added fields.
     """
     is_long = isinstance(data, str | bytes) and len(data) > 1
     is_large = isinstance(data, int | float) and data not in _CACHED_NUMBERS
@@ -189,9 +195,10 @@ class Copies:
         not passed on to another timer or task.
         """
         self.put_back: dict[int, tuple[list[Trace], dict[str, Any]]] = {}
-        """The arguments that the caller has read from an earlier state, or may have copied from
-        one, and that the command has not stored as they are. Each entry has the `Trace` values by
-        which a copy is recognised, and the data of the original record.
+        """The records that the caller has read from an earlier state and sent as arguments, or
+        from which it may have copied arguments. A record is removed once the command stores that
+        very argument. Each entry has the `Trace` values by which a copy of the record is
+        recognised, and the record's data.
         """
 
         self._stored: list[tuple[RecordShape, Any]] = []
@@ -230,8 +237,8 @@ class Copies:
         """
         self._resent: set[Value] = set()
         """Values in fields that only newer code knows, whose loss gets a warning. Each belongs to a
-        record that the command has removed while inserting a similar argument, which has the same
-        value in some field. The caller may have made that argument from the removed record.
+        record that the command has removed, while inserting an argument that agrees with the record
+        in some field. The caller may have made that argument from the removed record.
         """
         self._at_stake: dict[Value, str] = {}
         """The values that the command must not lose, in fields that only newer code knows. If one
@@ -243,8 +250,8 @@ class Copies:
         """Find the original from which the command has copied the constructed record `new`.
 
         The original is a record that the command has read, and whose strings and large numbers are
-        the very same objects as those of `new`. The result is the original or None, and the `Trace`
-        values of `new`, with which the caller can look for less certain matches.
+        the very same objects as those of `new`. The result is a pair: the original or None, and the
+        `Trace` values of `new`. With those values, the caller can look for less certain matches.
         """
         for record_shape, data, is_read in self.unindexed:
             content, scalars = content_of(record_shape, data), [*_scalars(record_shape, data)]
@@ -294,12 +301,14 @@ class Copies:
         """Check a constructed record that overwrites a stored record, for a loss of newer data.
 
         `new` has already received the fields that only newer code knows from `old`. That is wrong
-        if `new` is a copy of a third record. This method notes the warnings and errors that follow,
-        and `require_kept` acts on them when the command ends.
+        if `new` is a copy of a third record, whose values it should have instead. This method only
+        notes warnings and errors; `require_kept` acts on them when the command ends.
+        `has_read_old` says whether the command has read the overwritten record.
         """
         self._stored += [(shape, new)] * bool(self.put_back)
         for value in newer_values(shape, old) - newer_values(shape, new):
-            # The value can only differ if the class has this field, and the caller does not.
+            # `new` has inherited the fields that its class lacks. So a value can only differ in a
+            # field that the class has, and that an older caller has not sent.
             if has_read_old and new.get(value[1]) != shape.fills.get(value[1]):
                 self.note_warning(WarningKind.MAY_BE_DEFAULT, *value[:2])
             else:
@@ -307,8 +316,8 @@ class Copies:
 
         now = dict(known_in(shape, new))
         was = dict(known_in(shape, old))
-        changed = {key for key in now.keys() | was.keys() if now.get(key) != was.get(key)}
-        if not changed:
+        changed_keys = {key for key in now.keys() | was.keys() if now.get(key) != was.get(key)}
+        if not changed_keys:
             return
 
         own_values = _unknown_values(shape, new)
@@ -326,7 +335,7 @@ class Copies:
         # Only changed fields count: a value that the overwritten record has too is no evidence that
         # the new record was copied from a third one.
         for trace in traces:
-            for values in self._traced.get(trace, ()) if trace[1] in {"", *changed} else ():
+            for values in self._traced.get(trace, ()) if trace[1] in {"", *changed_keys} else ():
                 if values != own_values:
                     self.note_warning(WarningKind.MAY_BE_COPY, *min(values ^ own_values)[:2])
                     self._note_copy(values - own_values if type(trace[2]) is int else frozenset())
@@ -353,41 +362,47 @@ class Copies:
 
         Args:
             rows: the shape, and the data before and after, of each row that may have changed.
-            can_wait: whether a pending deploy will drop these fields. A possible loss then raises
-                too, because the command can be repeated after the deploy.
+            can_wait: whether a pending deploy will drop these fields. Even an unproven loss then
+                raises, because the command can be repeated after the deploy.
         """
         balance = self.received.copy()
-        displaced = set[Value]()
+        displaced_values = set[Value]()
         for shape, old, new in rows if self.lines else ():
             was = _values_in(shape, old)
             now = _values_in(shape, new)
             balance.update(was)
             balance.subtract(now)
-            if self.was_inserted(new):  # the original may have moved, and a copy may have its key
-                displaced.update(was - now)
+            # A newly inserted record has taken this row. It may be a copy of the row's old record,
+            # even if that record was not removed, but moved to another key.
+            if self.was_inserted(new):
+                displaced_values.update(was - now)
             if self._arguments and was:
                 self._note_resent(shape, old, new)
 
-        removed, similar = {*+balance}, set[Value]()
+        removed_values, similar_values = {*+balance}, set[Value]()
         for trace in self._inserted_traces:
             for values in self._traced.get(trace, ()):
-                similar |= values
+                similar_values |= values
                 # An id matches, so the inserted record has taken an object from the read record.
                 if type(trace[2]) is int:
                     self._note_copy(values)
 
-        for value in sorted(removed | displaced):
+        for value in sorted(removed_values | displaced_values):
             if value in self._at_stake:
                 raise lost(*value[:2], self._at_stake[value])
-            if can_wait and value in removed and value[0] in self.lines:
+            if can_wait and value in removed_values and value[0] in self.lines:
                 raise lost(*value[:2], f"removes such a {value[0]}, and stores another")
 
         if self.error:
             raise self.error
 
-        for value in sorted(removed | displaced):
-            if value in similar or value in self._resent:
-                kind = WarningKind.MAY_BE_COPY if value in similar else WarningKind.MAY_BE_RESENT
+        for value in sorted(removed_values | displaced_values):
+            if value in similar_values or value in self._resent:
+                kind = (
+                    WarningKind.MAY_BE_COPY
+                    if value in similar_values
+                    else WarningKind.MAY_BE_RESENT
+                )
                 self.note_warning(kind, *value[:2], self.lines.get(value[0], ""))
 
         self._note_copies_of_past()
@@ -401,39 +416,39 @@ class Copies:
         """
         originals = {trace: data for traces, data in self.put_back.values() for trace in traces}
         for shape, new in self._stored:
-            equal = only_equal(content_of(shape, new))
-            for trace in originals.keys() & {equal, *self._find(shape, new)[1]}:
-                kind = WarningKind.EQUALS_PAST if trace == equal else WarningKind.MAY_BE_COPY
+            equal_trace = only_equal(content_of(shape, new))
+            for trace in originals.keys() & {equal_trace, *self._find(shape, new)[1]}:
+                kind = WarningKind.EQUALS_PAST if trace == equal_trace else WarningKind.MAY_BE_COPY
                 for cls, key, _ in newer_values(shape, originals[trace]) - newer_values(shape, new):
                     self.note_warning(kind, cls, key, self.lines.get(cls, ""))
 
     def _note_moved(self, balance: Counter[Value]) -> None:
         """Warn if the command may have moved a record, and lost the fields that this code lacks.
 
-        The sign is that fewer records have a value in such a field than before, and that the
+        A move is suspected if fewer records have a value in such a field than before, and the
         command has stored a constructed record of the same class. That record may replace a removed
-        one, even if all its known fields differ. `balance` counts each value as removed minus
-        added.
+        one, even if all its known fields differ. For each value, `balance` has the number of times
+        that it was removed, minus the number of times that it was added.
         """
-        fewer = Counter[tuple[str, str]]()
+        losses = Counter[tuple[str, str]]()
         for value, count in balance.items():
-            fewer[value[:2]] += count
-        warned = {field for _, field in self.pending_warnings}
-        for cls, key in sorted(+fewer):
-            if cls in self._untraced and f"{cls}.{key}" not in warned:
+            losses[value[:2]] += count
+        warned_fields = {field for _, field in self.pending_warnings}
+        for cls, key in sorted(+losses):
+            if cls in self._untraced and f"{cls}.{key}" not in warned_fields:
                 self.note_warning(WarningKind.MAY_BE_MOVED, cls, key, self.lines[cls])
 
     def _note_resent(self, shape: Shape, old: Any, new: Any) -> None:
         """Check whether a record that was removed from a row has come back as an argument.
 
         A caller may read a record, and send it to a command that removes the original and inserts
-        the argument. The argument lacks the fields that only newer code knows. If their values are
-        lost, the command fails if the argument equals the removed record, and gets a warning if the
-        two only agree in some field.
+        the argument. The argument lacks the fields that only newer code knows, so their values may
+        be lost. Such a loss fails the command if the argument equals the removed record. It causes
+        a warning if the argument and the record only agree in some field.
         """
-        remaining = {content_of(*record) for record in _records_in(shape, new)}
+        remaining_contents = {content_of(*record) for record in _records_in(shape, new)}
         for record in _records_in(shape, old):
-            if (content := content_of(*record)) in remaining:
+            if (content := content_of(*record)) in remaining_contents:
                 continue
             if content in self._arguments:
                 reason = f"removes such a {content[0]}, and stores the caller's copy of it"

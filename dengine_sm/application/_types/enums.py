@@ -1,9 +1,9 @@
 """Enums whose members equal their values, as those of `IntEnum` and `StrEnum` do.
 
-Such an enum is called *mixed*. A member is stored by its name, but sorts as its value. A table
-stores the members' values that its sort keys were made with, so that all code makes the same sort
-keys, and an edit of a value rebuilds the sort keys. A table without stored values, as release 0.2.0
-left it, sorts all members by name.
+Such an enum is called *mixed*. Its members are stored by name, but sort by value. Each table
+stores the member values that its sort keys were made with, so that all versions of the code make
+the same sort keys. If a member's value is edited, the table's sort keys are rebuilt. A table that
+release 0.2.0 has left without these values sorts all members by name.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from dengine_sm.application._types.sort_keys import Member
 SortValues: TypeAlias = dict[str, dict[str, Any]]
 """What enum members sort as, by class name and member name: `{"Priority": {"LOW": 1}}`.
 
-A list such as `["RED Color"]` means that the member sorts by that name instead of its own. This
-keeps apart the members of two enums in a union that have the same name.
+A list such as `["RED Color"]` means that the member sorts by the text in the list, instead of by
+its name. This distinguishes members with the same name in two enums of one union.
 """
 
 _BASES = (int, float, str, bytes)
@@ -48,7 +48,11 @@ def classes_in(types: Iterable[Type]) -> list[Any]:
 
 
 def sort_values(types: Iterable[Type]) -> SortValues:
-    """Return the sort values of the enums in some types that must not sort by member name."""
+    """Return what enum members sort as, for the enums in `types` that do not sort by member name.
+
+    These are the mixed enums, and the enums that share a member's name with another enum in a
+    union.
+    """
     values_by_class: dict[type, dict[str, Any]] = {}
     for part in (part for type_ in types for part in type_.reachable()):
         enums = [cls for cls in part.classes if issubclass(cls, Enum)]
@@ -63,7 +67,8 @@ def sort_values(types: Iterable[Type]) -> SortValues:
             else:
                 values_by_class.setdefault(cls, dict.fromkeys(members))
 
-    # Shapes have only the name of a class, which another class may have too.
+    # A shape names an enum only by its class name, and two classes may have the same name. Such
+    # classes share one entry, or get none if they disagree about a member.
     values: SortValues = {}
     for name in sorted({cls.__name__ for cls in values_by_class}):
         pairs = [
@@ -108,9 +113,9 @@ def names_in(shape: Shape) -> Iterator[str]:
 
 
 def ambiguous_in(type_: Type) -> list[Any]:
-    """Return the enum members that may equal a value of another member of the same union.
+    """Return the enum members that may equal a value of another type in the same union.
 
-    An example is each member of the `IntEnum` in `Priority | int`.
+    For example, in `Priority | int` each member of the `IntEnum` `Priority` equals some `int`.
     """
     unions = [part for part in type_.reachable() if part.kind == "union"]
     return [
@@ -129,7 +134,7 @@ def twins(value: Any, members: Sequence[Any]) -> list[Any]:
     """Return a dict key, followed by all keys that equal it but are stored differently.
 
     For example, `1` equals the `IntEnum` member `Priority.LOW`, which is stored by its name.
-    `members` are the enum members that can stand in for plain values in this way.
+    `members` are the enum members to consider, as returned by `ambiguous_in`.
     """
     if isinstance(value, tuple):
         combinations = product(*(twins(item, members) for item in value))

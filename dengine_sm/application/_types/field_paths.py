@@ -12,7 +12,11 @@ from dengine_sm.application._types.shapes import Child, RecordShape, Shape, clos
 
 
 def records_at(shape: Shape, path: Sequence[str] = ()) -> list[RecordShape]:
-    """Return the outermost records within the field at a path; without a path, within `shape`."""
+    """Return the shapes of the outermost records in the field at `path`.
+
+    For a field `list[User | None]`, that is the shape of `User`. With an empty path, the records
+    are looked for in `shape` itself.
+    """
     parts = closure(shape, lambda part: () if isinstance(part, RecordShape) else part.inner())
     records = [part for part in parts if isinstance(part, RecordShape)]
     if not path:
@@ -27,7 +31,10 @@ def has_field(shape: Shape, path: Sequence[str]) -> bool:
 
 
 def paths_of(shape: Shape, within: Sequence[Shape] = ()) -> Iterator[tuple[str, ...]]:
-    """Yield the path of each field within a shape, without following a recursion."""
+    """Yield the path of each record field within a shape, at any depth.
+
+    `within` has the enclosing records. A record that contains itself is not entered again.
+    """
     for record in records_at(shape):
         for key, field in () if record in within else record.fields.items():
             yield from ((key, *rest) for rest in [(), *paths_of(field, [*within, record])])
@@ -39,7 +46,10 @@ def has_value(shape: Shape, data: Any, path: Sequence[str]) -> bool:
 
 
 def live_children(shape: Shape, data: Any) -> list[Child]:
-    """Return the parts of encoded data without dropped fields, whose names may be in use again."""
+    """Return `shape.children(data)`, but ignore the old values of a record's dropped fields.
+
+    An old row may still hold such a value, while a new field has taken the same name.
+    """
     if isinstance(shape, RecordShape) and shape.dropped and data is not None:
         data = {name: value for name, value in data.items() if name not in shape.dropped}
     return shape.children(data)

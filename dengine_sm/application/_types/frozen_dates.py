@@ -1,8 +1,8 @@
-"""Dates and times under freezegun, which is never imported here.
+"""Supports dates and times in tests that use freezegun, without importing that library.
 
 While freezegun freezes the clock, the names `date` and `datetime` refer to its subclasses, which
-have no state of their own. That holds in all modules, also in this package, so a class that is kept
-or compared goes through `plain_class`.
+have no state of their own. It replaces the names in all modules, also in this package. So code
+here passes a class through `plain_class` before keeping it or comparing it.
 """
 
 from __future__ import annotations

@@ -4,9 +4,17 @@ A generated function handles the usual case, in which the value or the data has 
 of the class. It passes every other case to the function `general`, which loops over the fields.
 Both give the same results and errors.
 
-The source is made of fixed text and numbers only. Field names, stored keys and classes reach it as
-variables: field 0 has the name `n0`, the key `k0`, the function `f0`, the value `v0`, and for
-errors the place `p0`. The attribute `.a0` gets the name of the field after compiling.
+The generated source is made of fixed text and numbers only. Field names, stored keys and classes
+are passed to it as variables. For the field with the number 0, the source uses these names:
+
+    n0      the field's name
+    k0      its stored key
+    f0      its encoder, decoder or copier
+    v0      its value
+    p0      its place, for error messages
+    .a0     its attribute; after compiling, `a0` is replaced with the field's name
+
+The function's argument is named `given`. In the templates here, `#` stands for a field's number.
 """
 
 from __future__ import annotations
@@ -66,7 +74,11 @@ def _read(fields: Fields, is_unusual: str, item: str) -> str:
 
 
 def _read_model(fields: Fields) -> str:
-    """Return source that reads each field of a pydantic model that has no other attributes."""
+    """Return Python source that reads the fields of the pydantic model `given` into `v0`, `v1`, ...
+
+    If `given` is of another class, or its attributes are not exactly the fields, the source returns
+    `general(given)` instead.
+    """
     has_others = f"len(own := given.__dict__) != {len(fields)} or given.__pydantic_private__"
     return _read(fields, f"type(given) is not cls or {has_others}", "own[n#]")
 
@@ -93,7 +105,10 @@ def _converted(fields: Fields, read: str = "v#", note: str = "", indent: int = 4
 
 @lru_cache(1024)
 def _compiled(parameters: str, body: str) -> CodeType:
-    """Compile a function's body once for all classes whose fields are of the same kinds."""
+    """Compile a function from its source.
+
+    The source has no field names, so classes with the same kinds of fields share the cached result.
+    """
     module = compile(f"def convert({parameters}):{body}", "<dengine_sm codec>", "exec")
     return next(constant for constant in module.co_consts if isinstance(constant, CodeType))
 
@@ -122,7 +137,8 @@ def _function(
     for number, (name, key, convert) in enumerate(fields):
         variables |= {f"n{number}": name, f"k{number}": key, f"f{number}": convert}
 
-    # Python specializes code for its globals and classes, so each function gets its own copy.
+    # Python's interpreter optimizes a code object for the globals and classes that it runs with.
+    # So each function gets its own copy of the cached code object.
     code = _compiled(parameters, body)
     attributes = {f"a{number}": intern(str(name)) for number, (name, _, _) in enumerate(fields)}
     names = tuple(attributes.get(name, name) for name in code.co_names)
@@ -132,7 +148,11 @@ def _function(
 def tuple_converter(
     parts: Sequence[Convert], source: type, target: type, refuse: Convert
 ) -> Convert:
-    """Return a function that converts a tuple or list of fixed length to a new tuple or list."""
+    """Return a function that converts a tuple or list of fixed length, item by item.
+
+    `parts` has the converter of each item. The function takes an instance of `source`, and returns
+    an instance of `target`. For a wrong class or length it calls `refuse`, which raises the error.
+    """
     fields = [(number, number, convert) for number, convert in enumerate(parts)]
     items = _each(fields, "v#,", " ")
     body = f"""
@@ -174,7 +194,11 @@ def record_decoder(cls: type, fields: Fields, general: Convert, *, caches_hash: 
 def _record_builder(
     cls: type, fields: Fields, start: str, caches_hash: bool, **variables: Any
 ) -> Convert:
-    """Return a function that makes a record, given the source that reads its fields."""
+    """Generate a function that makes a dataclass or attrs instance without its constructor.
+
+    `start` is the Python source with which that function begins. It has to put the field values
+    into the variables `v0`, `v1` and so on.
+    """
     is_plain = inspect.getattr_static(cls, "__setattr__") is object.__setattr__
     body = f"""{start}
     record = new(cls)

@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     JSON: TypeAlias = "dict[str, JSON] | list[JSON] | str | int | float | bool | None"
     """A JSON document."""
 else:
-    # At run time this is not a recursive alias, because the forward references of an alias would be
-    # looked up in the module that uses it.
+    # At run time, `JSON` is not the recursive alias above. The string in that alias would be
+    # resolved in the module that uses the alias, and not in this module.
     JSON = NewType("JSON", Any)
 
 _TYPING = ("typing", "typing_extensions")
@@ -76,13 +76,16 @@ def require_distinct(stored_names: Mapping[str, str], owner: str) -> None:
 
 
 def is_alias(hint: Any) -> bool:
-    """Tell whether a hint was made by `type X = ...` or `TypeAliasType`; it may have arguments."""
+    """Tell whether a hint is an alias made by `type X = ...` or `TypeAliasType`, or `X[...]`."""
     cls = type(get_origin(hint) or hint)
     return cls.__name__ == "TypeAliasType" and cls.__module__ in _TYPING
 
 
 def unqualified(hint: Any) -> tuple[Any, set[str]]:
-    """Strip `Annotated` and qualifiers such as `NotRequired`; return the hint and their names."""
+    """Strip `Annotated` and qualifiers such as `NotRequired` from the outside of a hint.
+
+    The result is the remaining hint, and the names of the stripped qualifiers.
+    """
     qualifiers = set()
     while origin := get_origin(hint):
         name = getattr(origin, "_name", "") if type(origin).__module__ in _TYPING else ""
@@ -101,7 +104,7 @@ def unaliased(hint: Any, names: Mapping[str, Any] | None = None) -> Any:
         names: resolves the forward references that the module of an alias lacks.
 
     Raises:
-        TypeError: an alias stands for itself.
+        TypeError: an alias resolves to itself, as in `type X = X`.
     """
     seen = []
     while is_alias(hint := unqualified(hint)[0]):
@@ -141,9 +144,14 @@ def substituted(hint: Any, bound: Mapping[str, Any]) -> Any:
 def hints_of(
     hint: Any, names: Mapping[str, Any], *, include_extras: bool = False
 ) -> dict[str, Any]:
-    """Return the annotations of a class, or of a generic one with its arguments filled in."""
+    """Return the resolved annotations of a class, by attribute name.
+
+    For a generic class with arguments, such as `Page[int]`, the type variables are replaced.
+    `names` resolves forward references.
+    """
     cls = get_origin(hint) or hint
-    if "<locals>" not in cls.__qualname__:  # the names of its own module come first
+    # Unless the class was defined in a function, the globals of its module override `names`.
+    if "<locals>" not in cls.__qualname__:
         names = {**names, **vars(sys.modules[cls.__module__])}
 
     hints = get_type_hints(cls, None, {**_own_names(cls), **names}, include_extras)
@@ -155,7 +163,8 @@ def hints_of(
         return hints
 
     owners = {name: base for base in cls.__mro__[::-1] for name in inspect.get_annotations(base)}
-    # A TypedDict has the annotations of its bases as its own.
+    # A TypedDict copies its bases' annotations, so `owners` does not show which base declared a
+    # field. The type arguments of all bases therefore serve as a fallback.
     return {
         name: substituted(annotation, all_bound | bound.get(owners[name], {}))
         for name, annotation in hints.items()

@@ -1,7 +1,8 @@
 """Reads and writes records while a deploy has added fields to them that have no value yet.
 
-Such a field is a *hole*. In a record it holds an `Unfilled`, which refuses every operation. In a
-row it is missing, or holds `MARKER`. Only the overlay of a deploy's dry run ever has that marker.
+Such a field is a *hole*. In a decoded record, it holds an `Unfilled`, which refuses every
+operation. In a row, it is missing or holds `MARKER`. That marker is only ever written to the
+scratch rows of a deploy's dry run.
 """
 
 from __future__ import annotations
@@ -31,15 +32,15 @@ class Access(Enum):
     """What the running migration may do with a hole."""
 
     CLOSED = auto()
-    """A later migration fills the field, so the running migration may only carry it along."""
+    """A later migration fills the field, so the running one must neither read nor set it."""
     OPEN = auto()
     """The migration may set the field. Until then, the field has its default, if there is one."""
     READ_ONLY = auto()
-    """No migration declares the field, so it has to keep its default."""
+    """No migration lists the field in its `fills`, so the field has to keep its default."""
 
 
 class Hole:
-    """An added field of the records at one place, such as `invoices.cents`, in one migration."""
+    """One added field, such as `invoices.cents`, and how the running migration has used it."""
 
     def __init__(self, place: str, field: RecordField, access: Access) -> None:
         self.place = place
@@ -47,7 +48,8 @@ class Hole:
         self.field = field
         self.access = access
 
-        # A function in C, such as `Decimal`, calls no method, but its error names the class.
+        # The placeholder's class is named after the place. Code written in C, such as `Decimal()`,
+        # refuses the placeholder without calling any of its methods, but the error names the class.
         self.class_name = f"<unfilled {place}>"
         self.value: object = type(self.class_name, (Unfilled,), {"__slots__": ()})(self._note_read)
         """What a decoded record has in place of the missing value."""
@@ -56,7 +58,7 @@ class Hole:
         """Whether `value` was put into a decoded record."""
         self.was_read = False
         self.was_written = False
-        """Whether the field was given a value although its access is not `OPEN`."""
+        """Whether the migration has tried to store a new value, although `access` is not `OPEN`."""
 
         self.is_optional = field.name in field.record.optional
         self.default: object = MARKER
@@ -68,9 +70,14 @@ class Hole:
         self.was_read = True
 
     def singletons(self) -> list[object]:
-        """Return the field's values that code may test for with `is`, which calls no method."""
+        """Return those of None, True, False and enum members that the field can hold.
+
+        A migration may test a field for these values with `is`. Such a test calls no method, so
+        `Unfilled` cannot detect it.
+        """
         classes = self.field.type.classes
-        if int in classes:  # A number accepts a `bool`, but nobody tests it for one.
+        # An `int` field also accepts a `bool`, but code does not test a number with `is True`.
+        if int in classes:
             classes -= {bool}
         members = [member for cls in classes if issubclass(cls, Enum) for member in cls]
         return [*[None] * (NoneType in classes), *[True, False] * (bool in classes), *members]
@@ -111,7 +118,10 @@ class Hole:
 
 
 def codec_with(holes: Sequence[Hole], type_: Type, shape: Shape) -> Codec:
-    """Return the codec for the values of a machine's field; `shape` must be newly parsed."""
+    """Return the codec for the values of a machine's field, in which records have `holes`.
+
+    `shape` must be newly parsed, because this function changes its nodes in place.
+    """
     # The codec of a record includes those of its parts, so the innermost records come first.
     nodes = [
         (hole, node)
@@ -128,8 +138,8 @@ def codec_with(holes: Sequence[Hole], type_: Type, shape: Shape) -> Codec:
 
         record = node_holes[0].field.record
         codec = record.graph_codec(node, made)
-        if absent := {hole.field.key for hole in node_holes if _is_absent(hole)}:
-            codec = _without_markers(codec, absent)
+        if absent_keys := {hole.field.key for hole in node_holes if _is_absent(hole)}:
+            codec = _without_markers(codec, absent_keys)
         if isinstance(record, Record) and records.post_init_of(record.cls):
             codec = _deriving(codec, holes)
         made[record, node] = codec
@@ -138,7 +148,11 @@ def codec_with(holes: Sequence[Hole], type_: Type, shape: Shape) -> Codec:
 
 
 def _is_absent(hole: Hole) -> bool:
-    """Tell whether a hole is an optional key, which is simply missing while it has no value."""
+    """Tell whether a hole is left out of its record, instead of holding a placeholder.
+
+    That is the case for an optional field, such as a `NotRequired` key of a `TypedDict`, unless a
+    later migration fills the field (`Access.CLOSED`).
+    """
     return hole.is_optional and hole.access is not Access.CLOSED
 
 
@@ -146,7 +160,9 @@ def _add_hole(hole: Hole, node: RecordShape, made: Codecs) -> None:
     key = hole.field.key
     plain = hole.field.type.graph_codec(node.fields[key], {**made})
 
-    own_shape = attrs.evolve(node.fields[key])  # A recursive type shares its node among fields.
+    # In a recursive type, several fields may share one node. Only this field is to get the hole's
+    # codec, so it gets a copy of the node.
+    own_shape = attrs.evolve(node.fields[key])
     made[hole.field.type, own_shape] = hole.field_codec(plain)
     fills = node.fills if _is_absent(hole) else {**node.fills, key: MARKER}
     node.become(attrs.evolve(node, fields={**node.fields, key: own_shape}, fills=fills))
@@ -164,8 +180,8 @@ def _without_markers(codec: Codec, keys: set[str]) -> Codec:
 def _deriving(codec: Codec, holes: Sequence[Hole]) -> Codec:
     """Adapt the codec of a record whose post-init method may derive attributes from a hole.
 
-    The codec runs that method by itself and ignores its errors. So if the method reads a hole, that
-    does not count as a read by the migration.
+    Decoding runs the post-init method and ignores its errors. The migration has not asked for that
+    run, so a hole that the method reads there is not counted as read by the migration.
     """
 
     @contextmanager
@@ -178,7 +194,8 @@ def _deriving(codec: Codec, holes: Sequence[Hole]) -> Codec:
     def encode(value: object) -> object:
         with unnoticed():
             data = codec.encode(value) | {DERIVES: 1}
-            # Only a complete record shows whether the method sets attributes.
+            # `DERIVES` says that the post-init method sets attributes besides the fields. Assume so
+            # while the record has holes. Once it has none, decode and encode it again to find out.
             return data if _has_marker(data) else codec.encode(codec.decode(data))
 
     def decode(data: object) -> object:

@@ -57,7 +57,7 @@ array = checker(list)
 
 
 class Scalar(Type):
-    """The type of a value without parts: a number, text, bytes, a time or None."""
+    """The type of a value without parts, such as a number, text, bytes, a time or None."""
 
     def __init__(self, cls: type, codec: Codec, *also: type) -> None:
         super().__init__(cls.__name__, *ACCEPTED.get(cls, [cls]), *also)
@@ -75,7 +75,11 @@ class Scalar(Type):
 
 
 class Choice(Type):
-    """An enum, a flag or a `Literal`: values are stored by name, never by position or number."""
+    """The type of an enum, a flag or a `Literal`.
+
+    The members of enums and flags are stored by name, never by position or number. The plain values
+    of a `Literal` are stored as they are.
+    """
 
     def __init__(self, kind: str, name: str, members: Mapping[str, Any], *classes: type) -> None:
         super().__init__(name, *classes)
@@ -116,15 +120,23 @@ class Choice(Type):
             return reduce(or_, bits, cls(0))
 
         def identify(value: Any) -> Any:
-            if type(value) is not cls:  # a member of a `StrEnum` equals its text
-                equal = [member for member in cls if member == value]
-                if not equal and issubclass(cls, IntFlag) and isinstance(value, int) and value >= 0:
+            # A key may be looked up by a value that only equals a member, as text equals a member
+            # of a `StrEnum`.
+            if type(value) is not cls:
+                equal_members = [member for member in cls if member == value]
+                if (
+                    not equal_members
+                    and issubclass(cls, IntFlag)
+                    and isinstance(value, int)
+                    and value >= 0
+                ):
                     with suppress(ValueError):  # a combination of bits
-                        equal = [member for member in [cls(value)] if member == value]
-                value = checker(cls)(equal[0] if equal else value)
+                        equal_members = [member for member in [cls(value)] if member == value]
+                value = checker(cls)(equal_members[0] if equal_members else value)
             return {"e": names(value)}
 
-        by_name = cls.__members__.__getitem__  # a `StrEnum`'s own `__getitem__` is that of `str`
+        # `cls.__getitem__` would not do: for a `StrEnum`, that is the method of `str`.
+        by_name = cls.__members__.__getitem__
         codec = converted(cls, encode, decode_flag if self.kind == "flag" else by_name)
         return attrs.evolve(codec, identify=identify)
 
@@ -177,7 +189,8 @@ class Collection(Type):
         self.is_open = is_open
         self.kind = f"{self.name} of {'any' if is_open else len(parts)}"
         self._is_mutable = cls not in (tuple, frozenset)
-        self._is_exact = cls is tuple  # a copy of a frozenset may have another order
+        # A frozenset is not exact, because a decoded copy may iterate in another order.
+        self._is_exact = cls is tuple
 
     def also_takes(self, cls: type) -> bool:
         """Tell whether the annotation is abstract, such as `Sequence`, and accepts `cls`."""
@@ -199,7 +212,10 @@ class Collection(Type):
         return CollectionShape(self.kind, self.name, [part.graph(seen) for part in self.parts])
 
     def _merged(self, stored: Shape, place: str, merge: Merge) -> Shape:
-        """Merge with a stored shape; a stored `tuple[X, X]` may have become `tuple[X, ...]`."""
+        """Merge with a stored shape, and allow a change from `tuple[X, X]` to `tuple[X, ...]`.
+
+        If the schema has `tuple[X, ...]` and this code a fixed length, `merge.lacks` is told.
+        """
         is_other_tuple = stored.kind != self.kind and self.name == stored.name == "tuple"
         if not is_other_tuple or not isinstance(stored, CollectionShape):
             return super()._merged(stored, place, merge)
@@ -286,7 +302,8 @@ class Collection(Type):
             return [part.identify(item) for part, item in zip(parts, counted(items), strict=True)]
 
         def encode_any(given: Any) -> Any:
-            # The order of a set differs between processes, and a retry has to be the same call.
+            # A set was given for an ordered annotation such as `Collection`. Its order differs
+            # between processes, so sort it: a retry has to encode to the same call.
             is_set = isinstance(given, set | frozenset)
             return sorted(encode(given), key=repr) if is_set else encode(given)
 
@@ -313,7 +330,8 @@ class Document(Type):
         super().__init__("JSON", dict, list, str, int, float, bool, NoneType)
 
     def _codec(self, shape: Shape, made: Codecs) -> Codec:
-        # A JSON object is wrapped, because its only key could pass for the tag of a union member.
+        # A JSON object is stored as `{"j": object}`. Otherwise, an object with a single key could
+        # be mistaken for a union's value, which is stored as `{"|member": data}`.
         def encode(value: Any) -> Any:
             return {"j": copied_json(value)} if type(value) is dict else copied_json(value)
 
@@ -393,8 +411,8 @@ class OneOf(Type):
             old = {stored.name: stored}
             bare = None if stored.name == NONE else stored.name
 
-        # The class of the member that is stored without a tag may have been renamed, or its type
-        # widened.
+        # The bare member is stored without a tag, so its name may have changed: its class may have
+        # been renamed, or its type widened. In `X | None`, match it with `X` despite the name.
         is_same = old.keys() <= {bare, NONE} or (merge.is_pending and self.only not in old)
         if self.only and bare and is_same:
             old = {self.only if name == bare else name: old[name] for name in old}

@@ -10,8 +10,9 @@ from contextvars import ContextVar
 from typing import Any, NamedTuple
 
 IS_REPLAYING = ContextVar("is_replaying", default=False)
-"""True while logged calls are replayed, which have to store and answer exactly what they did
-before.
+"""True while the node replays calls that an earlier release has logged.
+
+Such a call has to store the same data, and give the same answer or error message, as it did then.
 """
 
 _LONGEST_PATH = 200
@@ -32,7 +33,10 @@ def at_item(error: TypeError, key: Any) -> None:
 
 
 def at_field(error: TypeError, place: Place) -> None:
-    """Begin the message of an error with a field and the path within it."""
+    """Prefix an error's message with the field at `place`, and the path noted within that field.
+
+    While `IS_REPLAYING` is set, the message stays as it is.
+    """
     if IS_REPLAYING.get():
         return
     notes = vars(error)

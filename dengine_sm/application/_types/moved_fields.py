@@ -1,7 +1,9 @@
-"""Records which fields of a record's class the migrations with `fills` have removed or filled.
+"""Remembers which record fields were removed or filled by the migrations that have `fills`.
 
-Each annotation has a `Type` of its own, and a task belongs to no machine. So these facts are kept
-in `MOVED`, keyed by the record's class, from the time when the machine's class is defined.
+These facts cannot be kept in a `Type`, because each annotation that names a record's class gets a
+`Type` of its own. Nor can they be kept in the machine, because tasks need them too, and a task
+belongs to no machine. So they are kept in `MOVED`, keyed by the record's class. They are added when
+the machine's class is defined.
 """
 
 from __future__ import annotations
@@ -13,15 +15,16 @@ import attrs
 REMEDY = "read it with the new code, or give the parameter of a task or timer the old class"
 TOMBSTONE_TEXT = "a migration has moved this field: use the new code"
 TOMBSTONES = (TOMBSTONE_TEXT.encode(), [TOMBSTONE_TEXT.encode()], {"|": TOMBSTONE_TEXT.encode()})
-"""The values that an answer has in place of a removed field; such a value is a *tombstone*.
+"""The *tombstones*: values that a call's answer holds in place of a field that was migrated away.
 
-The answer has a tombstone that the field's type refuses. A caller that still has the field then
-fails instead of using the field's default, and any other caller ignores the tombstone.
+There are three, so that one can be chosen which the field's old type refuses. A caller whose class
+still has the field then fails, instead of using the field's default. Any other caller ignores the
+tombstone.
 """
 
 
 class MovedFieldError(TypeError):
-    """A record's data is from before a migration and its reader from after it, or the reverse."""
+    """A record's data and the code that reads it are from different sides of a migration."""
 
 
 @attrs.frozen
@@ -32,7 +35,9 @@ class RemovedField:
     tombstone: object
     json_keys: frozenset[str]
     is_of_replaced_record: bool
-    """Whether the migration replaces whole records, so that `fills` names none of their fields."""
+    """Whether the migration replaces whole records, so that `fills` names the place of the record
+    and none of its fields.
+    """
 
 
 @attrs.frozen
@@ -49,7 +54,7 @@ _NOTHING = MovedFields()
 
 
 def moved_in(cls: type) -> MovedFields:
-    """Return the moved fields of a record's class, which the caller must not change."""
+    """Return what migrations have done to a record's class; callers must not change the result."""
     return MOVED.get(cls, _NOTHING)
 
 

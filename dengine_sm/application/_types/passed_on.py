@@ -1,8 +1,9 @@
 """Encodes the arguments of timers and tasks, if stored records have fields that the code lacks.
 
-A record that the command has read carries these newer fields along. The signature of the timer or
-task then has their shapes, and lists the fields as `carried`, so that code with or without the
-fields can read the arguments. This module also encodes the calls that a task makes.
+Newer code has added these fields. If a command reads a record and passes it to a timer or task, the
+record keeps its values in them. The stored signature of the timer or task then has the shapes of
+the fields, and lists them in `RecordShape.carried`, so that code with or without the fields can
+read the arguments. This module also encodes the calls that a task makes.
 """
 
 from __future__ import annotations
@@ -36,8 +37,9 @@ def passed_on(
 ) -> tuple[list[Any], list[StoredShape] | None]:
     """Encode a timer's or task's arguments, including the stored fields that their classes lack.
 
-    `data` is the encoding of `args` without such fields. The result is the data to store, and the
-    shape of each argument with these fields. If no field was added, None replaces the shapes.
+    `data` is the encoding of `args` without such fields. The result is a pair: the data to store,
+    and the shape of each argument, extended by these fields. If no argument has such a field, the
+    second item is None.
     """
     if (origins := ORIGINS.get()) is None:
         return data, None
@@ -71,8 +73,8 @@ def sent_by_task(types: Sequence[Type], args: Sequence[Any]) -> list[Any]:
     """Encode the arguments of a command or query that a running task calls.
 
     Older code may have stored the task, so that a record in the task's arguments had no value for
-    some field. While that field still has its default, it is left out here too, so that it does not
-    overwrite a stored value.
+    some field, and got the default. While that field still has its default, it is left out of the
+    call too, so that the default does not overwrite a stored value.
 
     Raises:
         NewerDataError: the task's arguments have values in fields that this code's class lacks, and

@@ -1,15 +1,20 @@
 """Keeps the newer fields of records that old code reads from an earlier state, and stores again.
 
-An object has no place for a field that its class lacks, so the process remembers these fields for
-each record that a query of an earlier state returns. A command that gets the very object carries
-the fields along, as a timer does. Their shapes follow the call, after its decimal and trace
-contexts, in a byte string:
+An *earlier state* is the state at a past log index. *Newer fields* are stored fields that the
+reader's class lacks. An object has no place for these fields, so the process remembers them for
+each record that a query of an earlier state returns. If that very object is then passed to a
+command, the call includes the fields.
+
+A byte string that describes the fields is appended to the encoded call, after the call's decimal
+context and trace context. It encodes a pair of lists:
 
     [[shape of each argument], [[content of a possible copy, newer fields of its original], ...]]
 
-A copy does not get the fields. If the command stores a copy without them, the node warns, or a
-strict machine refuses. An equal record that shares no object with the original may be new, so it
-causes only a warning, also in a strict machine.
+The *content* of a record is the result of `copies.content_of`.
+
+A copy of a returned record does not get the newer fields. If the command stores a copy without
+them, the node warns, or a strict machine refuses. An equal record that shares no object with the
+original may be new, so it causes only a warning, also in a strict machine.
 """
 
 from __future__ import annotations
@@ -31,8 +36,8 @@ from dengine_sm.application._types.values import Merge, Type, call_codec
 T = TypeVar("T")
 
 _KEPT = 100_000
-"""How many entries `PastRecords` collects before it drops those of records that are no longer in
-use. They are not dropped at once, because the program may still store a copy of such a record.
+"""How many entries `PastRecords` collects before it forgets the records that are no longer in use.
+An unused record is not forgotten at once, because the program may still store a copy of it.
 """
 
 
@@ -44,8 +49,8 @@ class PastRecords(Origins):
     """
 
     returned: ClassVar[dict[int, Carrier]] = {}
-    """The records that queries of earlier states have returned, by their ids. Not every record can
-    have a weak reference, so `_sweep` releases the unused ones.
+    """The records that queries of earlier states have returned, by their ids. Some record classes
+    do not support weak references, so these are strong ones, and `_sweep` releases unused records.
     """
     _originals: ClassVar[dict[Trace, tuple[RecordShape, Any]]] = {}
     """The shape and data of records that queries have read from earlier states, for recognising
@@ -85,7 +90,9 @@ class PastRecords(Origins):
     @classmethod
     def _sweep(cls) -> None:
         cls._originals.clear()
-        for key in reversed([*cls.returned]):  # release a record before its parts, which it holds
+        # A record holds its nested records, and was added after them. Going backwards releases the
+        # outer record first, so that the nested ones count as unused too.
+        for key in reversed([*cls.returned]):
             carrier = cls.returned.get(key)
             # The tuple `carrier` and the argument of `getrefcount` account for two references.
             if carrier and sys.getrefcount(carrier[0]) > 2:

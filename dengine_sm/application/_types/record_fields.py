@@ -34,7 +34,11 @@ def types_at(type_: Type, path: Sequence[str]) -> list[Type]:
 
 
 def records_in(type_: Type, path: Sequence[str] = ()) -> list[Structure]:
-    """Return the outermost records within the field at a path; without a path, within the type."""
+    """Return the types of the outermost records in the field at `path`.
+
+    For a field `list[User | None]`, that is the type of `User`. With an empty path, the records are
+    looked for in `type_` itself.
+    """
     return [
         part
         for start in types_at(type_, path)
@@ -46,7 +50,7 @@ def records_in(type_: Type, path: Sequence[str] = ()) -> list[Structure]:
 
 
 def fields_at(type_: Type, path: Sequence[str]) -> list[RecordField]:
-    """Return the fields at a path, which must not be empty."""
+    """Return the record fields that a non-empty path of stored names leads to."""
     return [
         RecordField(record, name)
         for record in records_in(type_, path[:-1])
@@ -56,9 +60,10 @@ def fields_at(type_: Type, path: Sequence[str]) -> list[RecordField]:
 
 
 def lost_fields(old: Type, new: Type) -> Iterator[tuple[RecordField, Structure]]:
-    """Yield each field in `old` that the record at the same place in `new` lacks, with that record.
+    """Yield the record fields, at any depth, that the type `old` has and the type `new` lacks.
 
-    A field in `__dropped__` does not count.
+    Each item is the field, and the record that is at the same place in `new`. A field that this
+    record lists in `__dropped__` is left out.
     """
     pairs = deque(_counterparts(old, new))
     seen: set[tuple[Structure, Structure]] = set()
@@ -66,8 +71,8 @@ def lost_fields(old: Type, new: Type) -> Iterator[tuple[RecordField, Structure]]
         before, after = pair = pairs.popleft()
         for name in () if pair in seen else before.fields:
             field = RecordField(before, name)
-            if kept := fields_at(after, [field.key]):
-                pairs += _counterparts(field.type, kept[0].type)
+            if kept_fields := fields_at(after, [field.key]):
+                pairs += _counterparts(field.type, kept_fields[0].type)
             elif field.key not in after.dropped:
                 yield field, after
         seen.add(pair)

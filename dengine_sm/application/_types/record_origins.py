@@ -7,8 +7,8 @@ wherever the command puts it. The record's encoded form names the origin by a nu
 
 A Python caller sends every field that it knows, so an argument with a missing field comes from
 older code. If the command stores that argument over another record, the missing fields are taken
-from the stored record, and the command runs again. The command's own code thus works with the
-stored values.
+from the stored record, and the command runs again. In the second run, the command's code sees the
+stored values in its argument, instead of defaults.
 """
 
 from __future__ import annotations
@@ -159,8 +159,8 @@ class Origins:
     def put_back(self, resembled: Resembled) -> None:
         """Note that the caller has read the command's arguments from an earlier state.
 
-        Such arguments bring values in fields that this code lacks. A timer's arguments may hold the
-        only copy of such values, but these do not, so the command is free to discard them.
+        These arguments may have values in fields that this code lacks, and the command is free to
+        discard those values. That differs from a timer's arguments, which may hold the only copy.
         `resembled` lists further arguments that may be copies of records from an earlier state.
         """
         self.copies = Copies()
@@ -197,7 +197,8 @@ class Origins:
         This is called when the record is stored. `number` is the position in `_data` of the data
         that the record was decoded from, and `old` is the data that the record overwrites, if any.
         """
-        # A field may have been added after the timer was scheduled; `old` supplies it.
+        # The record came from the call's arguments, as those of a timer. It lacks any field that
+        # was added after the timer was scheduled, so such a field is taken from `old`.
         if number < self._carriers and old:
             return old | {UNSET: []} | self._data[number]
         return self._data[number]
@@ -212,6 +213,9 @@ class Origins:
         Newer code may have split the class in two, so that two places store different extra fields.
         A record that moves between such places gets no number, as if the command had constructed
         it.
+
+        The arguments of a timer or task are an exception, and get no key `ORIGIN`. There, a record
+        that was decoded from stored data gets its missing fields at once.
         """
         data = codec.encode(record)
         noted = self._records.get(id(record))
@@ -224,7 +228,9 @@ class Origins:
 
             self.copies.unindexed.append((shape, data, False))
             self.copies.insert(shape, data, is_argument=id(record) in self.arguments)
-            return {  # what the caller has omitted stays omitted
+            # Leave out the fields that an older caller has not sent, if they still have their
+            # defaults.
+            return {
                 key: value
                 for key, value in data.items()
                 if (type(record), key, encode(value)) not in self._defaults
@@ -272,8 +278,9 @@ class Origins:
         """Check whether a command has changed a field that its caller's older code does not have.
 
         Such a field has its default in the command's arguments, and the command may have copied
-        that default into a stored record by accident. So a change to the default fails the command,
-        and any other change gets a warning. `old` and `new` are the stored record's data.
+        that default into a stored record by accident. So setting the stored field to its default
+        fails the command, and any other change of it gets a warning. `old` and `new` are the stored
+        record's data before and after the change.
         """
         old = {**shape.fills, **old}
         for key in shape.unknown:
@@ -287,9 +294,10 @@ class Origins:
     def complete(self, number: int, old: dict[str, Any] | None) -> None:
         """Fill in an older caller's argument from the stored record that the argument overwrites.
 
-        A caller with older code sends records without their newer fields. These fields are copied
-        from `old`, the first time that the argument is stored. `must_rerun` is then set, because
-        the command has to run again to see them. `number` is the argument's negated `id`.
+        A caller with older code sends records without their newer fields. The first time that the
+        argument is stored, these fields are copied from `old`, unless `old` is None. `must_rerun`
+        is then set, because the command has to run again to see the copied values. `number` is the
+        argument's negated `id`.
         """
         if (codec := self._unstored.pop(-number, None)) and old is not None:
             _, data, missing, data_of = self._incomplete[-number]

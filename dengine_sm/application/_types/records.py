@@ -62,7 +62,9 @@ def always(value: Any) -> bool:
 
 
 def exclusions_of(cls: Any, hints: Mapping[str, Any]) -> dict[str, Callable[[Any], bool]]:
-    """Return, for each field with `Field(exclude=...)` or `exclude_if`, when to omit its value.
+    """Return a predicate for each field that is declared with `Field(exclude=...)` or `exclude_if`.
+
+    The predicate takes the field's value, and tells whether results omit it.
 
     The result is empty for pydantic's own classes, which apply these settings themselves.
     """
@@ -85,7 +87,7 @@ def exclusions_of(cls: Any, hints: Mapping[str, Any]) -> dict[str, Callable[[Any
 
 
 def _argument(cls: Any, field: Any) -> str | None:
-    """Return a field's name in the constructor; None if it has none."""
+    """Return the name of the constructor's argument for a field; None if it has `init=False`."""
     info = _pydantic_field(cls, field.name) or field
     if type(alias := getattr(info, "validation_alias", None)) is not str:
         alias = getattr(info, "alias", None)
@@ -156,7 +158,7 @@ def post_init_of(cls: Any) -> Callable[[Any], None] | None:
 
 
 def caches_hash(cls: Any) -> bool:
-    """Tell whether the instances of a class have an attribute in which attrs keeps their hash."""
+    """Tell whether a class is an attrs class with `cache_hash=True`."""
     return attrs.has(cls) and attrs.inspect(cls).hashability.name == "HASHABLE_CACHED"
 
 
@@ -182,17 +184,19 @@ def derive_attributes(record: Any, values: Mapping[str, Any]) -> None:
     Afterwards the fields are set to `values` again, in case the method has changed them.
     """
     if post_init := post_init_of(type(record)):
-        with suppress(Exception):  # the method may have gained a check since the record was stored
+        # Errors are ignored, because the method may have gained a check since the record was
+        # stored.
+        with suppress(Exception):
             post_init(record)
     for name, value in values.items():
         object.__setattr__(record, name, value)
 
 
 def validate(value: Any, excuse: _Excuse | None = None) -> None:
-    """Run the validators of all records in a value that a client has sent; change nothing.
+    """Run the validators of all records in a value that a client has sent, without changing it.
 
-    `excuse` is called with each record that fails, and its error. If `excuse` returns instead of
-    raising, the validation goes on.
+    Without `excuse`, the first error is raised. Otherwise `excuse` is called with each record that
+    fails, and its error. If `excuse` returns instead of raising, the validation goes on.
     """
     cls: Any = type(value)
     if cls not in _LEAVES and (validator := _validator_of(cls)):
@@ -238,7 +242,8 @@ def _record_validator(cls: type) -> Callable[[Any, _Excuse | None], None]:
             _validate_items(values.values(), excuse)
 
         if has_converter:
-            # The constructor is not called, because converters need not accept their own results.
+            # Only run the validators. The constructor would run the converters again, and a
+            # converter need not accept its own result as input.
             attrs.validate(record)
         elif is_of_pydantic:
             given = {field.name: values[field.name] for field in fields if field.init}
@@ -254,7 +259,7 @@ def _validate_model(fields: Set[str] | None, model: Any, excuse: _Excuse | None)
     attributes = model.__dict__
     is_complete = attributes.keys() == fields == model.__pydantic_fields_set__
     if is_complete and _LEAVES.issuperset(map(type, attributes.values())):
-        # There is no field to omit or to copy.
+        # A shortcut: all fields are set, and hold scalars that a validator cannot change in place.
         pydantic_support.check_fields(type(model), {**attributes})
         return
 

@@ -1,4 +1,4 @@
-"""Shapes: descriptions of types that need no application code, as frozen nodes.
+"""Shapes, which describe types as graphs of frozen nodes, and need no application code.
 
 A schema stores each shape as plain data. `parse_shape` turns that form into nodes, and
 `serialize_shape` turns nodes back into it. The fields of a node are the keys of its stored form.
@@ -9,10 +9,13 @@ by a reference, and lists these nodes once:
     {"kind": "recursive", "name": name, "root": shape, "definitions": [shape, ...]}
     {"kind": "reference", "name": name, "number": 0}
 
+Here `shape` is a stored shape, `name` is the type's name, and `number` is an index into
+`definitions`.
+
 A *merge* combines the shape of the code's type with the stored shape. It is *pending* if the stored
-shape stays in force; see `Merge.is_pending`. Only a merge sets the fields `narrow`, `wide`,
-`length`, `pending`, `required`, `unknown`, `unknown_shapes`, `needed` and `is_key`. They *mark* how
-this program's type differs from the stored one, and never reach the schema.
+shape stays in force; see `Merge.is_pending`. A merge sets the fields `narrow`, `wide`, `length`,
+`pending`, `required`, `unknown`, `unknown_shapes`, `needed` and `is_key`. They *mark* how this
+program's type differs from the stored one, and never reach the schema.
 """
 
 from __future__ import annotations
@@ -84,9 +87,9 @@ class Shape:
         return []
 
     def resolve(self, data: Any) -> tuple[Shape, Any]:
-        """Return the shape and data of a value without the unions around it.
+        """Return the shape and data of a value; for a union, those of the member that it holds.
 
-        A union raises KeyError if the data names a member that it does not have.
+        For a union, this raises KeyError if the data names a member that the union does not have.
         """
         return self, data
 
@@ -150,7 +153,11 @@ class CollectionShape(Shape):
 
 @attrs.frozen(eq=False, slots=False)
 class UnionShape(Shape):
-    """The shape of a union, whose data is `{"|name": data}`; None and `bare` have no such tag."""
+    """The shape of a union.
+
+    A value is stored as `{"|name": data}`, with the name of its member as a tag. None, and the
+    values of the member `bare`, are stored without a tag.
+    """
 
     members: Mapping[str, Shape] = {}
     bare: str | None = None
@@ -163,7 +170,10 @@ class UnionShape(Shape):
         return self.members.values()
 
     def children(self, data: Any) -> list[Child]:
-        """Return a list with the union member that `data` holds; empty for None or a new member."""
+        """Return a list of one item: the name, shape and data of the member that `data` holds.
+
+        The list is empty if `data` is None, or holds a member that this shape lacks.
+        """
         name, data = member_in(data, self.bare)
         member = None if name is None else self.members.get(name)
         return [(name, member, data)] if member else []
@@ -218,7 +228,10 @@ class RecordShape(Shape):
         return self.fields.values()
 
     def children(self, data: Any) -> list[Child]:
-        """Return the fields in alphabetical order; a missing field gets its stored default."""
+        """Return the name, shape and data of each field; `Structure` sorts `fields` by name.
+
+        A field that `data` lacks gets its default from `fills`, or is left out if it has none.
+        """
         known = {} if data is None else {**self.fills, **data}
         return [(key, field, known[key]) for key, field in self.fields.items() if key in known]
 
@@ -259,8 +272,8 @@ def _annotation(shape: Shape, within: tuple[Shape, ...]) -> str:
 def _class_for(stored: StoredShape) -> type[Shape]:
     """Return the class of node for a stored shape.
 
-    The choice is by the shape's keys where possible, so that a kind from a later release is read
-    too.
+    Where possible, the choice depends on the shape's keys and not on its `kind`, so that a kind
+    from a later release can be read too.
     """
     if "parts" in stored:
         return CollectionShape
