@@ -19,7 +19,10 @@ from dengine_sm.application._types.wire_compat import _mapped
 
 
 def without_excluded(type_: Type, value: Any) -> Any:
-    """Return a result without its excluded fields; a record that loses a field becomes a `dict`."""
+    """Return a result without the fields that `exclude` or `exclude_if` hides, at any depth.
+
+    A dataclass or attrs instance becomes a `dict` if its type declares such a field at any depth.
+    """
     if not _has_exclusions(type_):
         return value
     if isinstance(type_, OneOf):
@@ -40,9 +43,9 @@ def without_excluded(type_: Type, value: Any) -> Any:
 
 
 def with_numbers(type_: Type, value: Any) -> Any:
-    """Return a value in which each bool that is declared as `int` or `float` is 0 or 1.
+    """Return a value with 0 or 1 in place of each bool whose annotation is `int` or `float`.
 
-    Python takes `True` as a number, but JSON Schema does not.
+    Python accepts `True` as a number, but JSON Schema does not.
     """
     codec = call_codec(type_)
     replaced = []

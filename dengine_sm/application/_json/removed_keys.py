@@ -1,4 +1,4 @@
-"""Refuses JSON that still has a migrated field, which pydantic would ignore."""
+"""Refuses JSON input with a field that a migration has removed, which pydantic would ignore."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from dengine_sm.application._types.values import Collection, Model, OneOf, Struc
 
 
 def refuse_removed_keys(type_: Type, given: object, read: object) -> None:
-    """Raise TypeError if JSON has a key that a migration has removed.
+    """Raise TypeError if JSON has, at any depth, the key of a field that a migration has removed.
 
-    `given` is the JSON. `read` is the value that was made from it, and shows which member of a
-    union the JSON holds.
+    The key is allowed if it now belongs to another field. `given` is the JSON. `read` is the Python
+    value that was made from the JSON, and shows which member of a union the JSON holds.
     """
     if isinstance(type_, Structure) and type(given) is dict:
         for removed in moved_in(type_.cls).removed.values():
@@ -37,8 +37,8 @@ def _is_current(record: Structure, key: str, given: dict[str, object]) -> bool:
     if any(key in input_keys_of(record, name) for name in record.fields):
         return True
 
-    # A caller may send a result back with its computed fields, but then it also sends the fields
-    # that the migrations have filled.
+    # The removed field may now be a computed field, which a caller may send back as part of an
+    # earlier result. Such a result is recognised by having all fields that migrations have filled.
     rules = rules_of(record.cls)
     sent = {record.keys[name] for json_key, name in names_of(record).items() if json_key in given}
     return bool(rules and key in rules.computed and sent.issuperset(moved_in(record.cls).filled))

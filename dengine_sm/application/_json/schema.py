@@ -48,7 +48,10 @@ _LENGTHS = {"string": "Length", "array": "Items", "object": "Properties"}
 
 
 class _Component(dict[str, Any]):
-    """A named schema that remembers what it describes, because two classes may share a name."""
+    """A named JSON schema in the components of an OpenAPI document.
+
+    `source` identifies the type that it describes, because two classes may have the same name.
+    """
 
     source: Any = None
 
@@ -86,9 +89,9 @@ def json_schema(
 
 
 def _free_name(title: str, components: dict[str, Any], suffix: str = "") -> str:
-    """Return a component name that is unique even without its underscores and its case.
+    """Return a name, based on `title`, that no schema in `components` has yet.
 
-    A generated client may spell names in that way.
+    Names are compared without their underscores and case, because a generated client may drop both.
     """
     stem = re.sub(r"[^A-Za-z0-9]+", "_", title).strip("_") or "Value"
     taken = {name.replace("_", "").lower() for name in components}
@@ -103,9 +106,9 @@ def _title(hint: Any) -> str:
 
 
 def _is_alias_cycle(type_: Type) -> bool:
-    """Tell whether a type is a recursive alias, such as `type Tree = list[Tree]`.
+    """Tell whether a collection's type contains itself, as with `type Tree = list[Tree]`.
 
-    Recursion through a class does not count.
+    Recursion through a record's class does not count.
     """
     reached = [*type_.parts] if isinstance(type_, Collection) else []
     for inner in reached:
@@ -140,7 +143,10 @@ def _unnamed(type_: Type, components: dict[str, Any], is_result: bool) -> Schema
 
 
 def _described(type_: Type) -> Sequence[Type]:
-    """Return the parts of a type that need a schema; a dict's keys need none if they are text."""
+    """Return the parts of a type that need a schema.
+
+    That is all parts, except the key type of a dict that is always written as a JSON object.
+    """
     is_object = isinstance(type_, Collection) and type_.cls is dict and not may_be_pairs(type_)
     return type_.parts[1:] if is_object else type_.parts
 
@@ -243,8 +249,8 @@ class _Serialized:
         if type(part) is not dict:
             return part
 
-        # A discriminator is left out, because its mapping has references that would need renaming
-        # too, and `oneOf` says the same without it.
+        # A union's `discriminator` is left out. Its mapping has references that would need renaming
+        # too, and `oneOf` alone allows the same values.
         is_union = "oneOf" in part and "discriminator" in part
         return {
             key: self._reference(value)

@@ -1,6 +1,7 @@
-"""Tells the members of a union apart in JSON, which does not say what member a value was.
+"""Tells the members of a union apart in JSON, where a value has no tag that names its member.
 
-Nothing here runs a constructor or a validator.
+The *rivals* of a member are the later members of the union that may accept the same JSON. Nothing
+here runs a constructor or a validator.
 """
 
 from __future__ import annotations
@@ -47,7 +48,8 @@ def rivals_of(union: OneOf, member: Type, value: Any) -> list[Type]:
 def has_rivals(type_: Type) -> bool:
     """Tell whether a type contains a union that can be ambiguous in JSON.
 
-    Only JSON that gives all fields counts, so a `Literal` field can tell two records apart.
+    The JSON is assumed to have all fields. So two records are not ambiguous if a `Literal` field
+    tells them apart, even if that field has a default.
     """
     unions = [part for part in type_.reachable() if isinstance(part, OneOf)]
     groups = (
@@ -65,6 +67,9 @@ def _rivals_by_tag(union: OneOf, member: Type) -> list[tuple[str | None, list[Ty
 
     They are grouped by their tag: the JSON key of a `Literal` field, such as `kind`, whose value
     distinguishes them from `member`. Members without such a field have the tag None.
+
+    A later `str` or `JSON` is left out, because it is meant for what `member` does not take. So is
+    a later numeric type after `int` or `Decimal`.
     """
     groups: dict[str | None, list[Type]] = {}
     for other in union.parts[union.parts.index(member) + 1 :]:
@@ -146,7 +151,10 @@ def _always_written(type_: Structure) -> frozenset[str]:
 
 
 def is_complete(type_: Type, value: Any, seen: Seen) -> bool:
-    """Tell whether JSON has every field, at any depth, that `json_of` would write for the type."""
+    """Tell whether JSON has every field, at any depth, that `json_of` would write for the type.
+
+    Each value must also be of a JSON kind that its type accepts. `seen` caches the results.
+    """
     if type(value) is not dict and type(value) is not list:
         return type(value) in _forms_of(type_)
     key = type_, id(value)
@@ -184,9 +192,10 @@ def _has_all_parts(type_: Type, value: Any, seen: Seen) -> bool:
 
 
 def is_form_of(found: Any, value: Any) -> bool:
-    """Tell whether writing the Python value `found` as JSON would give the scalar `value`.
+    """Tell whether writing the Python value `found` as JSON would give the JSON scalar `value`.
 
-    Numbers are compared without regard to their classes.
+    Numbers are compared without regard to their classes. A `SecretStr` always gives True, because
+    its JSON is masked.
     """
     if type(value) in _NUMBERS and type(found) in _NUMBERS:
         return is_same(found, value)
@@ -197,11 +206,12 @@ def is_form_of(found: Any, value: Any) -> bool:
 def is_same(first: Any, later: Any) -> bool:
     """Tell whether two members of a union have read the same JSON as equivalent values.
 
-    If so, the union is not ambiguous, and the value `first` is used.
+    `first` and `later` are the values read as the earlier and as the later member. If they are
+    equivalent, the union is not ambiguous, and `first` is used.
 
     Numbers are compared without regard to their classes, and so are lists, tuples and sets. A later
-    `str`, `bytes` or `dict` always agrees, because such a member of a union is meant for the values
-    that the first member does not take.
+    `str`, `bytes` or `dict` is equivalent to a value of any other class, because such a member of a
+    union is meant for the values that the first member does not take.
     """
     cls = type(first)
     other = type(later)

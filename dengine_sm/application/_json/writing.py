@@ -136,7 +136,9 @@ def _order(form: Any) -> tuple[int, Any]:
 
 
 def object_or_pairs(pairs: list[list[Any]], keys: Iterable[Any] = ()) -> Any:
-    """Return the items of a dict as an object; or as pairs, if text cannot tell its keys apart.
+    """Return a dict's items as a JSON object, or as `pairs` if an object cannot hold the keys.
+
+    That is the case if two keys have the same text, or if a key is binary.
 
     Args:
         pairs: the JSON forms of each key and its value.
@@ -159,7 +161,10 @@ def _stored(model: Any) -> Any:
 
 
 def duration_text(duration: timedelta) -> str:
-    """Return a duration in the largest unit that needs no fraction."""
+    """Return a duration as text, such as "90m", in the largest unit that needs no fraction.
+
+    Zero, and a duration with a fraction of a millisecond, are given in seconds.
+    """
     for name, unit in _UNITS.items():
         if duration and not duration % unit:
             return f"{duration // unit}{name}"

@@ -1,4 +1,7 @@
-"""What a pydantic model or dataclass declares about its JSON, as its core schema has it."""
+"""Reads a pydantic class's rules for JSON, such as aliases and serializers, from its core schema.
+
+The core schema is pydantic's own description of the class, in `__pydantic_core_schema__`.
+"""
 
 from __future__ import annotations
 
@@ -38,8 +41,8 @@ class Field:
     is_excluded: bool
     exclude_if: Callable[[Any], bool] | None
     is_serialized: bool
-    """Whether pydantic has to write the field's JSON. Otherwise the field has the same form as a
-    value outside of a model.
+    """Whether only pydantic can write the field's JSON, as when the field has a serializer.
+    Otherwise `json_of` writes the field like any value outside of a model.
     """
 
 
@@ -88,7 +91,11 @@ class Rules:
         """
 
     def _fields_in(self, schema: Any) -> Any:
-        """Find the part of a class's core schema that lists its fields; empty for a root model."""
+        """Find the part of a class's core schema that lists its fields.
+
+        The result is empty for a root model, and for a class that makes its own schema. On the way,
+        this sets `is_serialized` if only pydantic can write the whole value.
+        """
         while schema["type"] not in ("model-fields", "dataclass-args"):
             self.is_serialized |= _is_declared(schema.get("serialization"))
             if schema.get("root_model"):
@@ -149,9 +156,9 @@ class Rules:
         return self._declares([*parts, serializer and serializer.get("schema")], seen)
 
     def keyed(self, values: Mapping[str, Any], named: Collection[str] = ()) -> dict[str, Any]:
-        """Return the values of fields as the input that pydantic expects, under their aliases.
+        """Turn field values by name into the input that pydantic expects, keyed by their aliases.
 
-        The fields in `named` keep their names, if the class accepts names.
+        The fields in `named` keep their names as keys, if the class accepts names in its input.
         """
         data: dict[str, Any] = {}
         for name, value in values.items():
@@ -238,8 +245,8 @@ def _generator() -> Any:
 
     class Generator(base):  # type: ignore[misc]  # pydantic is optional
         def ser_schema(self, schema: Any) -> Any:
-            # If the serializer has no return type, pydantic would claim the field's type, so allow
-            # any value.
+            # For a serializer without a return annotation, pydantic would give the schema of the
+            # field's type. The serializer may return anything, so allow any value instead.
             described = super().ser_schema(schema)
             return {} if described is None and _is_declared(schema) else described
 

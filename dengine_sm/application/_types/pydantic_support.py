@@ -49,7 +49,10 @@ def stand_in(cls: type) -> type | None:
 
 
 def text_codec(cls: Any) -> Codec | None:
-    """Return the codec of a URL, a secret, or a subclass of `str` that has a schema."""
+    """Return the codec of a class that pydantic validates from text; None for any other class.
+
+    These classes are URLs, `SecretStr`, and subclasses of `str` with a pydantic core schema.
+    """
     text = SCALARS[str]
     if is_url(cls) or is_secret(cls):
         read: Callable[[Any], str] = str if is_url(cls) else cls.get_secret_value
@@ -88,7 +91,7 @@ def annotations_of(cls: Any, names: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def extras_of(cls: Any) -> dict[str, Any]:
-    """Return the annotations of a model's fields with their metadata."""
+    """Return the annotation of each field of a model, as an `Annotated` with its metadata."""
     annotated: Any = Annotated
     return {
         name: annotated[(info.annotation, None, *info.metadata)]
@@ -99,7 +102,8 @@ def extras_of(cls: Any) -> dict[str, Any]:
 def _declared(cls: Any, name: str, names: Mapping[str, Any], default: Any) -> Any:
     """Resolve the annotation of one attribute of a model, or return `default` if it has none.
 
-    Resolving all annotations would fail, because some of `BaseModel` exist only for type checkers.
+    Resolving all of the model's annotations would fail, because some annotations of `BaseModel` use
+    names that exist only for type checkers.
     """
     for base in cls.__mro__:
         if name in (declared := getattr(base, "__annotations__", {})):
@@ -111,9 +115,9 @@ def _declared(cls: Any, name: str, names: Mapping[str, Any], default: Any) -> An
 
 
 def dereferenced(hint: Any, model: Any) -> Any:
-    """Return the class for pydantic's placeholder in a generic model that contains itself.
+    """Return the real class if `hint` is pydantic's placeholder for it; otherwise `hint` itself.
 
-    Any other hint is returned unchanged.
+    Pydantic puts such a placeholder into the annotations of a generic `model` that contains itself.
     """
     if type(hint).__name__ == "PydanticRecursiveRef":
         for schema in model.__pydantic_core_schema__.get("definitions", ()):
@@ -185,9 +189,10 @@ def builder_of(cls: Any) -> Callable[[dict[str, Any], Sequence[str]], Any]:
 
 
 def takes_dicts(cls: Any) -> bool:
-    """Tell whether a model, with its inner models, can be validated from a dict of its fields.
+    """Tell whether a model can be made by validating nested dicts of field values.
 
-    `Rules.keyed` makes that dict.
+    `Rules.keyed` makes these dicts. That does not work for a root model, a strict model, or a model
+    with its own `__init__` or with overlapping alias paths.
     """
     rules: Any = rules_of(cls)
     is_special = rules.is_root or rules.has_overlaps
@@ -235,10 +240,11 @@ def raise_if_invalid(cls: Any, error: Any) -> None:
 
 
 def check_fields(cls: Any, values: Mapping[str, Any]) -> None:
-    """Run a pydantic class's validators on its fields, given by alias or, failing that, by name.
+    """Run a pydantic class's validators on the given field values, and raise if they fail.
 
-    It is not known whether the value was made with aliases or with names, and a validator may
-    depend on that.
+    The values are passed by alias first. If that fails, they are passed by name, provided that the
+    class accepts both and has a model validator that sees the raw input. Such a validator may
+    depend on the keys, and it is not known which keys the value was made with.
     """
     try:
         validated(cls, values)
@@ -250,15 +256,17 @@ def check_fields(cls: Any, values: Mapping[str, Any]) -> None:
 
 
 def validate_again(model: Any, values: Mapping[str, Any]) -> None:
-    """Run the validators of a model on a copy of its attributes; or raise TypeError.
+    """Run the validators of an existing model; raise TypeError if it is invalid.
 
-    As in the constructor, a field that is not set and has its default is not validated.
+    `values` is a copy of the model's attributes, so that validators cannot change the model. As in
+    the constructor, a field that is not set and has its default is not validated.
     """
     given = {**values.get(EXTRA, {})}
     fields = type(model).__pydantic_fields__
     if given and (shadowed := given.keys() & fields.keys()):
         text = f"{type(model).__name__}.{min(shadowed)}: is a field and an extra field"
-        raise TypeError(text) from ValueError(text)  # the cause marks a refusal, as pydantic's does
+        # Invalid input is recognised by a ValueError as the cause, such as pydantic's own error.
+        raise TypeError(text) from ValueError(text)
 
     is_set = model.__pydantic_fields_set__
     for name, info in fields.items():

@@ -28,7 +28,7 @@ _INTEGER_LIMIT = 10**_INTEGER_DIGITS
 
 
 def with_class(value: Any) -> str:
-    """Show a refused value, and name its class unless that is obvious from the `repr`."""
+    """Describe a value for an error message: its `repr`, and its class unless that is obvious."""
     text = f"{value!r:.80}"
     cls = type(value)
     if cls.__module__ == "builtins" or IS_REPLAYING.get():
@@ -66,7 +66,10 @@ def identity(value: Any) -> Any:
 
 
 def _number(value: Decimal) -> Any:
-    """Normalise a number without the decimal context, which would round it."""
+    """Return `identity` of a number, which is the same for equal ones such as 1.5 and 1.50.
+
+    `Decimal.normalize` is not used, because it rounds to the precision of the decimal context.
+    """
     sign, digits, exponent = value.as_tuple()
     if not isinstance(exponent, int):
         return {"n": "NaN" if value.is_nan() else str(value)}
@@ -82,8 +85,8 @@ class Codec:
     """Turns values into CBOR's data and back; each function raises TypeError for a wrong type."""
 
     encode: Callable[[Any], Any]
-    """Returns the data of a value. It demands the exact class, because an instance of a subclass
-    would be decoded as something else.
+    """Returns the data to store for a value. The value must have the exact class, because an
+    instance of a subclass would be decoded as an instance of the base class.
     """
     decode: Callable[[Any], Any]
     identify: Callable[[Any], Any] = identity
@@ -91,7 +94,10 @@ class Codec:
 
 
 def checker(*classes: type) -> Callable[[Any], Any]:
-    """Return a function that passes on a value of exactly these classes, or raises TypeError."""
+    """Return a function that checks that a value's class is one of `classes`, and no subclass.
+
+    The function returns the value, or raises TypeError. Freezegun's dates count as plain ones.
+    """
     accepted, name = frozenset(classes), classes[0].__name__
 
     def check(value: Any) -> Any:
@@ -129,10 +135,10 @@ def _encode_text(value: Any) -> Any:
 
 
 def _aware(value: datetime) -> str:
-    """Encode an aware datetime as ISO 8601 text that includes the name of its zone.
+    """Encode an aware datetime as ISO 8601 text, with the name of its zone if that has a name.
 
-    The name follows the microseconds, as three digits for each byte. Python's parser ignores such
-    digits, so an earlier release reads the right instant and offset.
+    The name follows the microseconds, as three decimal digits for each byte. Python's parser
+    ignores such digits, so an earlier release still reads the right instant and offset.
     """
     if (offset := value.utcoffset()) is None:
         raise TypeError(f"expected a datetime with a time zone, observed {value!r}")
@@ -145,7 +151,7 @@ def _aware(value: datetime) -> str:
 def _zoned(text: str) -> datetime:
     value = EPOCH.fromisoformat(text)  # gives a plain `datetime`, also under freezegun
     if len(text) > _LONGEST_PLAIN and (digits := _ZONE.match(text, _ZONE_AT)) and value.tzinfo:
-        # If this host lacks the zone, or has other rules for it, the instant still holds.
+        # This host may lack the zone, or have other rules for it. The instant is right even then.
         with suppress(LookupError, ValueError, OSError, OverflowError):
             zone = ZoneInfo(bytes(map(int, re.findall("...", digits[0]))).decode())
             for candidate in in_zone(value, zone):
@@ -156,7 +162,7 @@ def _zoned(text: str) -> datetime:
 
 
 def without_zone(text: str) -> str:
-    """Return an encoded datetime as it would be with only its offset."""
+    """Remove the zone's name from an encoded datetime, so that only the UTC offset is left."""
     return datetime.fromisoformat(text).isoformat()
 
 
@@ -174,7 +180,7 @@ def _identify_time(value: Any) -> Any:
 
 
 def _decimal(data: Any) -> Decimal:
-    """Decode a `Decimal` from text, or from what was an `int` when it was stored or sent."""
+    """Decode a `Decimal` from text, or from an `int` or `bool` that was stored or sent for it."""
     return Decimal(data if type(data) in (int, bool) else _check_text(data))
 
 

@@ -1,7 +1,8 @@
-"""The `Secret` mark.
+"""The `Secret` mark, with which tools mask a field or a parameter.
 
-A mark is no part of a shape, so adding or removing one never changes the schema. The row `SECRETS`
-lists the marked places for readers without the application's code:
+A mark is no part of a shape, so adding or removing one never changes the schema. The row with the
+key `SECRETS` lists what is marked, for readers without the application's code. On the left are
+examples of its entries, and on the right what they mark:
 
     "orders", "orders key"      the values, or the keys, of a machine's field
     "Order.card"                a record's field
@@ -44,10 +45,11 @@ def has_secret(hint: Any, aliases: tuple[Any, ...] = ()) -> bool:
 
 
 def secret_parts(hint: Any) -> list[str]:
-    """Return whether the keys or the values of a machine's field are marked `Secret`.
+    """Return a suffix for each part of a machine's field that is marked `Secret`.
 
-    The list has " key" if the keys are, and "" if the values are. The caller appends each to the
-    field's name, which gives the entries "orders key" and "orders" of the row `SECRETS`.
+    The suffix " key" stands for the keys, and "" for the values. A marked field that is no dict or
+    table gets both. The caller appends each suffix to the field's name, which gives entries such as
+    "orders key" and "orders" for the row `SECRETS`.
     """
     if getattr(concrete_origin(hint), "__name__", "") not in ("dict", "Table"):
         return ["", " key"] * has_secret(hint)

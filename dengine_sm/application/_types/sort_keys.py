@@ -1,8 +1,8 @@
-"""Sort keys: bytes that compare as their values do. No sort key is a prefix of another.
+"""Sort keys, which are byte strings that sort in the same order as the values that they stand for.
 
-Sort keys are stored, so each depends on its value alone. Kinds sort in this order: None, numbers,
-text, bytes, datetimes, dates, times, durations, UUIDs, enum members (by name; see `enums.py`),
-tuples.
+No sort key is a prefix of another. Sort keys are stored, so each depends on its value alone. Values
+of different kinds sort in this order: None, numbers, text, bytes, datetimes, dates, times,
+durations, UUIDs, enum members (by name; see `enums.py`), tuples.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ def sort_key(value: Any) -> bytes:
     """Return the sort key of a value; equal values have equal keys.
 
     Raises:
-        TypeError: such values have no order.
+        TypeError: the value cannot be sorted, such as a dict or a datetime without a time zone.
     """
     if type(value) is int and 0 < value < _SHORT_INTEGER:
         digits = b"%d" % value
@@ -118,7 +118,11 @@ def plain_tuple_key(parts: Iterable[int | str]) -> bytes:
 
 
 def parse(keys: bytes, at: int = 0) -> tuple[Parsed, int]:
-    """Return the sort key that begins at an offset, and where it ends; or raise ValueError."""
+    """Parse the sort key that begins at the offset `at`; return it, and the offset after it.
+
+    Raises:
+        ValueError: no sort key begins there.
+    """
     if keys[at : at + 1] == TUPLE:
         items = list[Parsed]()
         at = at + 1
@@ -139,13 +143,13 @@ def parse(keys: bytes, at: int = 0) -> tuple[Parsed, int]:
 
 @lru_cache(256)
 def first_bytes(cls: type) -> bytes:
-    """Return the bytes with which a sort key may begin if its value is comparable with `cls`."""
+    """Return all possible first bytes of the sort keys of values that are comparable with `cls`."""
     starts = next((first for base, first in _FIRST_BYTES if issubclass(cls, base)), b"")
     return starts + b"\x40" * issubclass(cls, Enum)
 
 
 def joined(parsed: Parsed) -> bytes:
-    """Return the bytes of a parsed sort key."""
+    """Turn a sort key from `parse` back into bytes."""
     return parsed if isinstance(parsed, bytes) else TUPLE + b"".join(map(joined, parsed)) + b"\0"
 
 

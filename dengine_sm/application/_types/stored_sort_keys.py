@@ -1,7 +1,8 @@
-"""Sort keys of stored data, for code whose types are not the stored ones.
+"""Computes sort keys from encoded data and stored shapes, without the application's classes.
 
-Older code has to maintain an index on a field that it does not know. A named tuple sorts by its
-stored fields, even if the class has other ones.
+The running code's types may differ from the stored ones. For example, older code has to maintain an
+index on a field that it does not know. And a named tuple sorts by its stored fields, even if its
+class now has other fields.
 """
 
 from __future__ import annotations
@@ -166,14 +167,17 @@ class Tuples:
             return key
 
         names = self.names[: len(key)] if source is None else source.names
-        if not self.names or len(key) != len(names):  # a bound may have only the first items
+        # A plain tuple is converted item by item. So is the bound of a range query, which may have
+        # only the first items of a named tuple.
+        if not self.names or len(key) != len(names):
             return [self._part(index, index, item, source) for index, item in enumerate(key)]
 
         items = {**self.fills}
         for index, (name, item) in enumerate(zip(names, key, strict=True)):
             if name in self.names:
                 items[name] = self._part(self.names.index(name), index, item, source)
-            # The field is not deployed yet, so this value must match no stored key.
+            # Only `source` has this field, because it is not deployed yet. A value other than the
+            # default is kept, so that the result matches no stored key.
             elif source and item != source.fills.get(name):
                 items[name] = item
 

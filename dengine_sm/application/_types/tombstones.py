@@ -1,7 +1,7 @@
-"""Marks the migrated fields in an answer, so that a caller with old code gets no default.
+"""Keeps a caller with old code from reading a default for a field that a migration has removed.
 
-The mark is a *tombstone*: a value in place of a removed field, which the field's old type refuses.
-A caller that still has the field fails to decode the answer.
+The answer to a call gets a *tombstone* in place of the removed field. That is a value which the
+field's old type refuses, so a caller whose class still has the field fails to decode the answer.
 """
 
 from __future__ import annotations
@@ -32,14 +32,22 @@ def migrated_records(type_: Type) -> frozenset[Structure]:
 
 
 def add(type_: Type, data: object) -> None:
-    """Put tombstones into encoded data. One record at each path suffices to fail the answer."""
+    """Put tombstones for the removed fields into the encoded data of an answer, in place.
+
+    Of the records at one path, such as the items of a list, only the first gets tombstones. That is
+    enough to make a caller with old code fail.
+    """
     for record, fields in _FirstRecords(type_, data).found.values():
         for key, removed in moved_in(record.cls).removed.items():
             fields[key] = removed.tombstone
 
 
 def remove(type_: Type, data: object) -> None:
-    """Undo `add`, so that a caller with the same code decodes the answer at its first attempt."""
+    """Remove the tombstones that `add` has put into the encoded data of an answer.
+
+    A caller with the same code as the node can then decode the answer directly, and need not fall
+    back on `wire_compat.fitted`.
+    """
     for record, fields in _FirstRecords(type_, data).found.values():
         for key in moved_in(record.cls).removed:
             if is_tombstone(fields.get(key)):
@@ -47,16 +55,19 @@ def remove(type_: Type, data: object) -> None:
 
 
 class _FirstRecords:
-    """Finds the first migrated record at each path, because old code may read only some paths."""
+    """Finds, in encoded data, the first record at each path whose class has lost a migrated field.
+
+    One record in the whole answer would not be enough, because old code may read only some paths.
+    """
 
     def __init__(self, type_: Type, data: object) -> None:
         self.found: dict[_Path, tuple[Structure, dict[str, object]]] = {}
         self._complete: set[_Path] = set()
-        """The paths below which nothing is left to find, so that a long list is not walked."""
+        """The paths below which all records were found, so that the rest of a list is skipped."""
         self._search(type_, data, ())
 
     def _search(self, type_: Type, data: object, path: _Path) -> bool:
-        """Note the records in a value, and tell whether nothing is left to find below `path`."""
+        """Add the records in `data` to `found`; tell whether all paths below `path` have one."""
         if isinstance(type_, Structure):
             if type(data) is not dict:
                 return False

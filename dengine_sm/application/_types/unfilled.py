@@ -9,10 +9,11 @@ class UnfilledError(Exception):
 
 
 class Unfilled:
-    """Stands for the value of a field that has none yet; it can only be copied to the same place.
+    """The placeholder in a record's added field, until a migration gives the field a value.
 
-    An operator, a conversion or a public attribute calls `on_use`, and raises `UnfilledError`. A
-    use that calls no method, such as `is None`, is not noticed here.
+    It may only be copied, and stored in the same field again. Applying an operator, converting it
+    or reading a public attribute calls `on_use`, and raises `UnfilledError`. A use that calls no
+    method, such as `is None`, is not noticed here.
     """
 
     __slots__ = ("_on_use",)
@@ -32,7 +33,8 @@ class Unfilled:
         self._refuse()
 
     def _refuse(self, *_: object) -> NoReturn:
-        self._on_use()  # The migration may catch the error.
+        # Report the use before raising, because the migration may catch the error.
+        self._on_use()
         raise UnfilledError
 
 

@@ -1,10 +1,12 @@
 """Preserves the record fields that older code does not know when it rewrites a value.
 
 A record that the command has read keeps its own unknown fields. A newly built record gets the
-unknown fields of the record that it replaces, as under SQL's UPDATE. The functions here work on
-decoded CBOR, with a shape in which a pending merge has marked the unknown fields. `copies.py` fails
-a command if these rules have not kept a value. A field that the class has, and only the caller does
-not, is stored as it is.
+unknown fields of the record that it replaces, as under SQL's UPDATE. `copies.py` fails a command if
+these rules have not kept a value.
+
+The functions here work on decoded CBOR, with a shape whose records list their unknown fields in
+`RecordShape.unknown`. That list also has the fields that the record's class has, but that a caller
+with older code has not sent. Such a field is stored with the value that the record has.
 """
 
 from __future__ import annotations
@@ -28,13 +30,14 @@ from dengine_sm.application._types.structures import UNSET
 
 
 def kept(shape: Shape, new: Any, old: Any) -> Any:
-    """Return the encoded value `new`, with the fields added that only newer code knows.
+    """Return the encoded value `new`, completed with the record fields that only newer code knows.
 
     A record that the command has read from the state gets back its own values of these fields. Any
     other record gets them from `old`, the encoded value that `new` overwrites, which may be None.
 
     Raises:
-        NotInForceError: a new record omits a field that is about to be dropped and has no default.
+        NotInForceError: a new record lacks a stored field that has no default. This code drops the
+            field, but is not deployed yet.
     """
     if new is None:
         return None
@@ -77,13 +80,13 @@ def _record(shape: RecordShape, new: dict[str, Any], old: dict[str, Any] | None)
     fields = shape.fields
     new = {key: value for key, value in new.items() if key != ORIGIN}
     data = new | {key: kept(fields[key], new[key], before.get(key)) for key in fields if key in new}
-    unknown = [key for key in shape.unknown if key not in fields]
-    data |= {key: before[key] for key in unknown if key in (old or ())}
-    if unset := [key for key in before.get(UNSET, ()) if key in unknown]:
+    unknown_keys = [key for key in shape.unknown if key not in fields]
+    data |= {key: before[key] for key in unknown_keys if key in (old or ())}
+    if unset := [key for key in before.get(UNSET, ()) if key in unknown_keys]:
         data[UNSET] = sorted({*data.get(UNSET, ()), *unset})
 
     for key, _ in data.get(EXTRA, ()):
-        if key in unknown and key in data and key not in unset:
+        if key in unknown_keys and key in data and key not in unset:
             raise lost(shape.name, key, "stores an extra key of that name")
 
     for key in shape.needed:
@@ -115,9 +118,9 @@ def kept_items(
     before = {key: item for key, item in zip(old_keys, old, strict=True) if counts[key] == 2}
 
     if is_ordered and len(new) == len(old) and (origins := ORIGINS.get()):
-        staying = {*new_keys}
+        staying_keys = {*new_keys}
         for item, key, old_item in zip(new, old_keys, old, strict=True):
-            if key not in staying and _is_built(shape, item):
+            if key not in staying_keys and _is_built(shape, item):
                 origins.copies.overwrite_item(shape, old_item)
 
     return [kept(shape, item, before.get(key)) for key, item in zip(new_keys, new, strict=True)]
@@ -131,9 +134,9 @@ def note_replaced(shape: Shape, new: list[Any], old: list[Any]) -> None:
     command fails at its end.
     """
     if origins := ORIGINS.get():
-        moved = {repr(known_in(shape, item)) for item in new if not _is_built(shape, item)}
+        moved_items = {repr(known_in(shape, item)) for item in new if not _is_built(shape, item)}
         for item, old_item in zip(new, old, strict=True):
-            if _is_built(shape, item) and repr(known_in(shape, old_item)) not in moved:
+            if _is_built(shape, item) and repr(known_in(shape, old_item)) not in moved_items:
                 origins.copies.overwrite_item(shape, old_item)
 
 

@@ -1,8 +1,11 @@
-"""Scalars whose type was widened, such as `int` to `Decimal`. Their rows stay as they are.
+"""Reads and writes scalars whose type was widened, such as from `int` to `Decimal`.
 
-    {"kind": "widened", "name": "Decimal"}    values may have the data of any narrower type
+Old rows are not rewritten, so a value may have the data of any narrower type. The schema shows that
+with a shape of this form:
 
-Release 0.2.0 knows no such kind, so it refuses the schema and never meets that data.
+    {"kind": "widened", "name": "Decimal"}
+
+Release 0.2.0 knows no such kind, so it refuses the schema and never reads these rows.
 """
 
 from __future__ import annotations
@@ -70,7 +73,8 @@ def narrowed(shape: Shape, value: Any) -> Any:
 def adapted(codec: Codec, shape: ScalarShape, refuse: Callable[[str], Exception]) -> Codec:
     """Adapt a scalar's or `Literal`'s codec to stored data of a wider or narrower type.
 
-    For example, the code has `Decimal`, but old rows hold an `int`, or the reverse.
+    For example, the code has `Decimal`, but old rows hold an `int`. Or the code still has `int`,
+    but newer code has stored a `Decimal`.
 
     Args:
         codec: the codec of the code's own type.

@@ -1,4 +1,8 @@
-"""Adapts calls and answers between programs whose types differ by compatible edits."""
+"""Adapts encoded calls and answers between programs that run different versions of the code.
+
+Their types may differ by *compatible edits*, such as adding a field with a default, widening `int`
+to `Decimal`, or turning a type into a union.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,10 @@ from dengine_sm.application._types.widening import narrowed
 
 
 def _mapped(type_: Type, data: Any, change: Callable[[Type, Any], Any]) -> Any:
-    """Apply `change` to each direct part of encoded data, if the data has the type's form."""
+    """Return encoded data with `change(type, data)` applied to each of its direct parts.
+
+    Data that does not have the structure of `type_` is returned unchanged.
+    """
     if isinstance(type_, OneOf):
         name, inner = member_in(data, type_.only)
         if name not in type_.members:
@@ -46,10 +53,15 @@ def _parts_of(type_: Structure) -> dict[str, Type]:
 
 
 def fitted(type_: Type, data: Any) -> Any:
-    """Reduce an answer from newer code to the parts that `type_` can hold."""
+    """Adapt the encoded data of an answer from newer code, so that `type_` can decode it.
+
+    This removes record fields that the class lacks, and union tags that `type_` does not expect. A
+    number of a widened type becomes an `int` or `bool` again, if it equals one.
+    """
     name, inner = member_in(data, None)
     only = type_.members.get(type_.only or "") if isinstance(type_, OneOf) else type_
-    if only is not None and name == only.name:  # the type has become a union, or a larger one
+    # Newer code has made this type a member of a union, so the data has a tag that must go.
+    if only is not None and name == only.name:
         data = inner
     if isinstance(type_, Structure) and type(data) is dict:
         data = type_.without_unknown(data)
@@ -69,12 +81,15 @@ def _defaults_of(type_: Structure) -> dict[str, Any]:
 
 
 def without_zones(type_: Type, data: Any) -> Any:
-    """Return an argument's data without the names of time zones, as release 0.2.0 had it."""
+    """Return an argument's data without the names of time zones, as release 0.2.0 encoded it."""
     return without_zone(data) if type_.kind == "datetime" else _mapped(type_, data, without_zones)
 
 
 def without_defaults(type_: Type, data: Any) -> Any:
-    """Return an argument's data without the names of time zones, and without default values."""
+    """Return an argument's data without the record fields that have their default values.
+
+    The names of time zones are removed too, and so are the keys of a record that are no fields.
+    """
     if isinstance(type_, Scalar):
         return without_zone(data) if type_.kind == "datetime" else data
     if isinstance(type_, Structure) and type(data) is dict:
@@ -91,11 +106,13 @@ def without_defaults(type_: Type, data: Any) -> Any:
 def canonical(type_: Type, data: Any, tags: list[str]) -> Any:
     """Return a form of a value's data that compatible edits of its type do not change.
 
+    With it, the retry of a call is recognised although the types of its arguments were edited.
+
     Args:
         type_: the type of the value.
         data: a result of `without_defaults`.
-        tags: receives the tags of union members. They are kept apart, because the type may not
-            have been a union before.
+        tags: receives the tags of union members. They are left out of the result, because the type
+            may not have been a union when the call was first made.
     """
     if isinstance(type_, OneOf):
         name, inner = member_in(data, type_.only)

@@ -13,7 +13,9 @@ from dengine_sm.application._code_warnings import WarningKind, warn
 from dengine_sm.application._types.misfits import IS_REPLAYING
 
 FIXED: set[type] = {timezone}
-"""The time zone classes that are known to be fixed offsets; `name_of` adds those that it meets."""
+"""The time zone classes that are known to be fixed offsets. `name_of` adds each class from
+`_FIXED_NAMES` when it first sees an instance.
+"""
 _FIXED_NAMES = {
     "pydantic_core": ("TzInfo",),
     "dateutil": ("tzutc", "tzoffset"),
@@ -27,7 +29,8 @@ def name_of(value: datetime, offset: timedelta) -> str:
     """Return the zone name to store with an aware datetime, or "" if only its offset is kept.
 
     Raises:
-        StrictError: a zone with summer time is lost, and the machine is strict.
+        StrictError: the machine is strict, and a zone with daylight saving time would be stored as
+            only an offset.
     """
     zone = value.tzinfo
     assert zone is not None
@@ -40,11 +43,14 @@ def name_of(value: datetime, offset: timedelta) -> str:
         FIXED.add(type(zone))
         return ""
 
-    named = _zone_named(_claimed_name(zone, library))
-    if named and any(candidate.utcoffset() == offset for candidate in in_zone(value, named)):
-        return named.key
-    # A pytz zone is bound to one offset, so only the `ZoneInfo` of its name shows summer time.
-    if len({*_offsets_in(value.year, named or zone)}) > 1:
+    named_zone = _zone_named(_claimed_name(zone, library))
+    if named_zone and any(
+        candidate.utcoffset() == offset for candidate in in_zone(value, named_zone)
+    ):
+        return named_zone.key
+    # Warn if the zone's offset changes during the year. A pytz zone object has only one offset, so
+    # ask the `ZoneInfo` of the same name, if there is one.
+    if len({*_offsets_in(value.year, named_zone or zone)}) > 1:
         warn(WarningKind.UNNAMED_ZONE, type(zone).__qualname__)
     return key  # another host may know a zone of this name
 
@@ -82,7 +88,11 @@ def _zone_named(name: str) -> ZoneInfo | None:
 
 
 def _offsets_in(year: int, zone: tzinfo) -> Iterator[timedelta | None]:
-    """Yield the offset in each month; a zone that was read from text may not know every year."""
+    """Yield a zone's UTC offset in each month of a year.
+
+    A month for which the zone raises an error is skipped, because a zone that was parsed from text
+    may not cover every year.
+    """
     for month in range(1, 13):
         try:
             yield datetime(year, month, 15, 12, tzinfo=zone).utcoffset()
