@@ -41,7 +41,7 @@ class StartChecks(HoldingFixtures):
 
     @check("START-1")
     def test_start_1_construction_touches_no_file(self, trial: Trial) -> None:
-        """Construct machines on a new directory and on a used one."""
+        """Construct machines on a new and on a used directory; no file may change or stay open."""
         declared = declared_survives(type(trial.unstarted))
         tested = trial.subject.survives
         if [*Survives].index(declared) > [*Survives].index(tested):
@@ -111,7 +111,7 @@ class StartChecks(HoldingFixtures):
 
     @check("START-3")
     def test_start_3_a_stopped_machine_refuses(self, trial: Trial) -> None:
-        """Make every call before `start` and after `stop`."""
+        """Make every call before `start` and after `stop`; each must raise `NotRunningError`."""
         with trial.case(trial.sample(10)) as case:
             (chunk, *_) = case.chunks
             for call, observed in trial.spawn(_use_while_stopped, trial.directory(), chunk):
@@ -147,7 +147,8 @@ def _live(
     held: list[Counter[str]] = []
 
     for number in range(1, _MOST_ROUNDS + 1):
-        # In the additional rounds, a leak in each failed start becomes a leak in each round.
+        # A failed start precedes every fifth round, and every round after `_ROUNDS`. A leak in a
+        # failed start then grows with each restart, so it fails the check like any other leak.
         if number % 5 == 1 or number > _ROUNDS:
             yield "refused", None, _fail_to_start(driver, directory)
 
@@ -165,7 +166,8 @@ def _live(
         driver.start()
         yield "last_applied() after a second start()", applied, driver.last_applied()
 
-        reader.submit(driver.state).result()  # a node's threads outlive its machines
+        # Read in a thread that stays alive after the stop, as the threads of a node do.
+        reader.submit(driver.state).result()
         driver.stop()
         driver.stop()
         gc.collect()
