@@ -1,8 +1,9 @@
 """The types that a machine can store, and how each may change.
 
 A `Type` is made from an annotation when its class is defined. A shape describes the type without
-code, and the schema stores that shape. Rows are encoded by the *stored* shape, which remembers what
-older rows lack: values for record fields that came later, and the union member that has no tag.
+code, and the schema stores that shape. Rows are encoded according to the *stored* shape, because it
+has what is needed to read older rows: the defaults of record fields that were added later, and the
+name of the union member that is stored without a tag.
 """
 
 from __future__ import annotations
@@ -56,8 +57,8 @@ __all__ = [
 ]
 
 _MOST_VARIANTS = 64
-"""The most variants of one generic class or alias within a type. The limit stops a definition
-without an end, such as `Nest[list[T]]` within `Nest[T]`.
+"""How many different type arguments one generic class or alias may have within a type. The limit
+stops a definition that would expand forever, such as `Nest[list[T]]` within `Nest[T]`.
 """
 
 
@@ -222,7 +223,7 @@ class _Reader:
         return None
 
     def _once(self, hint: Any, make: Callable[[], Type]) -> Type:
-        """Return the type of a class or alias, and call `make` only at its first use."""
+        """Return the cached `Type` of a class or alias; at its first use, call `make` for it."""
         for known, type_ in self._known:
             if known == hint:
                 return type_
@@ -298,12 +299,18 @@ def _literal_name(choice: Any) -> str:
 
 @lru_cache(4096)
 def call_codec(type_: Type) -> Codec:
-    """Return the codec for an argument or result, which follows the type's own shape."""
+    """Return the codec for the arguments or results of a type.
+
+    Unlike the codec of a row, it follows the type as the code declares it, not the stored schema.
+    """
     return type_.codec_for(type_.graph({}))
 
 
 class EarlierCodecs(Protocol):
-    """Returns the codecs of release 6286cdb, for the calls and sessions of its clients."""
+    """Gives the codecs of the second 0.1 preview (commit 6286cdb); `_compat` implements this.
+
+    They are needed for the calls of that release's clients, and the answers stored in its sessions.
+    """
 
     def __call__(self, type_: Type, /) -> Codec:
         """Return the codec of a type."""
