@@ -1,4 +1,8 @@
-"""Commits a deploy as one effect, together with the results of its migrations."""
+"""Commits a deploy as one effect, together with the results of its migrations.
+
+The *check* of a deploy is a dry run on the stored rows, which shows whether they fit the new
+schema.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,10 @@ class _SupportsRoom(Protocol):
 
 
 class DeployCommit:
-    """Puts a schema into effect, unless a node with other code has started since the check."""
+    """Commits a deploy, which puts this program's schema into effect.
+
+    The schema stays as it is if a node whose code conflicts with the deploy has started meanwhile.
+    """
 
     def __init__(self, node: NodeAccess, targets: Targets, offer: ServiceOffer) -> None:
         self._node = node
@@ -54,8 +61,8 @@ class DeployCommit:
             self._node.state().watchdog.note_progress()
 
         def switch(evaluation: Evaluation) -> None:
-            # The offers are read again, because a node with other code may have started during the
-            # check.
+            # The other nodes' offers are read again, because a node with other code may have
+            # started during the check of the rows.
             rows = evaluation.rows
             outline = Outline(evaluation.scope.binding, target)
             keeps_indexes = self._targets.indexes_of_peers(rows) <= target.elsewhere
@@ -87,16 +94,19 @@ class DeployCommit:
             times = evaluation.time_ms, evaluation.elapsed_ms, evaluation.clock_ms
             self._node.state()._rehearsal().set_times(*times)
             switch(evaluation)
-            self._node.state().rehearsal = None  # This frees memory; a retry cannot use it anyway.
+            # Dropping the dry run frees memory. A retry of this commit could not reuse it anyway.
+            self._node.state().rehearsal = None
 
-            # Appending a part of the rows in vain would leave the log full for the old code too.
+            # A large effect is appended in parts. If only the first parts fitted, the deploy would
+            # fail and leave the log full for the old code too. So the size is checked beforehand.
             rows = evaluation.rows.changes.items()
             size = sum(len(key) + len(row or b"") + _ROW_BYTES for key, row in rows)
             if size > room_bytes:
                 raise _no_room(f"it writes {size} bytes, and {room_bytes:.0f} fit; raise its limit")
 
         async def show(notes: SupportsProgress) -> None:
-            # Nothing else can commit meanwhile, so only this host's status has the progress.
+            # The progress cannot be stored in the log, because nothing else can commit during the
+            # migration. So it appears only in the status of this host.
             try:
                 while True:
                     await asyncio.sleep(SHOW_S)

@@ -31,8 +31,10 @@ DeployEvent: TypeAlias = (
     Literal["started_outdated", "started_with_drops", "up_to_date"]
     | Literal["deploy_possible", "deploy_needed", "timer_due", "loss_possible"]
 )
-"""The events that may trigger a deploy, such as a due timer. The node reports them to the election
-of the primary worker, which defines them and decides whether to deploy.
+"""The events that may trigger a deploy, such as a due timer.
+
+The node reports each event to the election of the primary worker, which decides whether to deploy.
+`Happened` in `_connect/election/rules.py` describes the events.
 """
 
 
@@ -40,7 +42,8 @@ class InferredDeploy:
     """Decides when a process that has not called `serve()` deploys its code.
 
     Such a process may be a script that only reads, and should then not change the schema. The
-    election of the primary worker knows what the processes have done, so this class asks it.
+    election of the primary worker knows what the processes have done, so this class asks the
+    election.
 
     Args:
         deploys_on: reports an event, and tells whether to deploy; None for a `Node`, which may
@@ -71,8 +74,9 @@ class InferredDeploy:
     def may_deploy(self, *, is_needed: bool) -> bool:
         """Tell whether a request may trigger the deploy.
 
-        `is_needed` says that the request cannot run without the deploy. If this process then has to
-        hand the node over to other code instead, this raises `NotRunningError`.
+        `is_needed` says that the request cannot run without the deploy. If the election refuses
+        such a deploy, this process has to hand the node over to other code, and the method raises
+        `NotRunningError`.
         """
         event: DeployEvent = "deploy_needed" if is_needed else "deploy_possible"
         if not is_needed and self._yields_to_peers():
@@ -120,9 +124,11 @@ class InferredDeploy:
     def _yields_to_peers(self) -> bool:
         """Tell whether to leave the deploy undone, because other nodes run the service.
 
-        That is assumed if their schema differs from this code's, and no process with this code has
-        sent a command. This process may then be a script that only reads.
+        The other nodes are assumed to be the service if their schema or schedules may differ from
+        this code's, and no process with this code has sent a command. This process may then be a
+        script that only reads.
         """
         if self._deploys_on is None or not self._peers.have_other_schema():
             return False
-        return not self._deploys_on("loss_possible")  # no process has sent a command
+        # The election allows a deploy that may lose data only after a process has sent a command.
+        return not self._deploys_on("loss_possible")

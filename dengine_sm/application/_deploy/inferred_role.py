@@ -1,6 +1,9 @@
 """Decides whether the code of one node is the service; `inferred_service.py` has the rules.
 
 The rules are frozen: released programs rely on them, so none is changed or added.
+
+A *claim* is a node's decision on its service rank. The row `SERVICE` is the stored record of the
+service, which names the service's code and programs.
 """
 
 from __future__ import annotations
@@ -84,7 +87,7 @@ class Role:
         """The node's last committed decision on whether it is the service."""
 
     def own(self) -> Process:
-        """Describe this process."""
+        """Return the facts, such as its code, that decide whether this process is the service."""
         if self._own is None:
             machine = self._machine
             code = loaded_code.digests_of(
@@ -94,7 +97,7 @@ class Role:
         return self._own
 
     def recorded(self, row: bytes | None) -> Service:
-        """Decode the row `SERVICE`."""
+        """Decode the row `SERVICE`, the stored record of the service's code and programs."""
         if row != (decoded := self._decoded)[0]:
             self._decoded = decoded = row, Service.unpack(row)
         return decoded[1]
@@ -161,7 +164,8 @@ class Role:
     def is_changed_by(self, claim: Claim, row: bytes | None) -> bool:
         """Tell whether a new decision on this node's service rank has to be committed.
 
-        It does if it differs from the last decision, or from the service's stored record `row`.
+        A commit is needed if `claim` differs from the last committed decision, or if it would
+        change `row`, the stored record of the service.
         """
         return claim[:4] != self.claimed._replace(service=self.recorded(row))[:4]
 

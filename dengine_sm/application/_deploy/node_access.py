@@ -23,12 +23,12 @@ class Processes(LocalProcesses, Protocol):
     """Whether the primary worker has called `serve()`."""
     is_closing: bool
     follows_same_code: bool
-    """Whether the primary worker has taken the node over from itself, or from the same code."""
+    """Whether the last primary worker was this process, or a process with the same code."""
 
     def deploys_on(self, event: DeployEvent) -> bool:
         """Report an event, such as a due timer, and tell whether to deploy now.
 
-        The election of the primary worker decides. It may make this process step down instead.
+        The election of the primary worker decides, and may make this process step down instead.
         """
         ...
 
@@ -80,7 +80,7 @@ class NodeAccess:
         self.notes = offered(context, SupportsProgress)
 
     def state(self) -> ApplicationState:
-        """Return the present state, which a rebuild replaces."""
+        """Return the state that the node uses now; a rebuild replaces that object."""
         state: ApplicationState = self.context.machine().state
         return state
 

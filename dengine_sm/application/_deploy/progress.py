@@ -1,10 +1,11 @@
 """Shows how far a deploy has checked the rows.
 
-The other nodes of a cluster read the progress in the row `CHECKS`, which has
-`{node: [time, progress]}`.
+The other nodes of a cluster read the progress in the row `CHECKS`. That row maps each node's name
+to a pair: the elapsed time in ms at which the node stored its progress, and the progress.
 
-The status shows the progress after a second. In JSON, each item has `field`, `checked` and `rows`,
-and the `node` of a cluster or the `process` on this host.
+The status shows the progress once a check has run for a second. In JSON, each item has `field`
+(the field that is being checked), `checked` (how many of its rows are done) and `rows` (their
+total). It also names the `node` of a cluster, or the `process` on this host.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ logger = logging.getLogger("dengine_sm.application")
 class CheckProgress:
     """Receives the progress of a deploy's check of the rows, and logs it.
 
-    The checking thread calls it as a `Report`, and any thread may read `latest`.
+    The checking thread calls the instance as its progress callback. Any thread may read `latest`.
     """
 
     def __init__(self) -> None:
@@ -43,7 +44,7 @@ class CheckProgress:
 
 
 def record(rows: Overlay, node: str, progress: dict[str, Any] | None, elapsed_ms: int) -> None:
-    """Store how far a node has checked the rows for a deploy, or remove that record for None.
+    """Store how far a node has checked the rows for a deploy; a `progress` of None removes that.
 
     The records of other nodes are removed once they are a minute old.
     """

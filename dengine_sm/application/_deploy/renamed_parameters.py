@@ -1,4 +1,8 @@
-"""Warns of stored timers that pass an argument to a parameter of another name."""
+"""Warns of stored timers that would pass an argument to a parameter with another name.
+
+This can happen after a command's parameters were edited, because such an argument is passed by its
+position. A *signature* is the stored name and parameters of a timer's command.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ from dengine_sm.storage._rows import Rows
 class _Renaming(NamedTuple):
     command: str
     passed: str
-    """Names each argument that goes to another parameter, and that parameter."""
+    """The text that names each affected argument and the parameter that would receive it."""
 
     def warning(self, count: int, failed: int) -> str:
         timers = "1 stored timer passes" if count == 1 else f"{count} stored timers pass"
@@ -28,12 +32,15 @@ class _Renaming(NamedTuple):
 
 
 def warnings(machine: MachineClass, rows: Rows) -> list[str]:
-    """Return the warnings for a class, about the pending, quarantined and failed timers."""
+    """Return a warning for each command whose stored timers would pass to renamed parameters.
+
+    It considers the pending, quarantined and failed timers.
+    """
     timers = Timers(Overlay(rows))
     failed = _of_failed(machine, timers)
     counts = failed.copy()
 
-    # A signature stays stored after its last timer has run.
+    # A signature stays stored after its last timer has run, so the timers have to be counted.
     if renamings := _by_signature_id(machine, timers):
         for identity, count in timers.counts_by_signature().items():
             if identity in renamings:
@@ -64,7 +71,8 @@ def _renaming_of(machine: MachineClass, signature: CommandSignature) -> _Renamin
     if reader is None or command is None:
         return None  # These timers do not run.
 
-    # The timer's own version of the class orders the arguments, and the newest gets them in order.
+    # The arguments are first put in the order of the command in the timer's own version of the
+    # class. The command of the newest version then receives them by position.
     command_of_timer = machine.versions.get(signature.version, machine).operations[signature.name]
     receivers = dict(zip(command_of_timer.arguments, command.arguments, strict=False))
     passed = [

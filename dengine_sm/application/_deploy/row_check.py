@@ -21,7 +21,7 @@ from dengine_sm.errors import DEngineError
 
 
 class RowCheck:
-    """Runs the dry run of a deploy on a node.
+    """Checks that a node's stored rows fit the schema of a deploy, by a dry run of that deploy.
 
     Args:
         node: the node that deploys.
@@ -42,8 +42,8 @@ class RowCheck:
     async def run(self, target: Target) -> None:
         """Check the rows for a deploy, in a thread.
 
-        The check is repeated for the rows that have changed meanwhile, until the commit of the
-        deploy has only a few rows left to check.
+        The check is repeated for the rows that have changed meanwhile, so that the commit of the
+        deploy has few rows left to check. A deploy with migrations is checked only once.
         """
         if not self._targets.has_check(target):
             return
@@ -65,7 +65,7 @@ class RowCheck:
             await self.wait_for(asyncio.create_task(self.run(target)))
 
     async def wait_for(self, checking: asyncio.Task[None]) -> None:
-        """Show the progress of a running check until it ends, and raise its error."""
+        """Show the progress of a running check until it ends; raise its error if it has failed."""
         try:
             while not (await asyncio.wait([checking], timeout=SHOW_S))[0]:
                 await self.show_progress()
@@ -75,7 +75,7 @@ class RowCheck:
         checking.result()
 
     async def show_progress(self) -> None:
-        """Show how far the deploy has checked the rows, or remove that report after the check.
+        """Show how far the deploy has checked the rows, or stop showing that after the check.
 
         This may commit, so no other commit may be under way.
         """
@@ -89,7 +89,7 @@ class RowCheck:
         if self._node.notes is not None:
             self._node.notes.show_check(None if is_recorded else latest)
         if is_recorded:
-            with suppress(DEngineError):  # The deploy does not depend on this report.
+            with suppress(DEngineError):  # The deploy can go on without showing its progress.
                 await self._node.commit(self.record_progress)
 
     def record_progress(self, evaluation: Evaluation) -> None:

@@ -1,4 +1,7 @@
-"""Tells `plan` whether a migration with `fills` moves a secret to a place that is not marked."""
+"""Tells `plan` whether a migration with `fills` moves a secret to a place where it is not masked.
+
+A place is *marked* if `Secret` or a secret type declares it secret, so that tools mask its values.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,10 @@ from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._rows import Rows
 
 _LONG_NUMBER = 10**7
-"""A smaller number would often contain the digits of some short secret by chance."""
+"""The smallest integer whose digits are searched for secrets.
+
+A smaller number would often contain the digits of some short secret by chance.
+"""
 
 
 class _Leaf(NamedTuple):
@@ -54,7 +60,8 @@ class SecretLeaks:
         self._first_timer = Timers(Overlay(before)).count() + 1
         self._before = fields_in(before, marks)
 
-        # The rows still have the marks of the old code, which end with the deploy.
+        # The stored rows still have the `Secret` marks of the old code. Those marks end with the
+        # deploy, so the fields are read with only the marks of the new class.
         schema = schema_in(after)
         self._after = {
             name: StoredField(after, name, entry, schema["version"], marks)
@@ -75,7 +82,9 @@ class SecretLeaks:
             return [general_warning(method)]
 
         texts = {str(secret.data) for secret in secrets} - {""}
-        if not texts:  # There is no secret text to search for, so only the declaration can tell.
+        # With no secret text to search for, the warning depends on whether any field that the
+        # migration lists in `fills` is marked.
+        if not texts:
             names = {place.partition(".")[0] for place in method.fills or ()} & self._after.keys()
             return [] if any(map(self._has_mark, names)) else [general_warning(method)]
 
@@ -168,7 +177,7 @@ class SecretLeaks:
 
 
 def general_warning(method: Migration) -> str:
-    """Return the warning for a migration whose secrets cannot be followed."""
+    """Return the warning that a migration reads a secret, without saying where the secret goes."""
     return f"{method.name} reads a Secret of {method.source}; mark each field that gets its values"
 
 

@@ -24,7 +24,10 @@ class Targets:
         """
 
     def for_version(self, version: int) -> Target:
-        """Return the deploy of a version, which keeps the indexes that other code declares."""
+        """Return the target for deploying a version of the class.
+
+        The target keeps the indexes that other nodes, or processes that share this node, declare.
+        """
         return Target(
             version, self._node.local_indexes() | self.indexes_of_peers(self._node.state().rows)
         )
@@ -56,11 +59,14 @@ class Targets:
         return bool(schema_change.unready_indexes(self._node.state().rows))
 
     def has_check(self, target: Target) -> bool:
-        """Tell whether a deploy has to check the rows."""
+        """Tell whether a deploy needs a dry run on the stored rows before it is committed."""
         return self.outline(target).checks_rows or self._has_unready()
 
     def allowed(self) -> Target | None:
-        """Return the deploy that the live nodes allow now; None if there is nothing to deploy."""
+        """Return the deploy that the live nodes allow now.
+
+        The result is None if there is nothing to deploy, or if the deploy has to wait for them.
+        """
         state = self._node.state()
         if self.outline(Target(state.newest.version)).is_empty and not self._has_unready():
             self.settled = state.schema_row
@@ -75,11 +81,11 @@ class Targets:
         return target if schema_agreement.allows(state.rows, state.offer, outline) else None
 
     def is_due_without_command(self, target: Target) -> bool:
-        """Tell whether a deploy takes effect as soon as it is allowed."""
+        """Tell whether a deploy is made as soon as the other nodes allow it, without a command."""
         if (processes := self._node.processes) is None:
             return self._does(target, _AT_START)
         outline = self.outline(target)
-        # A new unique index is urgent: until it is deployed, other nodes could commit duplicates,
-        # on which this code could never be deployed.
+        # A new unique index is urgent. Until it is deployed, other nodes could commit duplicates,
+        # and this code could then never be deployed.
         is_urgent = bool(self._node.name) and outline.adds_unique and not outline.ends_way_back
         return processes.is_serving or (is_urgent and processes.process.is_declared)

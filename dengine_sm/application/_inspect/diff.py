@@ -30,7 +30,10 @@ class Difference(NamedTuple):
 
 
 class Side(NamedTuple):
-    """The rows and one field, before or after an effect; `field` is None if it does not exist."""
+    """One side of a comparison: the state before or after an effect, and one field in that state.
+
+    `field` is None if that state does not have the field.
+    """
 
     rows: Rows
     field: StoredField | None

@@ -27,7 +27,8 @@ _Fields = dict[str, tuple[int, Iterator[Json]]]
 def dump(scope: Scope, prefix: str = "") -> Iterator[bytes]:
     """Yield the fields whose names begin with `prefix` as JSON lines, using the machine's class."""
     cls = scope.binding.cls
-    # This class would leave out what newer code has stored, or what a migration has yet to move.
+    # A dump through this class would leave out what newer code has stored, and what a migration has
+    # yet to move. In these cases the stored schema is used instead.
     if scope.binding.extended_places() or scope.binding.migrations:
         return without_code(scope.rows, cls.data_name, prefix)
 

@@ -26,5 +26,5 @@ def masked(value: Any) -> Any:
 
 
 def hidden(value: Any) -> Any:
-    """Return the mask in place of a value; None and booleans are not secrets, and are kept."""
+    """Return the mask that is shown for a secret value; None and booleans are returned as is."""
     return value if value is None or type(value) is bool else MASK

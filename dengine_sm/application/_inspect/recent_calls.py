@@ -1,7 +1,8 @@
 """Keeps the last calls of an application for its status page.
 
-The status page lists rejected and repeated calls too, but no results, queries or timers. It shows
-arguments in the same way as results, so a model's exclusions and serializers apply.
+The status page lists rejected and repeated calls too, but no results, queries or timers. Arguments
+are converted to JSON like the results of calls, so a pydantic model's excluded fields and
+serializers apply.
 """
 
 from __future__ import annotations
@@ -22,9 +23,10 @@ RECENT_CALLS = 50
 _KEPT_BYTES = 2048
 """The size of the largest encoded argument that is kept whole for the status page."""
 _UNREAD_BYTES = 1 << 18
-"""The most bytes of commit metadata, which lists each commit's calls, that stay undecoded. Decoding
-waits until the status page asks or this size is exceeded, because by then most of the calls are too
-old to be shown.
+"""How many bytes of commit metadata, which lists each commit's calls, may stay undecoded.
+
+The metadata is decoded only when the status page asks for it, or when this size is exceeded. That
+saves work, because by then most of the calls are too old to be shown and need no decoding.
 """
 
 _Recent: TypeAlias = tuple[int, int, list[Any]]
@@ -41,8 +43,10 @@ class RecentCalls:
     def __init__(self, newest: MachineClass) -> None:
         self._newest = newest
         self._kept: tuple[list[_Recent], list[tuple[int, bytes]]] = [], []
-        """Two lists: the decoded calls, newest first; and the log index and still encoded calls of
-        each later commit. They form one tuple, so that other threads read both in one step.
+        """A pair of lists, kept in one tuple so that other threads read both in one step.
+
+        The first list has the decoded calls, newest first. The second has the log index and the
+        still encoded metadata of each later commit.
         """
         self._unread_bytes = 0
 
@@ -57,17 +61,20 @@ class RecentCalls:
                 self._unread_bytes = 0
 
     def _latest(self) -> list[_Recent]:
-        """Return the calls since the last purge, the newest first."""
+        """Return the last `RECENT_CALLS` calls, newest first, but none from before a purge."""
         (earlier, unread), latest = self._kept, list[_Recent]()
         for index, notes in unread[::-1]:
-            with suppress(ValueError, TypeError, LookupError):  # applying must not depend on notes
+            # Malformed metadata is skipped. This runs while entries are applied, and applying must
+            # not depend on the metadata.
+            with suppress(ValueError, TypeError, LookupError):
                 time_ms, _, commands = decode_any(notes)
                 if any(
                     type(command) is bytes and command.startswith(calls.ERASE)
                     for command in commands
                 ):
                     return latest[:RECENT_CALLS]
-                # Other commands, such as `SetUsers` and the reports of tasks, are bytes.
+                # Only calls are lists. Other commands, such as `SetUsers` and the requests that
+                # store the outcomes of tasks, are bytes.
                 called = [command for command in commands if type(command) is list][-RECENT_CALLS:]
                 if len(notes) > 4 * _KEPT_BYTES:
                     for call in called:
@@ -108,7 +115,8 @@ class RecentCalls:
                 if type(value) is not _Long:
                     value = _shown(type_, call.codec_of(type_).decode(value), name in secrets)
                 shown[name] = value
-            except Exception:  # the class was edited; constructors may raise anything
+            # The argument's class may have been edited, and its constructor may raise anything.
+            except Exception:
                 shown[name] = "(unknown type)"
 
         return shown

@@ -16,8 +16,9 @@ T = TypeVar("T")
 
 OUTCOMES = OK, REJECTED, FAILED = "ok", "rejected", "failed"
 _ANSWER, _FAILURE = b"\x82", b"\x82\xf6"
-"""The first bytes of an error that `answer_of` has encoded, and of a crash in particular. Each
-error is a CBOR pair, whose first item is null unless the error is a rejection.
+"""The first bytes of an encoded error: `_ANSWER` for any error, and `_FAILURE` for a crash.
+
+`answer_of` encodes an error as a CBOR pair, whose first item is null unless it is a rejection.
 """
 
 
@@ -28,20 +29,22 @@ class Series(NamedTuple):
     name: str
     outcome: str
     counts: list[int]
-    """The number of calls in each bucket of `BOUNDS_S`, and then the number of longer calls."""
+    """The number of calls in each bucket of `BOUNDS_S`; the last item counts all longer calls."""
     sum_s: float
 
 
 class CallMetrics:
     """Counts and times calls by kind, name and outcome; any thread may use it.
 
-    Callers add only names that the application's code defines, which bounds the number of series.
+    A *series* is the histogram of one kind, name and outcome. Callers add only names that the
+    application's code defines, which bounds the number of series.
     """
 
     def __init__(self) -> None:
         self._lock = threading.RLock()  # a signal handler may run a query
         self._rows: dict[tuple[str, str, str], list[Any]] = {}
-        """For each kind, name and outcome: the counts of the buckets, and then the total seconds.
+        """A list for each kind, name and outcome. It has the number of calls in each bucket of the
+        histogram, followed by the total duration in seconds.
         """
         self.on_new_series: Callable[[], object] | None = None
         """A callback for the first call of a series, which runs in the thread that counts the call.
@@ -69,13 +72,13 @@ class CallMetrics:
         succeeded, value = answer
         if succeeded:
             self.add(kind, name, OK, perf_counter() - began_s)
-        # The refusal of a session has another form, and is not counted either.
+        # An error about the call's session is encoded differently, and is not counted either.
         elif value.startswith(_ANSWER) and not is_deploy_pending(value):
             outcome = FAILED if value.startswith(_FAILURE) else REJECTED
             self.add(kind, name, outcome, perf_counter() - began_s)
 
     def run_query(self, name: str, query: Callable[[Any], T], state: Any) -> T:
-        """Call a function that runs a query, and count it."""
+        """Return `query(state)`, and count that call as a run of the query called `name`."""
         began_s = perf_counter()
         try:
             result = query(state)

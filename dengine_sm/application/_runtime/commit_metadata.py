@@ -1,20 +1,23 @@
-"""The notes of an effect, which tell the history about its commands. Applying ignores them.
+"""The notes of an effect, which record the commands and timers that have produced the effect.
 
-The notes are two CBOR items; 0.2.0 writes and reads only the first:
+The notes are for the *history*, which `dengine-sm history` shows. Applying an effect ignores them.
+They are two CBOR items; release 0.2.0 writes and reads only the first:
 
-    [time, elapsed, [command, ...]]
+    [wall-clock time, elapsed time, [command, ...]]
     [[signature id, ...], [outcome, ...], [[number of next command, timer's call, outcome], ...]]
 
-An outcome is one of:
+The second item has three lists: the signatures of the called commands, the outcome of each
+command, and the timers that ran. An outcome is one of the following, by how the command or timer
+has ended:
 
-    [number, ...]   it succeeded, and wrote these of the effect's rows, counted in their order
+    [number, ...]   it succeeded, and wrote the effect's rows that have these positions
     true            it succeeded, and nothing else wrote a field
-    text            it raised an exception of this class
+    text            it raised an exception of the class with this name
     false           it was refused
     null            it succeeded without user code: it is not a call, or it repeats an earlier call
 
-The names and shapes of a command's parameters are in the row `SIGNATURE` + id, which the first
-effect that needs it writes.
+A command's *signature* has the names and shapes of its parameters. It is stored in the row
+`SIGNATURE` + id, by the first effect that needs it.
 """
 
 from __future__ import annotations
@@ -60,10 +63,11 @@ class Notes:
         self._checks_marks = True
 
     def _row_after(self, stored: bytes | None) -> bytes | None:
-        """Return the row `SECRETS` with this program's marks, given the stored row.
+        """Return the new value of the row `SECRETS`, given its stored value.
 
-        A field that the program lacks keeps its mark, because its values may still be stored in the
-        state, or in the arguments of a timer or task.
+        The row lists the names of everything that is marked `Secret`, and gets this program's
+        marks. A field that the program lacks keeps its mark, because its values may still be stored
+        in the state, or in the arguments of a timer or task.
         """
         kept = (
             {mark for mark in decode_prefix(stored) if not mark.endswith(")")} if stored else set()
@@ -73,9 +77,9 @@ class Notes:
 
     def mark_secrets(self, rows: Overlay, requests: Sequence[Call | bytes]) -> None:
         """Store the names of the fields and parameters that this program marks with `Secret`."""
-        # Code that has secrets checks the row in each commit, since other code may have replaced
-        # it. Code without secrets removes the row once, and then does not touch what newer
-        # processes store there.
+        # Code that has secrets checks the row `SECRETS` in each commit, since other code may have
+        # replaced the row. Code without secrets removes the row once, and then does not touch what
+        # newer processes store there.
         if self._checks_marks:
             if (stored := rows.get(SECRETS)) != self._row:
                 self._row = self._row_after(stored)
@@ -104,7 +108,7 @@ class Notes:
             return b""
         id, signature = _signature(operation)
         if rows.get(SIGNATURE + id) is None:
-            # The id is not cached yet, because this effect may lose a conflict.
+            # The id is not cached yet. If this effect loses a conflict, the row is not stored.
             rows.update({SIGNATURE + id: encode(signature)})
         else:
             self._stored[version, name] = id
@@ -112,7 +116,10 @@ class Notes:
 
 
 def _fields_of(cls: MachineClass) -> Iterator[str]:
-    """Yield the name that `marks_of` would give each field of a class and of its records."""
+    """Yield a name for each field of a class and of its records, whether it is secret or not.
+
+    The names have the form that `marks_of` uses for secret fields.
+    """
     yield from (field.stored_as + part for field in cls.fields.values() for part in ("", " key"))
     owners: list[Any] = [*cls.fields.values(), *cls.operations.values()]
     for reached_type in {

@@ -6,29 +6,36 @@ An entry is `MAGIC` and a CBOR array:
     [WAIT, node]                                      the node queues for a turn, or renews its own
     [END, turn]                                       a waiter ends the turn of a silent holder
 
-A turn is the time during which one node holds the write lease; see `write_lease.py`.
+`EFFECT`, `WAIT` and `END` are the numbers 0 to 2. `node` is the name of the node that appends the
+entry, and `id` identifies an effect. A large effect is split into parts: `number` counts them from
+0, and `is_last` marks the last.
+
+A *turn* is the time during which one node holds the write lease; see `write_lease.py`. The field
+`turn` is the counter `Progress.turn`, which identifies the turn to end.
 
 An effect's *base* is the id of the last effect in the state on which it was evaluated. An effect is
-accepted if its base is the id of the effect that was accepted last, and it is no other node's turn.
-A node whose effect fails that test is queued for a turn. The parts together are `[rows, notes]`;
-applying ignores the notes, which say what was called.
+*accepted*, which means that its rows are written, on two conditions. Its base must be the id of the
+effect that was accepted last, and it must not be another node's turn. A node whose effect fails
+that test is queued for a turn. The joined parts of an effect decode to `[rows, notes]`. Applying
+ignores the notes, which say what was called.
 
-Effects are applied only after the switch, the entry that ends the logged calls of format 1. The
-first effect holds the whole state, so that replicas agree whatever replaying those calls gave each
-of them.
+Effects are applied only after the *switch*, the entry that ends the logged calls of format 1. The
+first effect holds the whole state. So replicas agree from then on, even if replaying those calls
+gave them different states.
 
 The base alone makes commands serializable: an accepted effect has read the state that it changes.
 Turns only add fairness, since a slow command would otherwise lose to faster ones for ever. So a
 turn that is ended too early only costs an evaluation, and clocks need not agree.
 
-A reservation asks the other nodes to wait longer for a renewal. It is encoded as the first part of
-an effect that never gets another part; its id names a node and a time. So every release applies it
-alike: it renews the turn, and the next effect discards it.
+A *reservation* asks the other nodes to wait longer for a renewal of the write lease. It is encoded
+as the first part of an effect that never gets another part; its id names a node and a time. So even
+releases that know no reservations apply it alike: it renews the turn, and the next effect discards
+it.
 
 A log that 0.5.0 has written may have recorded excerpts of the state. Each is two entries: a random
 key after the bytes FF 4B 31, and the encrypted rows after FF 58 31. No other release writes or
-reads them. Every release that reads effects rejects both, so they change no row, and a purge erases
-them with the rest of the log.
+reads them. Every release that reads effects rejects both entries, so they change no row, and a
+purge erases them with the rest of the log.
 """
 
 from __future__ import annotations
@@ -56,7 +63,10 @@ from dengine_sm.storage._overlay import Patched
 from dengine_sm.storage._rows import STATE, Rows
 
 MAGIC = b"\xffE2"
-"""The prefix of a node's own log entries. No CBOR item begins like this, so no command does."""
+"""The prefix of the log entries that this module defines.
+
+No CBOR item begins with these bytes, so a client's command cannot be mistaken for such an entry.
+"""
 _EFFECT, _WAIT, _END = range(3)
 _FORMS = {_EFFECT: [int, str, bytes, bytes, int, bool, bytes], _WAIT: [int, str], _END: [int, int]}
 _OVERHEAD_BYTES = 100
@@ -69,11 +79,12 @@ the two cannot be confused.
 _SWITCH = "format 2 (this log was upgraded: install a newer dengine-sm)"
 """The command name in the entry that switches a log from calls to effects.
 
-Release 6286cdb takes it for a command that its class lacks, and halts with this text.
+Release 6286cdb takes the entry for a call of a command that its class lacks. So it halts, and its
+error shows this text to the operator.
 """
 
 OwnEntry: TypeAlias = tuple[bytes, list[Any]]
-"""An entry that this node has encoded, and its fields."""
+"""An entry that this node has encoded: its bytes, and the fields that they would decode to."""
 NO_ENTRY: OwnEntry = b"", []
 
 
@@ -126,7 +137,10 @@ class Progress:
         return progress
 
     def advance(self, index: int, times: tuple[int, int]) -> None:
-        """Move on to an entry's log index, wall-clock and elapsed time; no time goes back."""
+        """Move on to an entry's log index and to its `times`, the wall-clock and the elapsed time.
+
+        Each time keeps its present value if the entry's is earlier.
+        """
         self.index = index
         self.time_ms, self.elapsed_ms = max(self.time_ms, times[0]), max(self.elapsed_ms, times[1])
 
@@ -141,7 +155,10 @@ class Progress:
 
     @property
     def reserved_s(self) -> float:
-        """How long the write lease's holder has asked the others to wait for a renewal, or 0."""
+        """How many seconds the write lease's holder has asked the others to wait for a renewal.
+
+        It is 0 if the holder has made no such reservation.
+        """
         if self.turns and self.staged.startswith(_RESERVATION):
             time_ms, _, node = self.staged.removeprefix(_RESERVATION).partition(b" ")
             if node == self.turns[0].encode() and time_ms.isdigit():
@@ -154,14 +171,15 @@ _fields_of = attrgetter(*(field.name for field in attrs.fields(Progress)))
 
 @attrs.define
 class Effect:
-    """The rows that an evaluation changed."""
+    """The rows that a batch of commands has changed, as one commit for the log."""
 
     base: bytes
     id: bytes
     rows: dict[bytes, bytes | None]
     notes: bytes
-    """The encoded record of the commands that ran, for the history; see `commit_metadata.py`. In
-    it, a call is an array, and any other command is bytes.
+    """The encoded record of the commands that ran, for `dengine-sm history`.
+
+    In that record, a call is an array, and any other command is bytes; see `commit_metadata.py`.
     """
 
     def entries(self, node: str, max_bytes: int = 1 << 62) -> Iterator[bytes]:
@@ -171,8 +189,8 @@ class Effect:
         body = encode_large((self.rows, self.notes), size_bytes)
 
         part_size = max_bytes - _OVERHEAD_BYTES - 4 * len(node)
-        # The first part takes the write lease. It is small, since all nodes read it even if it
-        # loses.
+        # Appending the first part takes the write lease. That part is kept small, because all nodes
+        # have to read it even if the effect loses a conflict.
         first_size = (
             min(part_size, _FIRST_PART_BYTES) if node and len(body) > part_size else part_size
         )
@@ -186,7 +204,8 @@ class Effect:
 
     def fields(self, node: str) -> list[Any]:
         """Return the fields that `read_entry` would decode, for an effect that fits one entry."""
-        # The rows are copied, because a container that a command has leaked can still change them.
+        # The dict of rows is copied. A command may have kept a reference to one of the machine's
+        # containers, through which the original dict could still change.
         return [_EFFECT, node, self.base, self.id, 0, True, [{**self.rows}, self.notes]]
 
 
@@ -196,7 +215,10 @@ def wait_entry(node: str) -> bytes:
 
 
 def end_entry(turn: int) -> bytes:
-    """Return the entry that ends a turn with the write lease, unless the turn was renewed."""
+    """Return the entry that ends a node's turn with the write lease.
+
+    The entry is void if the turn is renewed or ended before the entry is applied.
+    """
     return MAGIC + encode([_END, turn])
 
 
@@ -273,10 +295,10 @@ class Applying:
         applied.
         """
         self.accepted: Effect | None = None
-        """The effect that was accepted last."""
+        """The last effect whose rows were applied; None if there was none."""
         self.notes: list[tuple[int, bytes]] = []
-        """The log index of each effect that was accepted, with the effect's `notes`, which tell the
-        history which commands ran.
+        """The log index and the `notes` of each effect whose rows were applied. The notes record
+        which commands ran.
         """
 
     def apply(self, block: EntryBlock, start: int = 0, own: OwnEntry = NO_ENTRY) -> None:
@@ -302,8 +324,8 @@ class Applying:
             return True
 
         # An entry that ends a turn is void after a renewal, and after another node has ended that
-        # turn. Several waiting nodes time out together, and must not also end the turns of the next
-        # holders.
+        # turn. Several waiting nodes may time out together, and each appends such an entry. The
+        # later entries must not end the turns of the next holders.
         if is_current := fields[1] == progress.turn:
             self._end_lease()
         return bool(is_current)
@@ -326,12 +348,12 @@ class Applying:
         # The first part of another effect replaces the stored parts, since the parts of two effects
         # must never be joined.
         follows = not number or (progress.staged, progress.parts) == (id, number)
-        # A lone node has no name. It ignores the write lease, which a cluster's backup may still
-        # record.
+        # A lone node, which has no name, ignores the write lease. Its state may still record a
+        # holder, if the state was restored from a cluster's backup.
         may_write = not node or progress.turns[:1] in ((), (node,))
         if base != progress.base or not may_write or not follows:
-            # The entry that lost queues its node, which thus needs no second append to get its
-            # turn.
+            # The rejected entry also queues its node for the write lease, which saves that node a
+            # second append.
             self._queue(node)
             return False
 
@@ -355,7 +377,9 @@ class Applying:
         except ValueError:
             return False
 
-        if not base:  # the first effect replaces what replaying the old calls has left
+        # The first effect holds the whole state, so it replaces all rows that replaying the calls
+        # of an old log has left.
+        if not base:
             present = Patched(self._stored, self.changes).scan(b"", None)
             self.changes.update({key: None for key, _ in present if key != STATE})
             progress.switched_at = progress.index
@@ -364,7 +388,7 @@ class Applying:
         self.accepted = Effect(base, id, rows, notes)
         self.notes.append((progress.index, notes))
         progress.base = id  # With the new base, a second copy of this entry is rejected.
-        # A turn carries one effect, or else a busy node would keep the write lease.
+        # The turn ends after one effect, or else a busy node would never give up the write lease.
         self._end_lease()
         return True
 
@@ -379,7 +403,7 @@ class Applying:
 def changes_after(
     rows: Rows, progress: Progress, blocks: Iterable[EntryBlock]
 ) -> dict[bytes, bytes | None]:
-    """Return the changes that some blocks of entries make to some rows.
+    """Return the rows that change if `blocks` of log entries are applied to `rows`; write nothing.
 
     The log must already have switched from calls to effects before these entries.
     """
@@ -427,7 +451,10 @@ def _skip_call(progress: Progress, entry: Entry) -> None:
 
 
 def keys_in(data: bytes) -> Iterable[bytes] | None:
-    """Return the keys of the rows that an entry may change; None for a part of a large effect."""
+    """Return the keys of the rows that an entry may change.
+
+    The result is None for a part of a large effect, because one part does not reveal the keys.
+    """
     fields = read_entry(data)
     if fields is None or fields[0] != _EFFECT:
         return ()

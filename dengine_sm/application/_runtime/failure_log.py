@@ -16,8 +16,8 @@ logger = logging.getLogger("dengine_sm.application")
 class FailureLog:
     """Logs at most 10 failures of one kind in a minute; any thread may use it.
 
-    Failures are of one kind if they have the same message, job, exception class and traceback
-    lines.
+    A *job* is the timer, task or command that has failed. Failures are of one kind if they have the
+    same message format, job name, exception class and traceback lines.
 
     The first log record of the next minute says how many failures were left out. The traceback of a
     timer has no local variables. In a cluster, only the node that ran the job logs its failure.
@@ -31,11 +31,13 @@ class FailureLog:
     def add(
         self, error: BaseException, text: str, name: str, *args: object, is_error: bool = True
     ) -> None:
-        """Log a failure as an error with its exception, or else as a warning.
+        """Log a failure: as an error with its traceback if `is_error`, and otherwise as a warning.
+
+        Nothing is logged if failures of this kind have reached their limit for the minute.
 
         Args:
             error: the job's own exception.
-            text: a format, whose first argument is the name of the job.
+            text: the message as a `%` format, whose first placeholder gets `name`.
             name: the name of the command or task.
             *args: the other arguments of the format.
             is_error: False for an outcome that the application may have intended.

@@ -52,15 +52,20 @@ class IdempotencyKeys:
     def __init__(self, rows: Overlay, newest: MachineClass) -> None:
         self._newest = newest
         self._used = StateDict[str, list[Any]](rows, IDEMPOTENCY_KEYS)
-        """For each idempotency key: the elapsed time of its use, the digest of its call, whether
-        the call succeeded, the answer, and the digests from `_canonical`.
+        """A list for each idempotency key. It has the elapsed time of the key's use, the digest of
+        its call, whether the call succeeded, and the answer. The last item has the two digests that
+        recognise a retry after the argument types were edited; see `_canonical`.
         """
         self._added = 0
         self._missing = ""
         """The key that `answer` has just looked up, if it was not stored."""
 
     def answer(self, call: Call, now_ms: int) -> tuple[bool, Any] | None:
-        """Return the answer to a call whose key was used; None if it has to run."""
+        """Return the answer to a call whose idempotency key was used; None if the call has to run.
+
+        The answer is the stored one for a retry of the key's first call. It is the error
+        `IdempotencyKeyReused` for another call, and after a purge. An expired key counts as unused.
+        """
         used = self._used.get(call.key)
         self._missing = call.key if used is None else ""
         if used is None or self._has_expired(used, now_ms):
@@ -82,7 +87,8 @@ class IdempotencyKeys:
         A crash or a `DeployPending` is not stored, because a retry may succeed.
         """
         if succeeded or not (decode_prefix(answer)[0] is None or is_deploy_pending(answer)):
-            if call.key != self._missing:  # an expired key moves to the end of the order
+            # An expired key that is still stored is removed first, so that it becomes the newest.
+            if call.key != self._missing:
                 self._used.pop(call.key, None)
             self._used[call.key] = [
                 now_ms,
@@ -145,7 +151,11 @@ class IdempotencyKeys:
         return resume
 
     def expire(self, now_ms: int) -> None:
-        """Delete expired idempotency keys, up to a limit that exceeds the number of new keys."""
+        """Delete the oldest idempotency keys that have expired, up to a limit.
+
+        The limit exceeds the number of keys that were added since the last call, so that deleting
+        keeps up with adding.
+        """
         most = _SWEPT_KEYS + 2 * self._added
         self._added = 0
         for key, used in islice(self._used.items(), most):
@@ -154,7 +164,10 @@ class IdempotencyKeys:
             del self._used[key]
 
     def estimate_bytes(self) -> int:
-        """Estimate how much of a snapshot the keys and their answers take, from the oldest ones."""
+        """Estimate how many bytes of a snapshot the idempotency keys and their answers take.
+
+        The estimate extrapolates from a sample of the oldest keys.
+        """
         sample = islice(self._used.items(), _SAMPLED_KEYS)
         sizes = [_ROWS_BYTES + len(encode([key, used])) for key, used in sample]
         return len(self._used) * sum(sizes) // len(sizes) if sizes else 0

@@ -43,8 +43,8 @@ class IndexBuild:
         """Set the index entries of the row with a key; an empty tuple removes them."""
         if self._tree is not None and entries != self._entries.get(key, ()):
             for entry in self._entries.pop(key, ()):
-                # `erase` leaves no trace of the entry in the tree, because a purge may come before
-                # the deploy.
+                # `erase`, unlike `remove`, leaves no bytes of the entry in the tree. A purge may
+                # run before the deploy stores this tree, which must not bring erased data back.
                 self._tree.erase(entry)
             if entries:
                 self._tree.add(*entries)

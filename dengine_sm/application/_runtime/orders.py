@@ -112,7 +112,8 @@ def retry_check(scope: Scope) -> Callable[[bytes], str]:
     def problem_of(id: bytes) -> str:
         if cls.operations:
             problem = why_not_runnable(cls, crashed.signature(id))
-        # A tool's stand-in for the class has no commands, so the reason that a node stored is used.
+        # A tool without the application's code uses a stand-in class, which has no commands. It
+        # cannot check the signature, so it uses the reason that a node has stored.
         else:
             problem = crashed.noted_problem(id)
         return problem and _NEEDS_CODE.format(problem)

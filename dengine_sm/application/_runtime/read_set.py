@@ -34,7 +34,10 @@ class Recording(Overlay):
 
 
 def has_changed(read: ReadSet, rows: Rows) -> bool:
-    """Tell whether a query that has filled a read set could return something else on some rows."""
+    """Tell whether a watched query could return something else if it ran on `rows`.
+
+    It could if a row that the query has read differs in `rows`, or if `read` is empty.
+    """
     get = rows.get
     return not read or any(
         hash((row := get(key)) and row[start:]) != row_hash

@@ -31,7 +31,10 @@ class Sessions:
         """
 
     def run_once(self, call: Call, run: Callable[[], Answer], elapsed_ms: int, most: int) -> Answer:
-        """Run a call unless its session has run it; a repetition gets the same answer."""
+        """Call `run`, unless the session has already run this call; then return the stored answer.
+
+        The answer is an error if the session is unknown, or has since run a later call.
+        """
         session, sequence = call.once
         used = self.table.get(session)
         if used is None:
@@ -56,11 +59,11 @@ class Sessions:
         return 2 * len(self.table) > most or used_ms // 1000 != elapsed_ms // 1000
 
     def open(self, time_ms: int, elapsed_ms: int, most: int) -> Answer:
-        """Open a session; at the limit, the session that was idle longest is closed for it."""
+        """Open a session. If `most` sessions exist, first close the one that was idle longest."""
         while self.table and len(self.table) >= most:
             del self.table[next(iter(self.table))]
-        # The id comes from the time, so that a restored state gives out no id that a client already
-        # has.
+        # The id is derived from the time, and not only from a counter. Restoring a backup sets the
+        # counter back, which would then give out ids that clients already have.
         session = max(layout.read(self._rows, SESSION_COUNT, 0) + 1, time_ms << 10)
         return self.add(session, elapsed_ms)
 
@@ -71,10 +74,11 @@ class Sessions:
         return True, session.to_bytes(8, "big")
 
     def expire(self, elapsed_ms: int, count: int) -> None:
-        """Delete about `count` sessions that were idle for an hour.
+        """Delete the sessions that were idle for an hour, but only about `count` of them.
 
-        `execute_many` keeps its order only if no session outlasts one that was used later. The
-        table is in order only to the second, so the sessions of one second are deleted together.
+        `execute_many` keeps its calls in order only if no session outlasts one that was used later.
+        The table is sorted by last use only to the second, so all sessions that were last used in
+        the same second are deleted together.
         """
         previous_s = None
         for deleted, (session, used) in enumerate(self.table.items()):

@@ -33,8 +33,8 @@ class Watchdog:
         by which the watching thread tells two calls apart.
         """
         self.is_asleep = False
-        """Whether the watching thread sleeps. Code that sets `running` has to read this afterwards,
-        and call `wake` if it is true.
+        """Whether the watching thread sleeps. After setting `running`, a caller has to read this
+        flag, and to call `wake` if the flag is set.
         """
         self._closed = threading.Event()
         self._woken = threading.Event()
@@ -64,7 +64,7 @@ class Watchdog:
 
     @contextmanager
     def converting(self) -> Iterator[None]:
-        """Watch a block that calls the conversion methods of a class."""
+        """Watch a block that converts stored values, as if the block were a running command."""
         self.running = "that converts the state", threading.get_ident()
         self.wake()
         try:
@@ -73,8 +73,9 @@ class Watchdog:
             self.running = None
 
     def note_progress(self) -> None:
-        """Measure the time of the running code from now on, since it has made progress."""
+        """Restart the clock for the running code, which has made progress and so does not hang."""
         if running := self.running:
+            # A new tuple looks like a new call to the watching thread.
             self.running = running[0], running[1]
 
     def _watch(self) -> None:
@@ -121,10 +122,10 @@ def _stack_of(thread: int) -> str:
 class TimerNote:
     """A file that names the running timer, and counts how often this code has begun that timer.
 
-    After a restart, it reveals a timer during which the process is killed again and again.
+    After a restart, the file reveals a timer during which the process is killed again and again.
 
-    The file is not synced: it has to outlive only a killed process, and losing it costs one more
-    attempt.
+    The file is not synced, because it only has to outlive a killed process. If the file is lost,
+    the timer merely gets another attempt.
     """
 
     def __init__(self, path: Path, code: bytes) -> None:
@@ -133,7 +134,7 @@ class TimerNote:
         self._code = code
         self.running = 0
         self.slowest = 0.0, 0
-        """The duration in seconds and the number of the slowest timer since this was last reset."""
+        """A pair for the slowest timer since the last reset: its seconds, and its timer number."""
         self._began_s = 0.0
         self._unfinished = 0
         self._attempts = 0
@@ -150,7 +151,7 @@ class TimerNote:
         return self._unfinished if self._attempts >= _ATTEMPTS else None
 
     def write(self, number: int) -> None:
-        """Note that a timer begins; with 0, that it has ended."""
+        """Record in the file that the timer `number` begins; 0 means that the timer has ended."""
         earlier_s, self._began_s = self._began_s, time.monotonic()
         if self.running and not number:
             self.slowest = max(self.slowest, (self._began_s - earlier_s, self.running))

@@ -1,9 +1,12 @@
 """The write lease of a cluster: queueing for it, renewing it, and revoking it from a silent node.
 
-`effects.py` applies the entries that this module appends. Two kinds of entry are sent in advance:
+`effects.py` applies the entries that this module appends. A node's *turn* is the time during which
+it holds the lease, and a node is *silent* while it does not renew the lease. Two kinds of entry are
+sent in advance:
 
 - A busy node queues for the lease again in the append of its effect, which saves a round trip.
-- A node that lost the lease because it could not renew in time reserves a longer time to renew.
+- A node that lost the lease because it could not renew in time appends a *reservation*. This asks
+  the other nodes to wait longer for its renewals.
 
 A node evaluates calls optimistically, and takes the lease only if another effect has committed
 first. It renews the lease for up to 30 s, and as long again for each timer. The other nodes revoke
@@ -38,12 +41,15 @@ has reserved more time.
 RENEW_S = 0.25
 LONGEST_S = 30.0
 MIGRATION_SILENCE_S = 10.0
-"""The silence that a node reserves for a migration, since encoding its large effect holds the GIL.
-The node takes the lease before the migration, and `LONGEST_S` counts from its last progress.
+"""How many seconds a node that runs a migration asks the others to wait for a renewal of the lease.
+
+It needs so long because encoding the migration's large effect holds the GIL. The node takes the
+lease before the migration, and `LONGEST_S` counts from the migration's last progress.
 """
 MIGRATION_ROW_S = 0.0001
-"""How much longer a migration may go without progress for each stored row, because steps such as
-sorting an index report none.
+"""The seconds for each stored row that are added to the time a migration may go without progress.
+
+Steps such as sorting an index take longer on a larger state, and report no progress.
 """
 _MOST_SILENT_LOSSES = 3
 _TIMED_APPENDS = 3
@@ -98,20 +104,26 @@ class Attempts:
         self._silent_s = max(self._silent_s, self._heard_s - earlier_s)
 
     def note_loss(self, *, may_be_long: bool, round_trip_s: float) -> str:
-        """Note that the effect has lost a conflict; return why a retry is futile, or else ""."""
+        """Note that the effect has lost a conflict; return why a retry is futile, or else "".
+
+        If the node was unable to renew the write lease for long, this also sets `reserved_s` for
+        the retry.
+        """
         self.note_renewal()
         if self.took_s > LONGEST_S and not may_be_long:
             return f"ran longer than a write lease may last, {LONGEST_S:g} s"
-        # Half the limit counts as a silence, because the waiting nodes measure from when they saw
-        # the turn begin, which may be before the evaluation began.
+        # A gap between renewals may have cost the lease even if it was only half of `SILENT_S`. The
+        # waiting nodes measure from when they saw the turn begin, which may be before the
+        # evaluation began.
         if self._silent_s < SILENT_S / 2:
             return ""
 
         is_unusual = self._silent_s - self.took_s > _OUTAGE_ROUND_TRIPS * round_trip_s
         if self.is_log_late and is_unusual and not self._has_assumed_outage:
+            # The first such delay is taken for an outage, so only the usual round trip is reserved.
             # A link that has just failed may fail again, and the other nodes would then wait for
-            # the whole reservation. The loss is not counted, so that a link that has become slow
-            # keeps all its attempts with a full reservation.
+            # the whole of a long reservation. The loss is not counted: if the link has become slow
+            # for good, the node still has all its attempts with a full reservation.
             self._has_assumed_outage = True
             self.reserved_s = max(self.reserved_s, SILENT_S + 2 * (self.took_s + round_trip_s))
             return ""
@@ -147,7 +159,10 @@ class WriteLease:
 
     @property
     def round_trip_s(self) -> float:
-        """The shortest time of the lease's latest appends, so that one outage does not raise it."""
+        """The usual round trip to the log, in seconds.
+
+        It is the shortest of the lease's latest appends, so that one outage does not raise it.
+        """
         return min(self._round_trips_s)
 
     async def _append(self, entry: bytes) -> ApplyResult:
@@ -162,7 +177,10 @@ class WriteLease:
 
     @property
     def is_queued(self) -> bool:
-        """Whether this node holds or awaits the write lease; it must use or release its turn."""
+        """Whether this node holds or awaits the write lease.
+
+        If so, the node has to commit an effect or release the lease when its turn comes.
+        """
         return self._node in self._progress().turns
 
     @property
@@ -202,8 +220,9 @@ class WriteLease:
             await self._append(effects.wait_entry(self._node))
             return
 
-        # The timeout applies to one lease number, and a renewal starts it again. The entry that
-        # ends the lease names that number, so it is void if the renewal reaches the log first.
+        # The counter `turn` rises with each renewal, which ends this wait. The entry that ends the
+        # holder's turn names the counter's old value, so it is void if a renewal reaches the log
+        # first.
         try:
             async with asyncio.timeout(max(SILENT_S, min(progress.reserved_s, LONGEST_S))):
                 while (latest := self._progress()).turn == progress.turn:
@@ -214,20 +233,20 @@ class WriteLease:
     def wants_next_turn(self, effect: Effect, called_s: float) -> bool:
         """Tell whether this node should queue for the write lease again with this effect.
 
-        It should if calls follow its commits closely, and another node has written since its last
-        commit.
+        It should if two things hold. The call, which arrived at `called_s`, followed this node's
+        last commit closely. And another node has written since that commit.
         """
         return called_s - self._committed_s < _BUSY_S and effect.base != self._last_id
 
     def note_commit(self, effect: Effect) -> None:
-        """Note that the calls of an effect are answered now."""
+        """Remember this node's latest committed effect and its time, for `wants_next_turn`."""
         self._last_id, self._committed_s = effect.id, time.perf_counter()
 
     async def append_and_queue(self, entry: bytes) -> ApplyResult:
         """Append an effect and, in the same log record, queue for the write lease again."""
         appending, queueing = map(self._context.append, (entry, effects.wait_entry(self._node)))
-        # The entry that queues is awaited too, or else the node might get a turn that it does not
-        # know of.
+        # The entry that queues the node is awaited too. Otherwise that entry could be applied
+        # later, and the node might get a turn that it does not know of.
         result, _ = await asyncio.gather(appending, queueing, return_exceptions=True)
         if isinstance(result, BaseException):
             raise result
@@ -235,7 +254,8 @@ class WriteLease:
 
     async def renew(self) -> None:
         """Renew the write lease, which tells the waiting nodes that this node still evaluates."""
-        # After a failed renewal the effect may lose, and the batch is evaluated again.
+        # A failed renewal is ignored. At worst the effect loses a conflict, and the batch is
+        # evaluated again.
         with suppress(DEngineError):
             await self._append(effects.wait_entry(self._node))
 

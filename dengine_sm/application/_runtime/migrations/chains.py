@@ -1,6 +1,7 @@
 """Warns where the migrations of several releases may not fit together in one deploy.
 
-Only the author knows which field a method was written for, so these cases are not errors.
+Only the author knows which field a migration was written to fill, so these cases are not errors.
+A migration is *skipped* if the data has never had the field that it migrates.
 """
 
 from __future__ import annotations
@@ -21,7 +22,10 @@ def bypassed(
     old: Binding,
     before: Rows,
 ) -> Iterator[str]:
-    """Yield a warning for each later migration that the values of `method` may bypass.
+    """Yield a warning for each later migration that `method` perhaps should have called.
+
+    If `method` was written to fill the field that a later migration removes, it has to pass its
+    values to that migration. Otherwise they bypass it.
 
     Args:
         method: the migration that has run.
@@ -42,23 +46,32 @@ def bypassed(
 
 
 def _may_feed(method: Migration, skipped: Migration, old: Binding) -> bool:
-    """Tell whether a method may have been written to fill the field of a skipped migration."""
+    """Tell whether `method` may have been written to fill the field that `skipped` migrates.
+
+    That is assumed if either lacks `fills`. Otherwise both have to list the same place in `fills`.
+    """
     if method.fills is None or skipped.fills is None:
         return True
 
     for place in {*method.fills} & {*skipped.fills}:
         if holder := place.rpartition(".")[0]:
-            # A method that creates the records has to give them the field itself.
+            # The place is a field of records. If `method` creates these records, it has to set that
+            # field itself, so a warning needs records that were already stored.
             if old.has_stored(holder) and old.predates(place):
                 return True
-        # Data with drops may have been created with the skipped migration, which adjusts the field.
+        # The place is a whole field. If the data has been through a drop or migration, it may have
+        # been created by a class that had `skipped`, which only adjusts the field.
         elif not old.has_drops:
             return True
     return False
 
 
 def stale_fields(method: Migration, old: Binding) -> Iterator[str]:
-    """Yield a warning for each field of the parameter `old` that an earlier migration fills."""
+    """Yield a warning for each field that `method` reads from its old item but would find outdated.
+
+    A migration receives each item as it was before the deploy. So the item lacks what an earlier
+    migration of the same deploy has stored in it.
+    """
     for earlier in old.migrations[: old.migrations.index(method)]:
         for place in earlier.fills or ():
             name, *path = place.split(".")
