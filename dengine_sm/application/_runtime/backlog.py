@@ -1,11 +1,13 @@
 """Counts the stored tasks of each function, and keeps the keys of the tasks that run next.
 
-The tables of tasks are not sorted by function. So a cursor reads them once, in steps, and from then
-on each write tells the backlog what has changed. None of this is stored, so nodes of earlier
-releases may change the tables too.
+The tables of tasks are not sorted by function. So a cursor reads all tasks once, in steps, and from
+then on each write tells the backlog what has changed. The backlog is kept only in memory, so nodes
+of earlier releases may change the tables too.
 
-A *line* is what the backlog knows of one lane. It is *short* if at least half of its room for keys
-is free and the lane may have later tasks; a *refill* then reads their keys from the rows.
+A *line* is what the backlog knows of one lane: the number of its tasks, and the keys of the first
+ones. A line is *short* if at least half of its room for keys is free and the lane may have later
+tasks; a *refill* then reads their keys from the rows. A task is *taken* once `Backlog.take` has
+removed its key from its line.
 """
 
 from __future__ import annotations
@@ -45,14 +47,14 @@ def lane_of(key: Any, stored: StoredTask) -> Lane:
 
 @attrs.define
 class _Line:
-    """The tasks of one lane."""
+    """What is kept in memory about one lane: the number of its tasks, and the first keys."""
 
     count: int = 0
     """How many tasks are stored, including those that were taken."""
     keys: list[Any] = attrs.Factory(list)
     """The sorted keys of the first tasks that were not taken."""
     rest: tuple[Any, Any] | None = None
-    """The least and the greatest key that the later tasks can have; None if there are none."""
+    """The least and the greatest key that the tasks after `keys` can have; None without any."""
     refilled: int = 0
     """The number of the line's last refill, so that short lines take turns."""
 
@@ -79,7 +81,7 @@ class _Line:
 class Backlog:
     """The pending and failing tasks of one state, by lane; any thread may use it.
 
-    It costs nothing before the first `read`.
+    It begins to track the tasks at the first `read`, and costs nothing until then.
 
     Args:
         reading: yields the tasks in a read view of the present rows.
@@ -90,11 +92,17 @@ class Backlog:
         self._lines: dict[Lane, _Line] = {}
         self._refills = count(1)
         self._uncounted: dict[bool, tuple[Any, Any]] | None = None
-        """The keys `[start, stop)` that the cursor has yet to read, by whether they are retries."""
+        """The range of keys, `[start, stop)`, that the cursor has yet to read in each table.
+
+        The dict's key is True for the table of retries, and False for that of first attempts. The
+        attribute is None before the first `read`.
+        """
         self._lock = BriefLock()
         """Guards the changes of `_lines`. It is never held during a call of the engine."""
         self._rows_lock = threading.Lock()
-        """Keeps a write from happening after rows were read and before they are in `_lines`."""
+        """Held by `read` and by each write, so that no write happens while rows that were read are
+        not yet in `_lines`.
+        """
 
     def reset(self) -> None:
         """Forget everything, so that `read` begins again."""
@@ -108,7 +116,7 @@ class Backlog:
         return self._uncounted == {}
 
     def counts(self) -> Counter[str]:
-        """Return how many of the counted tasks each function has, by its name."""
+        """Return the number of tasks that were counted so far, by the name of their function."""
         counts = Counter[str]()
         with self._lock:
             for (_, name, _), line in self._lines.items():
@@ -124,24 +132,30 @@ class Backlog:
         return line.keys[:most] if (line := self._lines.get(lane)) else []
 
     def has_retries(self) -> bool:
-        """Tell whether any task is failing."""
+        """Tell whether any of the tasks that were counted so far has failed and awaits a retry."""
         return True in map(attrgetter("is_retry"), self._lines.copy())
 
     def take(self, lane: Lane, key: Any) -> None:
-        """Remove a key from its line. A later `read` may bring it back while its task is stored."""
+        """Remove a task's key from the next keys of its lane; the task still counts as stored.
+
+        A later `read` may bring the key back for as long as the task is stored.
+        """
         with self._lock:
             if line := self._lines.get(lane):
                 line.discard(key)
 
     def put_back(self, lane: Lane, key: Any) -> None:
-        """Undo `take`."""
+        """Undo `take`, unless the key is that of a task that failed for good or is quarantined."""
         with self._lock:
             if (line := self._lines.get(lane)) and due_ms(key) < FAILED:
                 line.add(key)
 
     @contextmanager
     def writing(self, stored: Tasks, changes: Mapping[bytes, bytes | None]) -> Iterator[None]:
-        """Follow the changes that the block writes to the rows of `stored`."""
+        """Update the backlog after the `with` block has written `changes` to the rows of tasks.
+
+        `stored` has the tasks as they are before that write.
+        """
         with self._rows_lock:
             task_changes = () if self._uncounted is None else stored.changed_by(changes)
             changed = [
@@ -169,7 +183,7 @@ class Backlog:
             del self._lines[lane]
 
     def is_behind(self) -> bool:
-        """Tell whether `read` has something to do."""
+        """Tell whether `read` has work: tasks to count, or a lane that needs more of its keys."""
         return not self.is_counted or self._short_lane() is not None
 
     def _short_lane(self) -> Lane | None:
@@ -179,7 +193,7 @@ class Backlog:
         return min(short)[1] if short else None
 
     def read(self) -> None:
-        """Read a bounded number of rows, to continue the count and to refill a short line."""
+        """Read a bounded number of rows, to count more tasks and to get more keys for one lane."""
         with self._rows_lock, self._reading() as tasks:
             if self._uncounted is None:
                 self._uncounted = {True: ((0, 0), (FAILED, 0)), False: (0, tasks.last_number() + 1)}
@@ -206,8 +220,8 @@ class Backlog:
 
         scanned, resume = _step(tasks, start, None, room)
         with self._lock:
-            # These rows refill every line whose later tasks begin among them. Otherwise functions
-            # whose tasks alternate would each read all rows.
+            # The scanned rows refill every line whose later tasks begin among them. Otherwise, if
+            # the tasks of several functions alternate, the same rows would be read once for each.
             for lane, line in self._lines.items():
                 if line.rest is None or lane.is_retry != short.is_retry:
                     continue
@@ -222,10 +236,12 @@ class Backlog:
 def _counting_step(
     tasks: Tasks, start: Any, stop: Any
 ) -> tuple[list[tuple[Lane, Any]], tuple[Any, Any] | None]:
-    """Return the lanes and keys of some tasks of a range, and the rest of the range or None.
+    """Read the next tasks to count from the range of keys `[start, stop)`.
 
-    Pending tasks are read from both ends. A function without a backlog has only recent tasks, and
-    they would otherwise wait until all other rows have been read.
+    It returns the lane and key of each, and the range that is left, or None.
+
+    First attempts are read from both ends of the range. A function whose tasks have not piled up
+    has only recent tasks, which would otherwise wait until all other rows have been read.
     """
     newest: list[tuple[Lane, Any]] = []
     if type(start) is int:
