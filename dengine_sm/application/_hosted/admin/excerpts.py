@@ -69,7 +69,7 @@ class Excerpt:
 
     @property
     def progress(self) -> Progress:
-        """The position in the log."""
+        """The state's own record of how far the log has been applied to it."""
         return Progress.unpack(self._rows.get(STATE))
 
     @property
@@ -91,7 +91,7 @@ class Excerpt:
         return self._rows.scan(start, stop)
 
     def close(self) -> None:
-        """Do nothing; an excerpt serves as a read view."""
+        """Do nothing. The method exists because an excerpt also serves as a read view."""
 
     def _left_out(self, key: bytes) -> LeftOutError:
         self.has_missed = True
@@ -106,7 +106,7 @@ class Excerpt:
         )
 
     def write(self, changes: Mapping[bytes, bytes | None]) -> None:
-        """Apply the changed rows of an effect or a part of a snapshot, omitting fields' items."""
+        """Store the rows of an effect or of a block of a snapshot, except the items of fields."""
         # The headers of containers are handled first, because they tell which items to keep, and an
         # effect may list a header after its items. In a snapshot, headers sort before their items.
         for key in (*_TABLES, *_DICTS):
@@ -152,7 +152,8 @@ def excerpt_of(log_range: LogRange, report: Callable[[int], object]) -> Excerpt 
     """Read a state's schema, sizes, tasks and timers from a snapshot and the log after it.
 
     The result is None if the data is not a `Machine`'s, or is in the old format that logs calls
-    instead of changed rows.
+    instead of changed rows. `report` is a progress callback, which gets the size in bytes of each
+    block that was read.
     """
     excerpt = Excerpt()
     snapshot = log_range.snapshot

@@ -1,4 +1,4 @@
-"""Answers an operator from an excerpt of a `Machine`'s state, as a temporary node would.
+"""Answers an operator's questions about a `Machine` from an excerpt, as a temporary node would.
 
 No node runs, so nothing can publish a snapshot of the excerpt, or write to the log.
 """
@@ -38,8 +38,8 @@ class Inspection:
     _log: OnServers | None
 
     def jobs(self, kind: str) -> list[dict[str, Any]]:
-        """Return all tasks or timers."""
-        # Elapsed time advances only while a node runs.
+        """Return all tasks or all timers, as `kind` says."""
+        # The log's elapsed time advances only while a node runs, so it is taken from the nodes.
         elapsed_ms = max(
             [0, *(node.elapsed_ms for node in (self._log.nodes() if self._log else ()))]
         )
@@ -143,7 +143,8 @@ def answer(
             application.stop()
 
     if log is None or not log.is_sealed:
-        # After an error, a node is asked instead, because scripts rely on a node's errors.
+        # After one of these errors, the result is None, and the caller asks a node instead.
+        # Scripts rely on the errors that a node reports.
         with suppress(SchemaError, StorageError):
             return unless_left_out(excerpt, ask)
 

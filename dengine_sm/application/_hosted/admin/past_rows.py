@@ -80,12 +80,16 @@ class PastRows:
             await asyncio.sleep(0)  # Ctrl-C takes effect here
 
     async def apply_chunk(self, chunk: Sequence[Entry]) -> None:
-        """Write the rows of the accepted effects."""
+        """Apply log entries to the rows, skipping effects that lost a conflict."""
         for _ in self.commits(chunk):
             pass
 
     def commits(self, chunk: Sequence[Entry]) -> Iterator[tuple[Entry, effects.Effect]]:
-        """Apply entries, and yield each accepted effect with its entry before writing its rows."""
+        """Apply log entries, and yield each entry that commits an effect, with that effect.
+
+        An effect that lost a conflict is skipped. During a yield, the rows still show the state
+        before the yielded effect.
+        """
         yield from effects.commits(self, self.write, chunk)
         self._report(sum(len(entry.data) for entry in chunk))
 
@@ -121,7 +125,8 @@ def rows_at(
         log_range: the snapshot and the log entries to replay.
         scratch: a directory for a copy of the rows.
         reading: a context manager that shows the progress; it exits before the rows are yielded.
-        machine: the class of the data, if known. It runs only for a range that needs its code.
+        machine: the class of the data, if known. Its code runs only if the range is in the old
+            format, which logs calls instead of changed rows.
     """
     if machine is not None and not issubclass(machine, Machine):
         raise ConfigError(f"--machine: expected a Machine, observed {machine.__name__}")
@@ -171,7 +176,10 @@ def dump_lines(
 def described_commits(
     log_range: LogRange, scratch: Path, report: Report, filters: Mapping[str, Any]
 ) -> Iterator[tuple[int, int, dict[str, Any]]]:
-    """Yield position, time and description of the commits that match the filters of `History`."""
+    """Yield the log index, the time and a description of each matching commit in a log range.
+
+    `filters` holds the keyword arguments of `History`, which decide which commits match.
+    """
     with empty_rows(scratch, report) as rows:
         replay(rows, log_range.snapshot, ())
         reader = History(rows, **filters)
@@ -186,8 +194,9 @@ def described_commits(
 def pending_after(
     log_range: LogRange, timers: Sequence[str], scratch: Path, report: Report
 ) -> tuple[LogRange, dict[str, list[dict[str, Any]]]]:
-    """Return a log range with an added entry that cancels some timers, for a restore.
+    """Prepare a restore: cancel the given timers, and list the tasks and timers that remain.
 
+    The first result is `log_range`, extended by an entry that cancels `timers`, if there are any.
     The second result names the tasks and timers that are still pending at the end of that range.
     """
     with empty_rows(scratch, report) as rows:

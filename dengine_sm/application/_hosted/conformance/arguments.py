@@ -41,9 +41,13 @@ Strategies: TypeAlias = Mapping[Any, st.SearchStrategy[Any]]
 """
 Arguments: TypeAlias = dict[str, Any]
 Choose: TypeAlias = Callable[[str, Collection[Any], Any], Any]
-"""Returns the value for an argument or field, given its name, its classes and its present value."""
+"""A function that picks the value of an argument or field. It gets the name, the classes that the
+annotation allows, and the present value, and returns that value or a replacement.
+"""
 _Resize: TypeAlias = Callable[[list[Any], Callable[[Choose, Any], Any]], list[Any]]
-"""Returns the items for a container, given its items and a function that varies one of them."""
+"""A function that picks the items of a container. It gets the present items, and a function that
+applies a `Choose` to one item and returns the variant.
+"""
 
 LARGEST_INTEGER = 12
 """The largest integer that is drawn by default."""
@@ -69,7 +73,12 @@ _MOST_LEVELS = 4
 
 
 def check_strategies(owner: str, machine: type[Machine], given: Strategies) -> None:
-    """Raise TypeError if a key names no method or argument of `machine`, or has no strategy."""
+    """Raise `TypeError` if the user's strategies, `given`, do not fit `machine`.
+
+    Each value must be a Hypothesis strategy. A method must be given by its name, and it and any
+    named argument must exist. An argument may not have a strategy if its whole method has one.
+    `owner` is the name of the test class, for the message.
+    """
     problems = []
     for key, strategy in given.items():
         if not isinstance(strategy, st.SearchStrategy):
@@ -194,7 +203,8 @@ class Replacer:
 
         if hint is None or any(given_type in members for given_type in self._given):
             return value
-        # A stored record may have fields that the strategy for their type would not draw.
+        # If the user has given a strategy for any type, records and containers are not replaced
+        # as a whole. A stored record may have field values that such a strategy would not draw.
         is_free = not composites or all(isinstance(key, str) for key in self._given)
         if is_free and (chosen := choose(name, members, value)) is not value:
             return chosen
@@ -226,7 +236,11 @@ class Replacer:
         return value
 
     def _composite(self, hint: Any) -> tuple[Any, Any] | None:
-        """Return a record's class and type, or a container's class and item hints; else None."""
+        """Describe an annotation whose values have parts; return None for any other annotation.
+
+        For a record, the result is its class and its `Structure`. For a container, it is its class
+        and the annotations of its items.
+        """
         if not isinstance(cls := get_origin(hint) or hint, type) or cls is UnionType:
             return None
         if structure_for(cls):
@@ -244,7 +258,7 @@ def fields_of(value: Any) -> dict[str, Any]:
 
 
 def shown_call(name: str, arguments: Arguments) -> str:
-    """Return a call as a line of a history."""
+    """Format a call as `name(key=value, ...)`, for the list of steps that a failure shows."""
     return shown(f"{name}({', '.join(f'{key}={value!r}' for key, value in arguments.items())})")
 
 
@@ -303,7 +317,10 @@ def _words_in(constant: Any) -> Iterator[str]:
 
 
 class _Maker:
-    """Makes strategies with few values for the annotations that `type_of` accepts."""
+    """Makes a Hypothesis strategy for any annotation that a `Machine` supports.
+
+    Each strategy draws from few values, so that different commands use the same items.
+    """
 
     def __init__(self, names: Mapping[str, Any], values: Strategies) -> None:
         self._names = names
@@ -339,9 +356,8 @@ class _Maker:
         items = [self.of(part, level, model) for part in parts if part is not ...]
         if origin is tuple and ... not in parts:
             return st.tuples(*items)
-        if any(
-            strategy.is_empty for strategy in items
-        ):  # a recursive type has reached `_MOST_LEVELS`
+        # A strategy is empty where a recursive type has reached `_MOST_LEVELS`.
+        if any(strategy.is_empty for strategy in items):
             return st.builds(origin)
         if origin is dict:
             return st.dictionaries(*items, max_size=3)

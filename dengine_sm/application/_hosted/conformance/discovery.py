@@ -8,14 +8,20 @@ from dengine_sm.errors import ConfigError
 
 
 def tests_of(found: type) -> type[MachineTests]:
-    """Return a `MachineTests` subclass for a `Machine` class; return such a subclass unchanged."""
+    """Return the test class for `found`: a new subclass of `MachineTests` if it is a `Machine`.
+
+    If `found` is a subclass of `MachineTests` already, it is returned unchanged.
+    """
     if issubclass(found, MachineTests):
         return found
     return type(f"Test{found.__name__}", (MachineTests,), {"machine": found})
 
 
 def checked_class(found: object, place: str) -> type:
-    """Return `found`, which the user has named as `place`, if the kit can run it as a `Machine`."""
+    """Return `found` if it is a subclass of `Machine` or `MachineTests`; else raise `ConfigError`.
+
+    `place` is the `MODULE:CLASS` by which the user has named it, for the error message.
+    """
     bases = (Machine, MachineTests)
     if not isinstance(found, type) or not issubclass(found, bases) or found in bases:
         raise ConfigError(

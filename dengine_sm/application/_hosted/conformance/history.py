@@ -1,10 +1,13 @@
 """Recorded histories: the calls in a node's log and what they did, to test changed code.
 
-A history file is one CBOR array. Its first three items describe the entries that are calls, which
-were the only kind of entry in release 6286cdb: the snapshot before those entries, or null; blocks
-of entries with their results; and a checksum of each field at the end. Two more items describe the
-entries that are effects: the rows before the first effect, and a batch for each effect (see
-`rerun.py`).
+A log entry is an *effect*, which holds changed rows, or in release 6286cdb a *call*, which holds a
+command and its arguments. A history file is one CBOR array, with these items:
+
+1. the snapshot before the calls, or null;
+2. blocks of calls, with their results;
+3. a checksum of each field after the last call;
+4. the rows before the first effect;
+5. a batch for each effect (see `rerun.py`).
 """
 
 from __future__ import annotations
@@ -122,7 +125,7 @@ def _rows_at(machine: type[Machine], start: Any) -> Changes:
     """Return the rows from which a recorded history starts: those of the snapshot `start`.
 
     The result is empty if there is no snapshot, or if the snapshot is from when the log still held
-    calls instead of changed rows (effects). The log's first effect then contains all rows.
+    calls. The log's first effect then contains all rows.
     """
     application = Application(machine, Path())
     if start and not application.reads(start[3]):
@@ -202,7 +205,11 @@ def _replay(
 def _start(
     data_dir: Path, blocks: Sequence[EntryBlock], snapshots: Sequence[PublishedSnapshot]
 ) -> Any:
-    """Return the oldest snapshot that the log continues; None if the log begins at index 1."""
+    """Return the snapshot from which a history starts; None if the log begins at index 1.
+
+    It is the oldest snapshot after which the log still has all entries, in the form
+    `[term, index, checksum, format, content of each file by its name]`.
+    """
     if blocks and blocks[0].first_index == 1:
         return None
 

@@ -24,10 +24,11 @@ _UNITS_S = 0.001, 1, 60, 3600, 86_400
 
 
 def raised(arguments: Arguments, replacer: Replacer, constants: Constants) -> Iterator[Arguments]:
-    """Yield variants of `arguments` in which one value is at a constant or just above it.
+    """Yield variants of `arguments`, each with one value set to a constant or just above it.
 
-    The smallest constants come first. A value that one of the user's strategies has drawn stays as
-    it is.
+    `constants` are literals from the machine's code, such as a minimum amount. The smallest come
+    first. A text is padded to that length. A value that one of the user's strategies has drawn
+    stays as it is.
     """
     present: list[Any] = []
 
@@ -43,7 +44,10 @@ def raised(arguments: Arguments, replacer: Replacer, constants: Constants) -> It
 
 
 def _numbers_in(constants: Constants) -> list[Decimal]:
-    """Return the positive constants and their successors, also from texts as in `Decimal("5")`."""
+    """Return the positive numbers among `constants`, and each of them plus one, in rising order.
+
+    A text such as the "5" in `Decimal("5")` counts as a number. Very large numbers are left out.
+    """
     numbers: set[Decimal] = set()
     for constant in constants:
         with suppress(ArithmeticError):  # most texts are not numbers
@@ -54,10 +58,15 @@ def _numbers_in(constants: Constants) -> list[Decimal]:
 
 
 def _values_at(number: Decimal, value: Any) -> list[Any]:
-    """Return the values of the same class as `value` whose amount or length is `number`."""
+    """Return replacements for `value`, of the same class, whose amount or length is `number`.
+
+    For a duration, `number` is read in each of several units. The list is empty if the class has no
+    amount or length, or if `number` is too small or too large to be worth trying.
+    """
     whole = math.ceil(number)
     if type(value) is int:
-        return [whole] if whole > LARGEST_INTEGER else []  # the smaller ones have been refused
+        # Smaller integers are drawn by default, and the method has refused them.
+        return [whole] if whole > LARGEST_INTEGER else []
     if type(value) in (float, Decimal):
         return [type(value)(number)]
     if type(value) in (str, bytes) and len(value) < whole <= _LONGEST_TEXT:
@@ -72,7 +81,10 @@ def _values_at(number: Decimal, value: Any) -> list[Any]:
 
 
 def _with_value(arguments: Arguments, replacer: Replacer, place: int, other: Any) -> Arguments:
-    """Replace the value at a place, counted in the order in which `replacer` visits the values."""
+    """Return a copy of `arguments` in which one value, possibly a nested one, is `other`.
+
+    `place` numbers that value from 0, in the order in which `replacer` visits the values.
+    """
     places = itertools.count()
     return replacer.replaced(
         arguments, lambda _name, _classes, value: other if next(places) == place else value

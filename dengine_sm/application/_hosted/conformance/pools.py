@@ -1,5 +1,9 @@
 """The few values that the arguments of one small world take; see `small_worlds.py`.
 
+A *small world* is a search that tries many orders of a few calls on a few rows. A *pool* holds the
+few values that the world uses for one name of an argument or field. A call is *accepted* if it
+changes the state, and otherwise *refused*.
+
 `conformance/_commands/variations.py` has similar tables of awkward texts, dates and amounts for
 custom state machines. The tables differ, so consider both when you add a value.
 """
@@ -24,7 +28,9 @@ Constants = Sequence[int | float | str]
 Chosen = list[tuple[str, Any]]
 """The values in a call, each with the name of its argument or field. A result has no name."""
 _Use = tuple[str, str, str]
-"""A command, the name of one of its values, and the source of that value."""
+"""A command's name, the name of one of its arguments or fields, and the source from which that got
+its value: `call`, `pool` or `new` (see `Pools`).
+"""
 
 _SCALARS = str, bytes, int, float, Decimal, UUID, date, datetime, timedelta
 _SIZES = 2, 3, 3, 4, 6
@@ -43,7 +49,7 @@ _AMOUNTS = [Decimal(text) for text in ("0.01", "0.05", "1", "1.00", "9.99", "100
 _LEAST_ODDS = 0.005
 """The weight that a source keeps even if all of its values were refused."""
 _ODDS_OF_CALLS = 0.3, 1, 3
-"""The possible weights of the source `call`; a world draws one for each name."""
+"""The possible weights of the source `call`. A world draws one weight for each argument's name."""
 _ODDS_OF_NEW_IN_FULL_POOL = 0.15
 _CHANCE_OF_NEARBY_DAY = 0.4
 
@@ -57,7 +63,10 @@ _AWKWARD_AMOUNT_BELOW = 0.5
 
 
 def resembling(text: str, other: str, kind: str, separator: str) -> list[str]:
-    """Return texts that careless code confuses with `text`, or with a pair of it and `other`."""
+    """Return texts that careless code may confuse with `text`, or with `text` joined to `other`.
+
+    `kind` is a key of `_KINDS_OF_LIKENESS`, and says in which way the texts resemble `text`.
+    """
     # A doubled text also makes two pairs equal when they are joined: "a" + "aa" == "aa" + "a".
     joined = f"{text}{separator}{text}"
     return {
@@ -77,32 +86,42 @@ def _is_scalar(value: Any, classes: Collection[Any]) -> bool:
 
 
 def _suits(name: str, value: Any, is_stuck: bool) -> bool:
-    """Tell whether a value is harmless as an argument; a sum that is fed back may not be."""
+    """Tell whether a value is harmless as the argument or field `name`; see `reuse.suits`.
+
+    A stored sum may not be, because it grows without limit if it is passed back as an argument.
+    """
     return suits(name, Known("", "" if type(value) is int else repr(value), value), is_stuck)
 
 
 def _values_for(name: str, cls: type, call: Chosen, is_stuck: bool) -> list[Any]:
-    """Return a call's values of class `cls` that are named `name`, or else those that suit it."""
+    """Return the values of an earlier `call` that can be reused for the argument or field `name`.
+
+    These are its values of class `cls` with the same name or, if there are none, all its values of
+    that class that are harmless as `name`.
+    """
     alike = [(other, value) for other, value in call if type(value) is cls]
     same = [value for other, value in alike if other == name]
     return same or [value for _, value in alike if _suits(name, value, is_stuck)]
 
 
 class Yields:
-    """Learns, over all worlds, from which source each argument gets values that are accepted."""
+    """Counts how often calls were accepted, for each argument and each source of its value.
+
+    All worlds share these counts, so that each argument comes to prefer the sources that work.
+    """
 
     def __init__(self) -> None:
         self._tried = Counter[_Use]()
         self._accepted = Counter[_Use]()
 
     def note(self, uses: Iterable[_Use], *, is_accepted: bool) -> None:
-        """Count the sources of one call's values."""
+        """Count one call, and whether it was accepted, for the source of each of its values."""
         for use in uses:
             self._tried[use] += 1
             self._accepted[use] += is_accepted
 
     def odds(self, use: _Use) -> float:
-        """Return a weight for a source, which is never zero."""
+        """Return a source's weight, which rises with its share of accepted calls and is never 0."""
         return _LEAST_ODDS + ((1 + self._accepted[use]) / (2 + self._tried[use])) ** 2
 
 
@@ -111,8 +130,8 @@ class Pools:
 
     - `call`: an earlier call that has led to the present state, so that both act on one row.
     - `pool`: the few values that accepted calls have had under that name.
-    - `new`: another name's value, a text that resembles one, a number next to a stored one or to a
-      constant, an edge of the calendar, or a stored value.
+    - `new`: a value that was used under any name, a text that resembles a used text, a number next
+      to a stored number or to a constant, an edge of the calendar, or a stored or drawn value.
     """
 
     def __init__(self, rng: Random, constants: Constants, yields: Yields) -> None:
@@ -131,7 +150,9 @@ class Pools:
 
         self._odds_of_calls: dict[str, float] = defaultdict(lambda: rng.choice(_ODDS_OF_CALLS))
         self._focus = rng.choice((1, 4, 12))
-        """The extra odds of an earlier call for the first argument, which tends to name the row."""
+        """The factor by which a call's first value favours the source `call`. The first argument
+        tends to name the row, so a large factor keeps the calls on one row.
+        """
         odds = _KINDS_OF_LIKENESS | {"joined": 8 if self._separators else 1}
         self._likenesses = rng.choices([*odds], [*odds.values()], k=rng.choice((0, 1, 1, 2, 3)))
 
@@ -181,11 +202,15 @@ class Pools:
         return choose
 
     def note_outcome(self, *, is_accepted: bool) -> None:
-        """Learn from the latest call of a `chooser`."""
+        """Record whether the latest call was accepted, which changes the odds of its sources."""
         self._yields.note(self._uses, is_accepted=is_accepted)
 
     def _related(self, name: str, drawn: Any, stored: Callable[[], Values], is_stuck: bool) -> Any:
-        """Return a value that is or resembles one in use; None to take a stored or drawn value."""
+        """Return a value for the source `new`, or None to let the caller look in the state.
+
+        At random, the value is one that was used before, one that resembles a used or stored value,
+        an awkward date or amount, or `drawn` itself.
+        """
         rng = self._rng
         used = self._used[type(drawn)]
         choice = rng.random()
@@ -209,7 +234,7 @@ class Pools:
         return value if _suits(name, value, is_stuck) else None
 
     def _awkward_day(self, used: date) -> date:
-        """Return `used` moved to an edge of the calendar or to a nearby day, at the same time."""
+        """Move the date `used` to a nearby day or an edge of the calendar; keep its time of day."""
         rng = self._rng
         if rng.random() < _CHANCE_OF_NEARBY_DAY and MINYEAR < used.year < MAXYEAR:
             return used + timedelta(days=rng.choice((-1, 1, 1, 2, 7)))
@@ -229,7 +254,11 @@ class Pools:
         return lookalike if len(lookalike) <= _LONGEST_TEXT else None
 
     def keep(self, result: Any, *, replaces: bool) -> None:
-        """Add the values of an accepted call to their pools; with `replaces`, also to full ones."""
+        """Add the values of the latest call, which was accepted, to their pools.
+
+        A full pool takes a new value only if `replaces` is true, and then drops its oldest value.
+        The values and the call's `result` also become candidates for the source `new`.
+        """
         for name, value in self.chosen:
             pool = self._pools[name, type(value)]
             if value not in pool and (replaces or len(pool) != pool.maxlen):
@@ -240,10 +269,13 @@ class Pools:
                 self._used[type(value)].append(value)
 
     def series(self) -> Callable[[int, Any], Choose]:
-        """Return a function that varies a call for its next repetition, given a count and a result.
+        """Choose at random how to vary a call that is repeated many times.
 
-        Each argument or field either keeps its value, counts up, or links to the previous call: it
-        takes that call's result, or one of its values that count up.
+        The returned function gets the number of a repetition and the previous call's result, and
+        returns the `Choose` function for that repetition.
+
+        Each text or integer in the call either keeps its value, counts up, or links to the previous
+        call. A link takes that call's result, or one of that call's values that count up.
         """
         roles: dict[str, str] = defaultdict(lambda: self._rng.choice(("same", "counts", "links")))
 

@@ -2,6 +2,9 @@
 
 The next call of a workflow tends to take its id, its key and its amount from the rows that one
 recent call has changed. So the values are kept by step, each with the name of its field.
+
+A *step* is one call or wait of the sequence. A *run* is one execution of the sequence, which is run
+again while a failure is shrunk. A *measure* is a `Decimal`, a float, a date or a `datetime`.
 """
 
 from __future__ import annotations
@@ -24,7 +27,8 @@ from dengine_sm.application._types.records import is_record
 
 Origin: TypeAlias = tuple[int, str, type, int]
 """Identifies a value across runs of a sequence: the number of the step that first returned or
-stored it, its name, its class, and its position among that step's new values of the same kind.
+stored it, its name, its class, and its position among that step's new values of that name and
+class.
 """
 
 _IDS = str, bytes, int, UUID
@@ -53,9 +57,11 @@ class Values:
 
     def __init__(self) -> None:
         self.state: tuple[str, ...] = ()
-        """The text of each row."""
+        """The `repr` of each stored row after the latest step, by which changes are detected."""
         self.has_changed, self.latest = False, list[Known]()
-        """Whether the latest step has changed the state, and the values in its rows and result."""
+        """`has_changed` tells whether the latest step has changed the state. `latest` has the
+        values in the rows that the step has changed, and in its result.
+        """
         self._by_origin: dict[Origin, Known] = {}
         self._texts: set[tuple[str, str]] = set()
         self._by_step: list[list[Known]] = []
@@ -88,7 +94,8 @@ class Values:
     def chooser(self, rng: Random, is_refused: bool) -> Choose:
         """Return a function that replaces some drawn values of one call by related known values.
 
-        `is_refused` says that the command has refused several other arguments; see `suits`.
+        A *drawn* value is one that Hypothesis has generated. `is_refused` says that the command has
+        refused several other arguments; see `suits`.
         """
         recent = rng.choice(self._by_step[-rng.choice([1, 1, 3, 100]) :] or [[]])
         share = rng.choice([0.6, 0.9, 1] if is_refused else [0.3, 0.7])
@@ -103,7 +110,8 @@ class Values:
                     for place, known in enumerate(pool)
                     if type(known.value) in classes and suits(name, known, is_refused)
                 ]:
-                    # The parts of a tuple key follow each other, also as arguments.
+                    # The value after the previously chosen one is favoured, because the parts of a
+                    # tuple key tend to be passed as consecutive arguments.
                     odds = [
                         _affinity(name, pool[place].name) + 8 * (place == following)
                         for place in places
@@ -137,9 +145,11 @@ class Values:
         return choose
 
     def counterpart(self, earlier: Values, name: str, _: object, value: Any) -> Any:
-        """Return this run's counterpart of `value`, an argument in the run that `earlier` is from.
+        """Translate an argument of an earlier run to the value that plays its role in this run.
 
-        A random id differs in each run, and a row's number or a total changes during shrinking.
+        `earlier` holds the values of that earlier run. The translation is needed because a random
+        id differs in each run, and a row's number or a total changes during shrinking. A `value`
+        without a counterpart is returned unchanged.
         """
         text = _text(value)
         known = earlier._by_origin
@@ -158,9 +168,14 @@ def suits(name: str, known: Known, is_refused: bool) -> bool:
     """Tell whether a known value is harmless as the argument or field `name`.
 
     A sum that is fed back as an argument grows without limit, until it loses digits, overflows, or
-    stalls a loop that counts up to it. So fractions and dates go only to a command that has refused
-    other values (`is_refused`). A large integer always suits `id` and `*_id`. For such a command it
-    also suits an amount of money or a key, such as `order` from `orders`.
+    stalls a loop that counts up to it. So two kinds of values are restricted, unless the command
+    has refused other values (`is_refused`):
+
+    - A `Decimal`, float or date suits only if `is_refused`, and never if it is infinite, NaN, or in
+      the year 1 or 9999.
+    - An integer beyond 1,000 or -1,000 always suits the names `id` and `*_id`. If `is_refused`, it
+      also suits the name of an amount of money, unless it is an id or has over eight digits. And a
+      key of `orders`, or a value of `order_id`, then suits a name such as `order`.
     """
     if type(known.value) is not int or abs(known.value) <= _LARGEST_COUNT:
         return type(known.value) not in _MEASURES or (is_refused and not _END.search(known.text))
@@ -173,7 +188,10 @@ def suits(name: str, known: Known, is_refused: bool) -> bool:
 
 @functools.cache
 def _affinity(argument: str, field: str) -> int:
-    """Return the odds that an argument takes a value of a field, judging by their names."""
+    """Return a weight for passing a field's value as an argument, from the words in their names.
+
+    The more words the two names share, the larger is the weight.
+    """
     return int(4 ** len(_words(argument) & _words(field)))
 
 

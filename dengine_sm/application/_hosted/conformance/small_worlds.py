@@ -5,8 +5,12 @@ row, or two names that resemble each other. In a *small world*, each argument ha
 and no call is made twice in the same state. The states are overlays, so the search can go back to
 any of them. A world only names suspicious steps; a real sequence then has to show the failure.
 
+A *real sequence* is one of `sequences.py`, which commits each call. A *sample* is a set of
+arguments that Hypothesis has drawn.
+
 A *move* is a call or a wait. An *attempt* tries one move, and is the unit of a search's cost. A
-*series* repeats one call many times, with varied arguments.
+*series* repeats one call many times, with varied arguments. A call is *refused* if it changes
+nothing. An attempt is *in vain* if it leads to no new state.
 """
 
 from __future__ import annotations
@@ -43,14 +47,16 @@ _MOST_REFUSALS = 40
 """A world ends after this many attempts in a row that lead to no new state."""
 _LONGEST_SERIES = 130
 _MOST_SERIES = 5
-"""A series tries this many ways to vary its call."""
+"""A series ends at this many refusals. After each earlier one, it varies its call in a new way."""
 _MOVES_IN_AN_ATTEMPT = 30
-"""An attempt costs one more for every so many moves before it, since a large state is slower."""
+"""An attempt's cost rises by 1 for every so many moves before it, since a large state is slower."""
 _STATEMENTS_IN_AN_ATTEMPT = 300
 _COST_OF_A_REPEAT = 0.3
 """The cost, in attempts, of a move that was already tried in the same state."""
 _RARITY_EXPONENT = -0.5
-"""Rarity falls with the square root of how often two moves in a row have run the same lines."""
+"""A state's `rarity` is a count raised to this power. The count says how often a move with the same
+`lines` has followed a move with the previous state's `lines`.
+"""
 
 _LEAST_WEIGHT = 0.02
 """The least weight of a command or a wait; each world adds a random amount to it."""
@@ -72,7 +78,10 @@ _CHANCE_OF_CONSTANT_WAIT = 0.5
 
 @attrs.frozen
 class Move:
-    """A call of the command `name`, or an outage of `wait_ms` if the name is empty."""
+    """A call of the command `name` or, if the name is empty, a wait of `wait_ms`.
+
+    A wait acts like an outage of the node: the timers that become due run only at its end.
+    """
 
     name: str
     arguments: Arguments = attrs.Factory(dict)
@@ -92,13 +101,13 @@ class State:
     """The states since the world's first one, which is not included. The last is this state."""
     move: Move = Move("")
     text: str = ""
-    """The line for `move` in a history."""
+    """The description of `move` in the list of steps that a failure shows."""
     result: Any = None
     chosen: Chosen = attrs.Factory(list)
     changes: Changes = attrs.Factory(dict)
     waited_ms: int = 0
     lines: Hashable = None
-    """The command and the statements that `move` has run."""
+    """The name of the command in `move`, followed by the numbers of the statements that it ran."""
     rarity: float = 1
     """How seldom a move has run these lines after the previous move's lines; larger is rarer."""
     tried: set[str] = attrs.Factory(set)
@@ -112,10 +121,12 @@ class State:
 
 @attrs.frozen
 class Rules:
-    """What all small worlds of one search share."""
+    """The inputs and statistics that all small worlds of one conformance check share."""
 
     samples: Mapping[str, Sequence[Sequence[Arguments]]]
-    """For each command, the drawn values of each part of its arguments."""
+    """For each command, a list of samples for each of its arguments. If the user has given one
+    strategy for the whole command, there is a single list.
+    """
     replacers: Mapping[str, Replacer]
     probes: Probes
     constants: Constants
@@ -124,11 +135,11 @@ class Rules:
     reads_time: bool
     yields: Yields = attrs.Factory(Yields)
     pairs: Counter[Hashable] = attrs.Factory(Counter)
-    """How often each `State.lines` has followed each other one."""
+    """For each pair of `State.lines`, how often the second has directly followed the first."""
 
 
 class _SuspicionError(Exception):
-    """Ends the search of a world at the `State` in its argument."""
+    """Ends the search of a world. Its argument is the `State` in which something has failed."""
 
 
 class SmallWorld:
@@ -181,7 +192,10 @@ class SmallWorld:
         """The attempts so far. A slow one counts as several."""
 
     def suspicious_state(self, attempts: int) -> State | None:
-        """Return a state with a broken invariant, or whose move crashes; None if none is found."""
+        """Search for a state that breaks an invariant, or whose move crashes; None if none does.
+
+        A crash counts only if the rules have no invariants. `attempts` is the search's budget.
+        """
         try:
             self._explore(attempts)
         except _SuspicionError as exc:
@@ -190,7 +204,11 @@ class SmallWorld:
         return None
 
     def values_along(self, state: State, numbers: Sequence[int]) -> Values:
-        """Return the values of a real sequence whose steps with `numbers` lead to `state`."""
+        """Return the values that the moves up to `state` have stored and returned, for a replay.
+
+        A real sequence replays the moves as steps, and `numbers` has the number of each step. The
+        values of the last move are left out.
+        """
         values = self._values.copy()
         for number, earlier in zip(numbers, state.path[:-1], strict=False):
             values.add(number, self._scope(earlier).machine, earlier.result)
@@ -211,11 +229,12 @@ class SmallWorld:
             if after and after.move.name and self.cost > series_after:
                 state = self._repeated(after)
                 series_after = math.inf
-                # The calls that follow show what a long series has broken, but they are slow.
+                # Only later calls show what a long series has broken, and they are slow on so
+                # large a state. So they get extra attempts.
                 attempts = max(attempts, self.cost + len(state.path))
 
     def _attempt(self, state: State) -> State | None:
-        """Make a random move; return the state after it, or None if the move was in vain."""
+        """Make a random move; return the state after it, or None if it is refused or a repeat."""
         name = self._next_name(state)
         is_stuck = self._refused_lately[name] > 1
         move = self._call(name, state, is_stuck) if name else self._wait(state)
@@ -231,7 +250,7 @@ class SmallWorld:
 
     def _after_refusal(self, state: State, in_vain: int) -> State:
         """Choose the state from which to continue, after `in_vain` attempts without a new state."""
-        # The latest move may have ended the life of its row.
+        # The latest move may have deleted or finished the row that the calls act on, so step back.
         if in_vain % 4 == 3 and state.path[1:] and self._rng.random() < _CHANCE_OF_STEPPING_BACK:
             return state.path[-2]
         if self._rng.random() > _CHANCE_OF_JUMPING and in_vain % 8:
@@ -243,7 +262,7 @@ class SmallWorld:
 
     def _next_name(self, state: State) -> str:
         """Choose a command, or the empty name for a wait."""
-        # Runs of one command fill a row, and then drain it.
+        # Repeating a command fills a row, or drains it.
         is_fresh = len(state.tried) < 2 and state.move.arguments
         if is_fresh and self._rng.random() < self._odds_of_a_run:
             return state.move.name
@@ -279,7 +298,10 @@ class SmallWorld:
         return zlib.crc32(text.encode()) * (self._salt | 1) % (1 << 32)
 
     def _values_in(self, state: State) -> Values:
-        """Return the values in a state, or often in an earlier one, since reading them is slow."""
+        """Return the values that are stored in `state`, for use as arguments.
+
+        Reading them is slow, so the values of a slightly earlier state are often returned instead.
+        """
         known = [earlier.values for earlier in state.path[-4:] if earlier.values]
         if known and self._rng.random() < _CHANCE_OF_EARLIER_VALUES:
             return known[-1]
@@ -291,7 +313,12 @@ class SmallWorld:
         return state.values
 
     def _repeated(self, state: State) -> State:
-        """Repeat the latest call until it is refused, or more often than a constant of the code."""
+        """Run a series: repeat the call that has led to `state`, and return the last state reached.
+
+        The arguments vary from call to call. The number of calls is a little more than a random
+        integer constant of the machine's code, or than 11, so that they pass a limit in that code.
+        A refusal changes the way in which the arguments vary, and the fifth ends the series.
+        """
         limits = (constant for constant in self._rules.constants if type(constant) is int)
         length = self._rng.choice(
             [11, *(limit for limit in limits if 3 <= limit <= _LONGEST_SERIES)]
@@ -314,7 +341,10 @@ class SmallWorld:
         return state
 
     def _new_wait_ms(self) -> int:
-        """Return a usual wait, or a constant of the code in some unit of time."""
+        """Draw the length of a wait: one of `WAITS_MS`, or a constant of the machine's code.
+
+        A constant is read in a random unit of time, and sometimes halved.
+        """
         rng = self._rng
         numbers = [constant for constant in self._rules.constants if type(constant) is int]
         wait_ms = rng.choice(numbers or [0]) * rng.choice(_UNITS_MS) // rng.choice((1, 1, 2))
@@ -325,7 +355,10 @@ class SmallWorld:
         )
 
     def _wait(self, state: State) -> Move:
-        """Wait until the next timer, or half as long, so that a command can renew its cause."""
+        """Choose a wait. If a timer is set, it mostly lasts until the timer is due, or half of it.
+
+        Half of the time lets a later command renew the timer before it runs.
+        """
         waits_ms = self._waits_ms
         if due_ms := self._due_in_ms(state):
             waits_ms = [due_ms, due_ms, due_ms, due_ms // 2, due_ms // 2, waits_ms[0]]
@@ -349,7 +382,11 @@ class SmallWorld:
         return scope
 
     def _after(self, state: State, move: Move) -> State | None:
-        """Return the state after a move; None if it changes nothing, or was tried there before."""
+        """Make a move in `state`, and return the state after it.
+
+        The result is None if the move was tried in `state` before, or is a call that changes
+        nothing.
+        """
         if (text := str(move)) in state.tried:
             self.cost += _COST_OF_A_REPEAT
             return None
@@ -384,13 +421,14 @@ class SmallWorld:
             raise _SuspicionError(state)
 
     def _changes_of(self, before: State, after: State) -> Changes:
-        """Make the move of `after`, and return the rows that it changes."""
+        """Make the move `after.move` in the state `before`, and return the rows that it changes."""
         try:
             return (self._run_call if after.move.name else self._run_timers)(before, after)
         except Rejected:
             return {}
         except (Exception, *UNSAFE_TO_RAISE):
-            if self._rules.is_sound:  # the search without invariants reports a crash
+            # A crash is ignored here, because the separate search without invariants reports it.
+            if self._rules.is_sound:
                 return {}
             raise _SuspicionError(after) from None
 
