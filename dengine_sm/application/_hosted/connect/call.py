@@ -9,7 +9,10 @@ from dengine_sm._connect.calls.call import Call
 
 
 class MachineCall(Call):
-    """A call whose CBOR array ends with its idempotency key, or with its session and sequence.
+    """One command of a `Machine`, which is sent as a CBOR array.
+
+    The array ends with the call's idempotency key, or with its session and sequence number, if the
+    call has either.
 
     Args:
         fields: the first items of the array, which begin with the version of the caller's class.
@@ -32,7 +35,7 @@ class MachineCall(Call):
         super().__init__(encode(self._fields) + suffix)
 
     def encoded(self) -> bytes:
-        """Return the command as it is sent: in the call's session, if the call has one."""
+        """Return the bytes to send, with the present `version` and the call's session, if any."""
         if self.session is None and self.version == self.own_version:
             return self.command
         return encode([self.version, *self._fields[1:], *(self.session or ())]) + self._suffix

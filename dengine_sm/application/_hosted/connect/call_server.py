@@ -37,7 +37,8 @@ class CallServer(CommandServer):
         super().connection_lost(exc)
         if self._query is not None:  # its caller has given up
             self._query.cancel()
-        while self._pending:  # the commands still run, but asyncio logs no unread error
+        # The commands still run. Cancelling their futures keeps asyncio from logging unread errors.
+        while self._pending:
             self._pending.pop().cancel()
         if self._thread is not None:
             self._thread.hang_up()
@@ -80,14 +81,15 @@ class CallServer(CommandServer):
     def _run(self, command: bytes) -> None:
         self._has_commands, prefix = True, MachineSender.socket_prefix
         if not command.startswith(prefix):
-            # A worker up to 0.7.0 sends no batches. After this answer, it repeats over gRPC.
+            # The command is from a worker of 0.7.0 or earlier, which sends no batches. After this
+            # answer, that worker sends the command again over gRPC.
             self._write(Answer.NOT_RUN)
             return
 
         self._pending.submit(self._node, decode(command[len(prefix) :]))
         if self._pending:
             self._pending[0].add_done_callback(self._answer)
-        else:  # a worker asks for the rest of a batch on a new connection
+        else:  # the batch is empty: a worker asks for outstanding outcomes, but on a new connection
             self._answer()
 
     def _answer(self, _: object = None) -> None:

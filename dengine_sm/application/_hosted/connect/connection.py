@@ -66,10 +66,10 @@ class _Base(BaseConnection, Generic[M]):
         self._machine = machine
         self._metrics = CallMetrics()
         """The metrics of the queries that run in this process. Unless the connection is read-only,
-        this is later replaced by the router's object, whose counts are reported to the node.
+        the router's `CallMetrics` later replaces this one, and its counts are sent to the node.
         """
 
-    if TYPE_CHECKING:  # a `cast` would cost every call
+    if TYPE_CHECKING:  # this only narrows the return type; a `cast` would slow every call
 
         def _dispatcher(self) -> MachineDispatcher: ...
 
@@ -129,8 +129,10 @@ class _Base(BaseConnection, Generic[M]):
             run = methodcaller("call", call, args, kwargs)
             return partial(self._metrics.run_query, call.name, run)
 
-        # A notebook has defined the class again, and with it the classes of arguments and results.
-        query = call.to_bytes(args, kwargs)  # with a read set, it gets no second span
+        # The query belongs to another definition of the class, as when a notebook has run a cell
+        # again. Its arguments and result may have other classes too, so they are encoded. The empty
+        # `ReadSet` keeps the query from getting a second tracing span.
+        query = call.to_bytes(args, kwargs)
         return partial(
             self._metrics.run_query,
             call.name,
@@ -149,7 +151,10 @@ class _Base(BaseConnection, Generic[M]):
         return call, (call.to_bytes(args, kwargs), partial(self._result, call), schema_error)
 
     def _deploy_pauses(self) -> Iterator[float]:
-        """Yield the pause before each retry of a query that waits for a deploy."""
+        """Yield the pause before each retry of a query that has to wait for a deploy's migration.
+
+        The pauses end shortly before the timeout. A read-only connection gets none.
+        """
         end_s = unfrozen_s() + self._timeout_s - _DEPLOY_PAUSE_S
         while unfrozen_s() < end_s and not self._opener.is_readonly:
             yield _DEPLOY_PAUSE_S
@@ -494,7 +499,7 @@ class AsyncKeyed(_OneCommand, Generic[M]):
 
 
 class _Watch(Generic[R]):
-    """An encoded query, with its last result and the rows that it has read."""
+    """The state of one `watch`: its encoded query, the last result, and the rows that were read."""
 
     def __init__(
         self, connection: _Base[Any], call: Query[Any, Any, R], args: Any, kwargs: Any
@@ -507,8 +512,8 @@ class _Watch(Generic[R]):
         self.since_s: float | None = None
         """The time after which the query's read barrier must have begun; see `LocalReader.run`.
 
-        It is None, the usual rule, for the first result. Afterwards it is minus infinity: later
-        results follow the log, and so need no new read barrier.
+        For the first result it is None, so that the connection's `max_staleness_s` applies. Then it
+        is minus infinity, because later results follow the log, and need no new read barrier.
         """
         self.schema_error: Exception | None = None
         """The error that keeps this process's code from reading the stored state, or None. After
@@ -519,7 +524,7 @@ class _Watch(Generic[R]):
     def outlasting_outage(self) -> Iterator[None]:
         """Suppress the errors of an unreachable node or log, so that the watch survives an outage.
 
-        They are still raised before the watch's first result, and on a read-only connection.
+        The errors are still raised before the watch's first result, and on a read-only connection.
         """
         try:
             yield
@@ -577,9 +582,10 @@ def _cannot_execute(call: object) -> ClientError:
 
 
 def _commits(local: LocalReader) -> Iterator[Future[None]]:
-    """Yield a future of the next commit before each run of a watch's query.
+    """Yield futures, each of which is done at the next commit; raise once `local` is closed.
 
-    The future is made before the run, so that the watch misses no commit that happens during it.
+    A watch takes one future before each run of its query, so that it misses no commit that happens
+    during the run.
     """
     while not local.is_closed:
         yield local.next_commit()

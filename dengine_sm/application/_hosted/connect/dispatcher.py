@@ -16,7 +16,11 @@ from dengine_sm.errors import ProposalOutcomeUnknown
 
 
 class MachineDispatcher(Dispatcher):
-    """The `Dispatcher` of a `Machine`; blocking queries skip the background thread if they can."""
+    """Takes the calls of a `Machine`'s connection from the callers' threads to the node.
+
+    A blocking query goes straight to the primary worker's command socket if it can, without the
+    connection's background thread.
+    """
 
     router: MachineRouter
     local: LocalReader | None
@@ -33,7 +37,7 @@ class MachineDispatcher(Dispatcher):
         super().__init__(router, local)
 
     def execute(self, call: Call) -> ApplyResult:
-        """Commit a command at most once, and list it meanwhile so that a close waits for it."""
+        """Commit a command at most once. A close meanwhile gives it a short time to end."""
         try:
             self._blocked.add(call)
             return super().execute(call)
@@ -81,14 +85,16 @@ class MachineDispatcher(Dispatcher):
         try:
             result = socket.send(query, self.router.timeout_s - waited_s, is_query=True)
         except ProposalOutcomeUnknown as exc:
-            # Without a timeout, the primary worker has hung up: it has stopped, or it runs 0.4.0.
+            # Unless this is a timeout, the primary worker has hung up. It has stopped, or it runs
+            # release 0.4.0.
             if not isinstance(exc.__cause__, TimeoutError):
                 self._takes_queries = primary, False
             return None
         finally:
             self.query_sockets.put_back(socket)
 
-        return result if worker.own.primary is primary else None  # a successor may have other code
+        # If the primary worker has changed meanwhile, other code may have answered.
+        return result if worker.own.primary is primary else None
 
     def _has_direct_calls(self) -> bool:
         is_running = self._blocked or (self.local and self.local.running)

@@ -1,4 +1,4 @@
-"""The primary worker's state, with the log entries that it has not applied yet laid over it."""
+"""A view of the primary worker's stored state, plus the log entries that it has not applied yet."""
 
 from __future__ import annotations
 
@@ -83,10 +83,10 @@ class TailedState(ReadableState):
         return engine_errors(self._path, action)
 
     def view(self) -> View:
-        """Return a view of the state at the end of the log.
+        """Return a view of the state that includes all entries up to the end of the log.
 
-        The node's rows are pinned before the log's end is read. In the other order, the node could
-        apply further entries in between, and its rows would be ahead of the log that was read.
+        The view of the node's rows is opened before the log is read. In the other order, the node
+        could apply further entries in between, and its rows would be ahead of what was read.
         """
         view = None
         try:
@@ -107,8 +107,8 @@ class TailedState(ReadableState):
                 raise
 
     def _follow(self, progress: effects.Progress) -> LogTail:
-        # The tail is put back only at the end, so that a half-read tail is not reused after an
-        # interrupt.
+        # `_tail` stays None until the reading has succeeded, so that a half-read tail is not reused
+        # after an interrupt.
         tail, self._tail = self._tail, None
         if tail is None:
             if not progress.base:

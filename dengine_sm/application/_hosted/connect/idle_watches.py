@@ -28,7 +28,10 @@ read more rows checks them for changes itself, so that it delays no other watch.
 
 
 class IdleWatches:
-    """The watches of one connection that wait for a change; a thread runs while there are any."""
+    """The watches of one connection that are waiting for their rows to change.
+
+    While any watch waits, a thread checks the rows after each commit.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
@@ -98,7 +101,8 @@ class IdleWatches:
                     if not (future.cancelled() or has_changed(due[future], view))
                 ]
 
-        with suppress(Exception):  # each watch then meets the error itself
+        # After an error, all these watches are woken, and each gets the error from its own query.
+        with suppress(Exception):
             if not (local.is_closed or all(future.cancelled() for future in due)):
                 (commit := local.next_commit()).add_done_callback(self._wake)
                 return {future: (due[future], commit) for future in local.run(unchanged, -math.inf)}

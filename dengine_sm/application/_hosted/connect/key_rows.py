@@ -25,7 +25,10 @@ class KeyRows:
         self._prefix = b""
 
     def has(self, key: bytes, row: bytes | None) -> bool:
-        """Tell whether a row is an item or the header of the stored dict of idempotency keys."""
+        """Tell whether a row is an item or the header of the stored dict of idempotency keys.
+
+        If it is the header, remember the prefix by which the items are recognized.
+        """
         if key == layout.IDEMPOTENCY_KEYS:
             self._prefix = (row or b"")[_PREFIX_AT:]
             return True

@@ -1,5 +1,7 @@
-"""Runs queries in the caller's thread and with its code, on the nearest form of the state.
+"""Runs queries in the caller's thread and with the caller's code, instead of in the primary worker.
 
+    Where the query is made                What it reads
+    -------------------------------------  -------------------------------------------------------
     in the primary worker                  its node's engine, and the log's later entries
     on an engine with shared readers       the primary worker's files, and the log's later entries
     on the backend `file`, up to a size    a read cache in memory
@@ -11,8 +13,8 @@ In all other cases, and whenever a local read fails, the primary worker answers 
 read-only connection loads a read cache of any size instead. Only the primary worker repairs the
 state.
 
-Each query pins a view of the state, and applies the log's later effects on top, up to the end that
-is synced. A worker's read cache omits the idempotency keys, so they do not count toward its size.
+Each query opens a view of the state, and applies the log's later effects on top, up to the last
+synced entry. A worker's read cache omits the idempotency keys, so they do not count for its size.
 `machine.replica_warnings` in the status repeats the warning of each worker whose read cache is
 nearly full or outgrown.
 """
@@ -103,9 +105,9 @@ class LocalReader:
         machine: this process's class.
         directory: the data directory. For a read-only connection, it may be a backup.
         worker: this process's state in the election; None for a read-only connection.
-        is_forced: whether to keep a read cache of any size, if queries cannot run locally
-            otherwise.
-        may_share: False if this process cannot open the storage.
+        is_forced: whether to keep a read cache of any size if this process cannot read the
+            storage's files, instead of leaving the queries to the primary worker.
+        may_share: whether this process may open the storage's files with a shared reader.
         timeout_s: how long to wait for a read barrier.
         max_staleness_s: how long before a query its read barrier may have begun.
     """
@@ -170,12 +172,12 @@ class LocalReader:
         return self._retry_s == math.inf and not (self._worker and self._worker.node)
 
     def run(self, query: Callable[[ReadableState], T], since_s: float | None = None) -> T:
-        """Call a function with the present state.
+        """Call a function with the present state, in this thread, and return its result.
 
         Args:
             query: the function.
-            since_s: the query needs a read barrier that began after this time; by default,
-                `max_staleness_s` before now.
+            since_s: the query needs a read barrier that began after this monotonic time; by
+                default, `max_staleness_s` before now.
 
         Raises:
             NotLocalError: the primary worker has to answer. A read-only connection never raises
@@ -223,8 +225,8 @@ class LocalReader:
 
                     if (barriers := self._barriers) is not None:
                         if not own_machine and time.monotonic() < self._retry_s:
-                            # This is raised before the read barrier, because the primary worker
-                            # makes its own for a forwarded query.
+                            # This is raised before the read barrier, which would be wasted: the
+                            # primary worker makes its own barrier for a forwarded query.
                             raise NotLocalError
                         barriers.refresh(since_s, began_s)
                         # The barrier may have waited until this process took over.
@@ -306,8 +308,8 @@ class LocalReader:
     def _recover_readonly(self, error: Exception, source: object, attempts: int) -> None:
         """Prepare another attempt after a read-only connection has failed to read the state.
 
-        The next attempt opens the state's files again, or loads a read cache. An error that does
-        not come from the files is raised.
+        The next attempt opens the state's files again, or loads a read cache. If `error` does not
+        come from the files, it is raised instead.
         """
         if not isinstance(error, _UNREADABLE):
             raise error
@@ -340,7 +342,11 @@ class LocalReader:
             self._source = own or self.shared, current
 
     def _choose(self, own: Any) -> Callable[[], ReadableState]:
-        """Open the nearest form of the state; return a function that returns the present state."""
+        """Open the best source of the state, and return a function that returns the present state.
+
+        The module's docstring lists the sources. `own` is the application of this process's node,
+        if the node runs here.
+        """
         machine = self._machine
         path = self._directory.path
         if own:
@@ -400,7 +406,10 @@ class LocalReader:
         return state
 
     def _warn(self, extent: str, effect: str) -> None:
-        """Warn of the read cache's size in the log and the status; the caller holds the lock."""
+        """Warn that the read cache is nearly full or outgrown, in the log and in the status.
+
+        `extent` and `effect` are phrases of the message. The caller holds the lock.
+        """
         text = (
             f"the state {extent} the {READ_CACHE_BYTES / (1 << 20):.3g} MiB of this worker's read "
             f"cache (replica). {effect} in the primary worker: more slowly, and without the "
@@ -426,9 +435,10 @@ class LocalReader:
             self._link.invalidate()
 
     def _release_when_replaced(self, shared: SharedRows) -> None:
-        """In a thread, close the shared rows once the node has replaced them, as in a purge.
+        """Wait until the node replaces its storage files, as in a purge, and then close `shared`.
 
-        This cannot wait for the next query, because the open files still hold the purged data.
+        This runs in a thread, which also ends if `shared` is closed first. The closing cannot wait
+        for the next query, because the open files still hold the purged data.
         """
         while not shared.closed.wait(_RETRY_S):
             if not shared.is_current():
@@ -438,7 +448,10 @@ class LocalReader:
 
     @property
     def has_plugin_open(self) -> bool:
-        """Whether a storage library has files open; a query keeps them open after `release`."""
+        """Whether this reader may have files of a storage library open.
+
+        Even after `release`, a running query keeps them open.
+        """
         return self.shared is not None or (self._has_shared and bool(self.running))
 
     def release(self) -> None:
@@ -464,9 +477,9 @@ class LocalReader:
             self.release()
             self._end_warning()
 
-            # A query is listed as running before it looks for the state. So a query that is not
-            # listed after the release can no longer find these rows. A worker's rows may still be
-            # part of a deploy's dry run.
+            # A query enters `running` before it looks for the state. So if `running` is empty after
+            # the release, no query can find these rows any more. Only a read-only connection drops
+            # them, because a worker's rows may still be part of a deploy's dry run.
             if self._worker is None and not self.running:
                 drop_rows(state)
 
@@ -490,7 +503,10 @@ class LocalReader:
             return self._commit
 
     def _waiter(self) -> Callable[[], None]:
-        """Return a function that waits for a commit after this call, but at most about a second."""
+        """Return a function that blocks until the next commit, but for at most about a second.
+
+        A commit between this call and the call of that function counts too.
+        """
         if self._barriers is not None:
             return self._barriers.wait_for_change
         read = self._synced_reader()

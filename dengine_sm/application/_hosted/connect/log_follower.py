@@ -1,8 +1,8 @@
-"""The read cache of a read-only connection to a shared log. It only reads, and joins no cluster.
+"""The read cache of a read-only connection to a shared log.
 
-It appends no entry, creates no log, and holds up no deploy or purge. If the entries that it needs
-were purged, it loads the newest snapshot. If the log is replaced, or restored to before what it has
-read, queries raise `DataLossError`.
+The cache only reads, and joins no cluster: it appends no entry, creates no log, and holds up no
+deploy or purge. If the entries that it needs were purged, it loads the newest snapshot. If the log
+is replaced, or restored to before what the cache has read, queries raise `DataLossError`.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class LogFollower:
 
     It outlasts an outage of the servers, so that watches continue. After any other failure, the
     next read barrier connects and loads the state again. That barrier raises `DataLossError` as
-    long as another log has taken this one's place, or the log lacks records that were applied.
+    long as the servers hold another log than before, or the log lacks records that were applied.
 
     Args:
         machine: this process's class.
@@ -74,7 +74,8 @@ class LogFollower:
         self._identity, self._furthest = "", Place()
         """The identity of the log that queries have seen, and the furthest record that they saw.
 
-        They reveal a replaced or restored log. A node keeps the same facts in its directory.
+        Comparing them with the servers reveals a log that was replaced or restored. A node keeps
+        the same facts in its directory.
         """
         self._thread = LoopThread("the connection was closed")
         self._thread.start()
@@ -95,12 +96,16 @@ class LogFollower:
         `began_s` is when the query began; the timeout counts from that time.
         """
         if self._barrier_s > began_s and self._barrier_s > time.monotonic():
-            self._barrier_s = -math.inf  # A test has set the clock back, as when a freeze ends.
+            # The last barrier is in the future, so a test has set the clock back, as when it stops
+            # freezing the time.
+            self._barrier_s = -math.inf
 
         if self._barrier_s <= since_s:
             with holding(self._lock):
                 if self._barrier_s <= since_s:
-                    # An interrupted query may block the thread, and so the barrier's own timeout.
+                    # The query that a signal handler has interrupted may block the background
+                    # thread, where the barrier's own timeout runs. So the handler's query gets a
+                    # timeout here too.
                     timeout_s = self._timeout_s if NESTED.get() else None
                     self._thread.run(self._barrier(began_s), timeout_s, began_s=began_s)
 
@@ -137,11 +142,16 @@ class LogFollower:
         except CommitLogError as exc:
             raise ClientError(str(exc), code="UNAVAILABLE", is_lasting=exc.is_lasting) from exc
 
-        if not following.done():  # otherwise a watch would never connect again
+        # If the following has ended, the barrier must not count. A watch would keep reusing it, and
+        # never connect again.
+        if not following.done():
             self._barrier_s = now_s
 
     def _left_s(self, began_s: float) -> float:
-        """Return what is left of a query's timeout; it may have waited for other queries."""
+        """Return the seconds left of the timeout of a query that began at `began_s`; at least 0.1.
+
+        The query may have spent a part of its timeout waiting for other queries.
+        """
         return min(self._timeout_s, max(began_s + self._timeout_s - time.monotonic(), 0.1))
 
     async def _next_progress(self, following: asyncio.Task[None]) -> None:
@@ -201,7 +211,11 @@ class LogFollower:
             await store.close()
 
     async def _check_furthest(self, store: LogStore, retry: RetryPolicy) -> None:
-        """Refuse a log that was restored from an older copy, which has the same identity."""
+        """Raise `DataLossError` if the log lacks records that this connection has read before.
+
+        That happens if the log was restored from an older copy. Its identity does not reveal this,
+        because the copy has the same identity.
+        """
         if not self._furthest.position:
             return
         try:
@@ -251,7 +265,10 @@ class LogFollower:
             return await in_thread(replayed, self._machine, path, snapshot), published[0].position
 
     async def _apply(self, store: LogStore, to: Application, start: Position, term: int) -> None:
-        """Let queries use a loaded state, and apply later log records to it until an error."""
+        """Make `to` the state that queries read, and keep applying the records after `start` to it.
+
+        This ends only with an exception.
+        """
         decoder = RecordDecoder(start, start.index + 1, term, "", LogClock(SystemClock()), {})
         self._store, self._application, self._place = store, to, Place(start.sequence)
         self._notify()

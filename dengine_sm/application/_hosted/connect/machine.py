@@ -1,4 +1,4 @@
-"""A `Machine` class, as `connect` needs it."""
+"""Adapts a `Machine` class to `connect`, which also handles custom state machines."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ from dengine_sm.application._model.schema_agreement import offer_of
 from dengine_sm.application._model.schema_change import declarations_of
 from dengine_sm.application._model.tasks import CURRENT
 
-# Methods import the rest when a connection opens, so that a program's own import stays fast.
+# The methods import these modules only when a connection opens, so that importing a program that
+# calls `connect` stays fast.
 if TYPE_CHECKING:
     from dengine_sm._connect.calls.dispatcher import Dispatcher
     from dengine_sm._connect.election.worker import WorkerState
@@ -35,7 +36,10 @@ _NO_KEYWORD = (
 
 @attrs.frozen
 class TypedMachine:
-    """The `Connectable` of a `Machine` class."""
+    """Creates the parts of a connection that are specific to a `Machine` class.
+
+    It implements `Connectable`, the interface through which `connect` uses any kind of machine.
+    """
 
     cls: type[Machine]
 
@@ -98,7 +102,7 @@ class TypedMachine:
         worker: WorkerState | None,
         local: LocalReader | None,
     ) -> Dispatcher:
-        """Start the background thread of a connection."""
+        """Create the dispatcher, which takes calls to the node, and start its background thread."""
         from dengine_sm._connect.election.loop import ElectionLoop
         from dengine_sm.application._hosted.connect.dispatcher import MachineDispatcher
         from dengine_sm.application._hosted.connect.primary_part import MachinePrimaryPart

@@ -4,9 +4,9 @@ The process reads the state as a local query does, and builds its new indexes on
 then starts from this work, so the other processes' commands wait only for the check of what has
 changed since. A file lock lets only one process of a directory check its deploy at a time.
 
-On `file`, the copy is a second state in memory, which the node then keeps. On `sqlite` and `lmdb`,
-the process reads the node's files instead. A process that cannot read the state takes the node over
-first, and checks its deploy afterwards.
+On the backend `file`, the copy is a second state in memory, which the node then keeps. On `sqlite`
+and `lmdb`, the process reads the node's files instead. A process that cannot read the state takes
+the node over first, and checks its deploy afterwards.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ logger = logging.getLogger("dengine_sm.connect")
 
 
 class Preparation:
-    """Checks the stored rows against this process's code, before it becomes the primary worker.
+    """Checks the stored rows against this process's code, before the process takes the node over.
 
     The present primary worker keeps serving meanwhile. The class implements `DeployCheck`, and each
     takeover uses a new instance.
@@ -88,10 +88,11 @@ class Preparation:
         return self._reader is not None and self._reader.has_plugin_open
 
     def _take_turn(self) -> bool:
-        """Take the lock that lets one process check its deploy; return False to wait for another.
+        """Try to take the lock that lets one process check its deploy; tell whether to go ahead.
 
-        The lock's holder keeps touching the file. If it has stopped doing so, it may be suspended,
-        and this process goes ahead without the lock.
+        The result is False if another process holds the lock, and keeps touching the file. If that
+        process has stopped doing so, it may be suspended, and this process goes ahead without the
+        lock. It also goes ahead if the file cannot be opened.
         """
         if self._lock is None:
             with suppress(OSError):
@@ -122,8 +123,9 @@ class Preparation:
         if self._task is None:
             return not self._take_turn()
         self._stop_following()
-        # The connection's reader may be waiting for a primary worker, and so for this very start.
-        # The start therefore waits for that reader only while it scans the rows.
+        # If the check uses the connection's reader, that reader may be waiting for a primary
+        # worker, and there is none until this process starts its node. The two must not wait for
+        # each other, so the start is then delayed only while the check is scanning rows.
         return not self.is_done and (self._reader is not None or self._is_scanning)
 
     def begin(
@@ -156,7 +158,9 @@ class Preparation:
                 work.cancel()
 
             work.result()
-        except Exception as exc:  # the node then checks at its start, and reports a lasting cause
+        # Without this check, the node checks the deploy when it starts. If the error persists, the
+        # node reports it then.
+        except Exception as exc:
             if self._head_start is None:
                 is_usual = isinstance(exc, NotLocalError | ClientError)
                 text = "%s: the deploy is checked only after the failover: %r"
@@ -174,11 +178,13 @@ class Preparation:
         if self._local is not None and self._local.shared is not None:
             return self._local
 
+        # A state that a storage plugin keeps on disk must not be copied into memory. So only for
+        # other states is the reader forced to load a read cache.
         self._reader = LocalReader(
             self._machine,
             worker.directory,
             worker,
-            is_forced=ON not in stored_by(worker.directory.path),  # no copy of a state on disk
+            is_forced=ON not in stored_by(worker.directory.path),
             may_share=True,
             timeout_s=_ANSWER_S,
             max_staleness_s=0,
@@ -262,7 +268,9 @@ class _Following:
 
     def _run(self) -> None:
         while not self._is_stopped.wait(_FOLLOW_S):
-            with suppress(DEngineError, NotLocalError):  # the next round meets the cause, too
+            # An error can be ignored here, because the check uses the same reader, and runs into
+            # the same problem when it next reads the state.
+            with suppress(DEngineError, NotLocalError):
                 self._reader.run(lambda copy: copy.view().close(), since_s=time.monotonic())
 
     def stop(self) -> None:

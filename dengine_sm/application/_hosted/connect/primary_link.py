@@ -49,7 +49,8 @@ class PrimaryLink:
     It fetches entries and rows, and tracks the log index that local queries must see.
 
     Args:
-        worker: knows whether there is a primary worker, which may be this process.
+        worker: this process's state in the election, which knows whether there is a primary worker.
+            That may be this process.
         timeout_s: how long a request may take, including the wait for a takeover.
     """
 
@@ -87,27 +88,34 @@ class PrimaryLink:
             client.close()
 
     def give_up(self) -> None:
-        """Make no further attempt at any request."""
+        """Make present and future requests fail instead of making another attempt."""
         self._is_closed = True
 
     def invalidate(self) -> None:
-        """Note that the node may be ahead of `position`, as after this connection's command."""
+        """Note that `position` may be out of date, as after a command of this connection.
+
+        The next `refresh` then asks the node for its position.
+        """
         self._wanted = object()
 
     def refresh(self, since_s: float, began_s: float) -> None:
         """Ask the node for its log index, unless `position` is recent enough for a query.
 
-        Afterwards, `position` includes every command that was acknowledged before `since_s`, and
-        the state behind every result that this connection has received.
+        Afterwards, `position` includes every command that was acknowledged before `since_s`. It is
+        also at least as new as the state from which any result of this connection has come.
 
         Args:
             since_s: an earlier read barrier is reused if it began after this time.
             began_s: when the query began; the timeout counts from that time.
         """
         if self._asker == threading.get_ident():
-            raise BlockedError  # a signal handler would take the answer to the interrupted request
+            # A signal handler has interrupted this thread's request. A second request on the same
+            # socket would receive the answer to the first.
+            raise BlockedError
         if self._barrier_s > began_s and self._barrier_s > time.monotonic():
-            self._barrier_s = -math.inf  # A test has set the clock back, as when a freeze ends.
+            # The last barrier is in the future, so a test has set the clock back, as when it stops
+            # freezing the time.
+            self._barrier_s = -math.inf
 
         while self._barrier_s <= since_s:
             with (own_barrier := _Barrier()).lock:
@@ -124,10 +132,11 @@ class PrimaryLink:
                     self._reached = wanted
 
     def _choose(self, own: _Barrier, since_s: float, began_s: float) -> _Barrier | None:
-        """Return the barrier that a query waits for or makes; None if it needs none any more.
+        """Choose the read barrier for a query; return None if a recent one has completed meanwhile.
 
-        It is another thread's barrier that began after `since_s`, or else the oldest one if no more
-        may begin, or else `own`.
+        The query waits for another thread's barrier that began after `since_s`. If there is none
+        but `_MOST_BARRIERS` are under way, it waits for the oldest. Otherwise, or if the query's
+        time is over, the result is `own`, a new barrier that the caller has to make.
         """
         with holding(self._choosing):
             # The query that a signal handler has interrupted may hold up any other barrier.
@@ -153,7 +162,10 @@ class PrimaryLink:
             self._barriers.pop(barrier, None)
 
     def _ask_for_barrier(self, client: CommandClient, began_s: float) -> None:
-        """Wait for a read barrier without the link's lock, which other queries need meanwhile."""
+        """Send a read barrier to the primary worker, and record the position in its answer.
+
+        The link's lock is not held during the wait, because other queries need it meanwhile.
+        """
         wanted = self._wanted
         before = self.position
         now_s = time.monotonic()
@@ -167,7 +179,10 @@ class PrimaryLink:
             self._reached = wanted
 
     def entries_after(self, index: int) -> list[EntryBlock]:
-        """Return the entries after `index` up to the node's state, or raise `PurgedError`."""
+        """Return the entries after the log `index`, up to the last one that the node has applied.
+
+        Raise `PurgedError` if the primary worker no longer has them all.
+        """
         with holding(self._lock):
             blocks = self._ask(Request.ENTRIES, index, time.monotonic())
         if blocks is None:
@@ -178,11 +193,11 @@ class PrimaryLink:
         ]
 
     def rows(self, max_bytes: float) -> Iterator[dict[bytes, bytes]]:
-        """Yield all rows of one state of the node.
+        """Yield all rows of the node's state in parts, which all belong to the same log index.
 
         Raises:
-            TooLargeError, PurgedError: the rows exceed `max_bytes`, or the primary worker has
-                stopped.
+            TooLargeError: the rows exceed `max_bytes`.
+            PurgedError: the primary worker has stopped.
         """
         with closing(self._new_client()) as client:
             _, _, parts = self._send(client, Request.ROWS, max_bytes, time.monotonic())
@@ -209,7 +224,10 @@ class PrimaryLink:
         self.invalidate()
 
     def _ask(self, kind: Request, number: float, began_s: float) -> Any:
-        """Send a request, and note the node's position. The caller holds the lock."""
+        """Send a request, store the node's `position`, and return the request's result.
+
+        The caller holds the lock.
+        """
         try:
             self._asker = threading.get_ident()
             index, base, value = self._send(self._client, kind, number, began_s)
@@ -269,7 +287,7 @@ def _exchange(client: CommandClient, kind: Request, number: float, timeout_s: fl
 
 
 class PrimaryTail:
-    """Follows the log through the primary worker, as a `Tail` does through files.
+    """Reads new log entries from the primary worker; `Tail` does the same from the log's files.
 
     Args:
         link: fetches the entries, and knows how far to read.

@@ -33,7 +33,10 @@ class MachinePrimaryPart:
     """The reader that runs the connection's local queries, or None."""
 
     def builder(self, directory: Directory) -> NodeBuilder:
-        """Return the node's builder; without a configuration, the directory keeps its backend."""
+        """Return a builder for the node of `directory`.
+
+        If the user has given no configuration, the node uses the backend that has stored the data.
+        """
         config = directory.config
         if not directory.is_configured:
             storage = stored_by(directory.path).partition(ON)[2]
@@ -54,7 +57,7 @@ class MachinePrimaryPart:
         )
 
     def has_plugin(self, source: MachineSource) -> bool:
-        """Tell whether a storage plugin keeps the rows."""
+        """Tell whether the state is stored by an engine plugin, such as `sqlite`."""
         return ON in source.name
 
     def is_deployed(self, node: Node) -> bool:

@@ -20,10 +20,12 @@ class LocalQueries:
         self.metrics = CallMetrics()
         self._client = client
         self._reporting = asyncio.Lock()
-        """Makes a scrape wait for a report under way, so that the scrape includes those queries."""
+        """Held while counts are sent to the node. A request for the node's metrics waits for it, so
+        that the metrics include those counts.
+        """
 
     async def run(self) -> None:
-        """Send a report shortly after each newly counted query, until this task is cancelled."""
+        """Send the counts to the node about a second after a query, until the task is cancelled."""
         loop, has_counts = asyncio.get_running_loop(), asyncio.Event()
 
         def wake() -> None:
@@ -41,7 +43,10 @@ class LocalQueries:
             await self.report()
 
     async def report(self) -> None:
-        """Send what was counted since the last report; keep it if the node has not received it."""
+        """Send the node the queries that were counted since the previous call.
+
+        If the node has certainly not received the counts, they are kept for the next call.
+        """
         async with self._reporting:
             if not (series := self.metrics.series(resets=True)):
                 return
@@ -55,7 +60,7 @@ class LocalQueries:
                     self.metrics.merge(series)
 
     async def report_last(self) -> None:
-        """Send a last report when the connection closes, without delaying the close for long."""
+        """Send the remaining counts when the connection closes, without delaying it for long."""
         with suppress(TimeoutError):
             await asyncio.wait_for(self.report(), _REPORT_S / 4)
 

@@ -48,7 +48,11 @@ class QueryThread:
         self._socket: socket.socket | None = None
 
     def start(self) -> None:
-        """Take the connection over in a new thread, unless it is busy or no thread is available."""
+        """Take the connection over in a new thread, if that is possible.
+
+        Nothing happens if the connection is closing or has unsent data, if no further thread is
+        available, or if threads are patched to be greenlets.
+        """
         transport = self._transport
         is_busy = transport.is_closing() or transport.get_write_buffer_size()
         if is_busy or len(_threads) >= _MOST_THREADS or is_patched():
@@ -87,7 +91,8 @@ class QueryThread:
     def _serve(self, connection: socket.socket) -> None:
         received = unsent = b""
         try:
-            # A timeout means that the caller is idle. The event loop meets any other error again.
+            # A timeout means that the caller is idle. Any other error can be ignored too, because
+            # the event loop gets it again once it has the socket back.
             with suppress(OSError):
                 while not unsent and (received := connection.recv(CHUNK_BYTES)):
                     if (answer := self._answer(received)) is None:

@@ -73,14 +73,18 @@ class _LimitedEngine(MemoryEngine):
             raise TooLargeError(f"the state has more than {self._max_bytes} bytes")
 
     def close(self) -> None:
-        # The state holds the `get` of this dict, so replacing the dict would not free its rows.
+        # The state keeps a reference to this dict's `get` method. So the dict has to be cleared;
+        # replacing it would not free its rows.
         if not self._views:
             self._rows.clear()
         super().close()
 
 
 def require_readable(application: Application, path: Path, format: str = "") -> None:
-    """Raise `ConfigError` if the application cannot read a directory's formats, or `format`."""
+    """Raise `ConfigError` if `path` has data in a format that the application cannot read.
+
+    If `format` is given, the application must be able to read that format too.
+    """
     names = [*stored_formats(path).values()] if path.is_dir() else []
     for name in (*names, format):
         if name and not application.reads(name):
@@ -124,7 +128,7 @@ def replayed(
     try:
         replay(application, snapshot, blocks)
     except TooLargeError:
-        engine.close()  # a reference cycle would keep its rows for long
+        engine.close()  # free the rows now, since a reference cycle would keep them for long
         raise
 
     return application
@@ -134,7 +138,7 @@ def drop_rows(state: object) -> None:
     """Free the rows of a state that `replayed` has made, and that nothing will read again.
 
     The state is part of reference cycles. The garbage collector is not aware of its size, and would
-    let several copies pile up in a process. Any other state stays as it is.
+    let several copies pile up in a process. A state that `replayed` has not made is left as it is.
     """
     if isinstance(state, ApplicationState) and isinstance(state.store, _LimitedEngine):
         state.store.close()
@@ -226,7 +230,8 @@ class ReadCache:
         with scratch_directory() as scratch, open_source(parse(path), scratch) as source:
             start, snapshot = past.sound_start(source, source.starts())
             tail = tail_of(path, start) if path.is_dir() else None
-            # An error's traceback would keep the unfinished generator, and so a file of the log.
+            # The generator is closed explicitly. Otherwise an error's traceback would keep it
+            # alive, and with it an open file of the log.
             with closing(tail.read()) if tail else nullcontext(()) as blocks:
                 application = replayed(self._machine, path, snapshot, blocks, self._max_bytes)
             application.state.is_past = tail is None or is_only_restored(path)
@@ -262,14 +267,18 @@ class FedReadCache(ReadCache):
         for rows in self._link.rows(self._max_bytes):
             state.store.write(rows)
         state.reload()
-        # This also moves the link's position up to the rows.
+        # Reading the tail also updates the link's `position`, which may be older than these rows.
         tail = PrimaryTail(self._link, state.progress.index)
         replay(application, None, tail.read())
         return application, tail
 
 
 class PastReadCache(ReadCache):
-    """A read cache that stays at a point in time, or at the end that a continuous backup had."""
+    """A read cache with a fixed, past state, which does not follow the log.
+
+    The state is the one at a given point in time, or the newest that a continuous backup had when
+    the cache was loaded.
+    """
 
     def __init__(self, machine: type[Machine], directory: Directory) -> None:
         super().__init__(machine, directory.path)

@@ -1,12 +1,12 @@
-"""Lets a read-only connection read the state's files, without ever burdening the service.
+"""Lets a read-only connection read the state's files directly, with little effect on the service.
 
 No node has to run, but the engine may create or change its lock files. The connection closes the
 files before a fork, unless a query is running. In the following cases it loads a read cache
 instead, and keeps that cache until the connection is closed:
 
 - The engine's plugin is not installed, or `state-*` belongs to another user or is not writable.
-- No node runs, and the next one would check the files first, as on `lmdb` after a kill, or after a
-  clean stop with less than 16 MiB.
+- No node runs, and the next node would have to check the files before it trusts them. That is so on
+  `lmdb` after a kill, or after a clean stop with less than 16 MiB.
 - A query finds damage, or the log has over 256 entries that the files do not have yet.
 - The files grow by 64 MiB during one query. Until then, `sqlite` may delay a few writes by 50 ms.
 
@@ -54,7 +54,7 @@ class RevokedError(StorageError):
 def open_readonly(
     machine: type[Machine], directory: Directory
 ) -> tuple[SharedRows, TailedState] | None:
-    """Open the files of a directory's state; None if a read cache has to take their place."""
+    """Open the files of a directory's state; return None if the caller must load a read cache."""
     path = directory.path
     # The master of uWSGI forks without hooks, so its workers would inherit the open storage.
     if (worker_id := getattr(sys.modules.get("uwsgi"), "worker_id", None)) and not worker_id():
@@ -83,10 +83,10 @@ def open_readonly(
 
 
 def _watch(shared: SharedRows, views: ref[_Views]) -> None:
-    """Close a read-only connection's storage files when it is dropped, or a purge deletes them.
+    """Supervise the storage files of a read-only connection, in a thread, until they are closed.
 
-    This runs in a thread. Until then, it also closes any query's view if the files have grown too
-    much while that view was open.
+    The files are closed when the connection is garbage-collected, or when the node replaces them,
+    as in a purge. A query's view is closed if the files grow too much while that view is open.
     """
     while (live_views := views()) is not None:
         live_views.limit_growth()

@@ -27,7 +27,7 @@ Decode: TypeAlias = Callable[[ApplyResult], object]
 
 
 class MachineRouter(Router):
-    """A `Router` for the encoded queries of a `Machine`."""
+    """A `Router` that also sends a `Machine`'s encoded queries and watches to the node."""
 
     def __init__(self, sender: Sender) -> None:
         super().__init__(sender)
@@ -36,23 +36,24 @@ class MachineRouter(Router):
         self._watches: set[Any] = set()
 
     def start(self) -> None:
-        """Start as a `Router` does, and begin to report the metrics of local queries."""
+        """Start routing and, in a worker, begin to send the node the metrics of local queries."""
         super().start()
         if self.worker is not None:
             self._reporting = asyncio.create_task(self.local_queries.run())
 
     def prepare_close(self) -> None:
-        """Before a close, abandon the check of this process's deploy unless a call needs it."""
+        """Before a close, abandon the check of this process's deploy, unless a call is active."""
         if self.worker is not None and not self.has_calls:
             self.worker.end_preparation()
 
     async def _disconnect(self) -> None:
-        for watch in [*self._watches]:  # or the event loop's end would close them in any order
+        # The watches are closed here, because the ending event loop would close them in any order.
+        for watch in [*self._watches]:
             with suppress(RuntimeError):  # a caller waits in the watch, and is cancelled later
                 await watch.aclose()
         if self._reporting is not None:
-            # A last report is only for another process's node, because the metrics of this
-            # process's node end with it.
+            # The remaining counts are sent only if another process runs the node. The metrics of
+            # this process's node end with it anyway.
             if self.worker and self.worker.own.primary:
                 await self.local_queries.report_last()
             self._reporting.cancel()
@@ -96,8 +97,9 @@ class MachineRouter(Router):
     ) -> ApplyResult:
         """Send a query to the primary worker, or to the servers.
 
-        This process asks to take over only if it has a higher version, or if the primary worker's
-        code cannot run the query or returns a result that this code cannot decode.
+        This process asks to become the primary worker only if its version of the class is higher,
+        or if the primary worker's code cannot run the query or returns a result that this code
+        cannot decode.
         """
         if (worker := self.worker) is None:
             return await ask()
@@ -112,7 +114,8 @@ class MachineRouter(Router):
         try:
             result = await ask()
         except ArgumentRefusedError:
-            raise  # the service's rules apply to a script that only reads
+            # No takeover: the service's rules for arguments also apply to a script that only reads.
+            raise
         except ClientError as exc:
             if exc.code == "INVALID_ARGUMENT" and worker.own.has_other_code:
                 worker.report_call(Happened.OWN_CODE_NEEDED)

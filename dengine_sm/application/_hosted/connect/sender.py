@@ -28,7 +28,10 @@ from dengine_sm.server._calls import InvalidRequestError
 
 
 class Pending(deque[asyncio.Future[ApplyResult]]):
-    """The submitted commands of one batch, in order, until their sender has taken the outcomes."""
+    """The futures of commands that were submitted to the node, in order.
+
+    A future stays here until its outcome has been taken for the command's sender.
+    """
 
     def submit(self, node: Node, commands: Sequence[bytes]) -> None:
         """Hand commands to the node. An invalid command does not make the others fail."""
@@ -51,7 +54,7 @@ class Pending(deque[asyncio.Future[ApplyResult]]):
         return self.take_ended()
 
     def take_ended(self) -> Outcomes:
-        """Remove the commands before the first one that still runs, and return their outcomes."""
+        """Remove the ended commands at the front of the queue, and return their outcomes."""
         outcomes: list[ApplyResult | Exception] = []
         while self and self[0].done():
             try:
@@ -71,9 +74,9 @@ class MachineSender(Sender):
     socket_prefix = b"\xffE2 batch"
     """The bytes that mark a message to the primary worker as a batch of commands.
 
-    They begin like a log entry that only nodes may write. A primary worker up to 0.7.0, which knows
-    no batches, therefore answers that nothing has run. The commands then go to that worker over
-    gRPC.
+    These bytes begin like a log entry that only nodes may write. A primary worker of release 0.7.0
+    or earlier, which knows no batches, therefore answers that nothing has run. The commands then go
+    to that worker over gRPC.
     """
 
     direct_sockets = 32
@@ -88,7 +91,11 @@ class MachineSender(Sender):
 
     @property
     def hands_over(self) -> bool:
-        """Whether hosts take turns to write, so that calls have to reach a node while it waits."""
+        """Whether to send batches with `hand_over`, while earlier ones still wait in the node.
+
+        A worker on a shared log does so. There, hosts take turns to write, so calls have to reach
+        the node while it waits for its turn.
+        """
         return self.worker is not None and not self.worker.directory.has_own_log
 
     async def hand_over(self, node: Node | None, commands: Sequence[bytes]) -> Handed | None:
@@ -112,8 +119,9 @@ class MachineSender(Sender):
                     idle.append(socket)
             return outcomes or []
 
-        # The prefix is not a valid command, so a primary worker, even of 0.8.0, refuses it at once.
-        # That answer shows that the batch is queued, and that the next one cannot overtake it.
+        # The prefix is sent once more, as the batch's first command. It is not a valid command, so
+        # a primary worker, even of release 0.8.0, refuses it at once. That early answer shows that
+        # the batch is queued, and that the next batch cannot overtake it.
         first = await ask([self.socket_prefix, *commands])
         return Handed(first[1:], ask) if first else None
 
@@ -151,8 +159,8 @@ class MachineSender(Sender):
     def may_send_directly(self, primary: CodeFingerprint) -> bool:
         """Tell whether a command may go straight to the primary worker, without `route`.
 
-        `route` reports commands to the election of the primary worker. The election needs that only
-        for this process's first command, and while this process's code awaits a deploy.
+        `route` tells the election of the primary worker about each command. The election needs to
+        know only of this process's first command, and of those while its code awaits a deploy.
         """
         assert self.worker is not None
         gives_way = self.worker.own.code.gives_way == GivesWay.AWAITS_DEPLOY
@@ -179,7 +187,10 @@ class MachineSender(Sender):
         return send_keyed(self.client, command)
 
     async def _send_in_order(self, commands: Sequence[bytes]) -> Outcomes:
-        """Send commands in one request, or one at a time if the request is invalid or too large."""
+        """Send commands over gRPC in one request.
+
+        If the server refuses that request as invalid or too large, send them one at a time.
+        """
         try:
             return await send_all_keyed(self.client, commands)
         except ClientError as exc:

@@ -54,12 +54,12 @@ class SharedRows:
         """
 
     def close(self) -> None:
-        """Close the reader. An open view keeps its files until it is closed or dropped."""
+        """Close the reader. An open view keeps the files open until it is closed or dropped."""
         self.closed.set()
         self._reader.close()
 
     def is_current(self) -> bool:
-        """Tell whether the node still uses this state; that usually costs one `stat`."""
+        """Tell whether the node still uses these storage files. This usually costs one `stat`."""
         try:
             # The `stat` comes before the file is read. In the other order, a file that is replaced
             # in between would count as confirmed.
@@ -114,7 +114,7 @@ def open_shared_rows(
         with storage_errors(data_dir, "find the state"):
             path = DataDirectory(data_dir).readable_state(name, backend.survives, needs_identity)
             status = path.stat()
-        # A restore makes another directory of the same name.
+        # The inode is part of the result, because a restore makes a new directory of the same name.
         return path, status.st_dev, status.st_ino
 
     state = find_state()
