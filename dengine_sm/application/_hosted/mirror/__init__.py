@@ -5,13 +5,15 @@ schema of PostgreSQL. The *replica* is the mirror's private set of the source's 
 the *copy* is the set of tables in the destination. A *claim* makes a process the destination's only
 mirror.
 
+The modules are:
+
 service.py       opens both sides, and retries after failures
 follower.py      decides when to resume, to copy again, and to erase
 replica.py       reads the source into a private replica of its rows
 backlog.py       collects the changes of the replica until they are committed
 copy.py          commits the tables with their position, in the format `mirror/1`
 writer.py        creates, alters, fills and drops the tables
-json_names.py    finds the views that read a removed name within JSON
+json_names.py    finds the user's views that read a removed field from a JSON column
 warning.py       the lines of the column `_mirror.warning`
 tables.py        turns a field's rows into the rows of its table
 database.py      what the copy needs of a database; `sqlite*.py` and `postgres*.py` provide it

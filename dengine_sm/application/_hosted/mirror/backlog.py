@@ -1,4 +1,7 @@
-"""The changes that the replica has applied, but that the SQL copy does not have yet."""
+"""The changes that a mirror has read from the log, but has not written to its SQL tables yet.
+
+The *replica* is the mirror's private set of the stored rows, and the *copy* is its SQL tables.
+"""
 
 from collections.abc import Iterable
 from functools import partial
@@ -28,8 +31,8 @@ class _Changes:
 class Backlog:
     """The changed rows that have yet to be written to the copy.
 
-    Only the latest value of each row is kept, so a correction replaces a value that the database
-    has refused.
+    Only the latest value of each row is kept. So if the database refuses a value, a later command
+    that corrects the row also removes that value from the backlog.
     """
 
     def __init__(self, fields: Iterable[MirroredField] = ()) -> None:
@@ -38,7 +41,7 @@ class Backlog:
 
     @property
     def is_full(self) -> bool:
-        """Whether a full copy has to take the place of further changes."""
+        """Whether the backlog is too large to keep, so that all rows have to be copied again."""
         return self._size_bytes > _MOST_BYTES
 
     def refill(self, field: MirroredField) -> None:
@@ -46,7 +49,7 @@ class Backlog:
         self._tables[field].must_refill = True
 
     def apply(self, changes: dict[bytes, bytes | None], replica: PastRows) -> None:
-        """Write changes to the replica, and note what they mean for each table."""
+        """Write changed rows to the replica, and add them to the backlog of their SQL tables."""
         for field, table in self._tables.items():
             keys = field.own_keys(changes)
             first_changed = [key for key in keys if key not in table.rows]
@@ -62,7 +65,7 @@ class Backlog:
                 self.refill(field)
 
     def write(self, database: Database, writer: Writer) -> None:
-        """Write the backlog, as a part of a commit."""
+        """Write the backlog to the SQL tables, within a transaction that the caller has begun."""
         for field, table in self._tables.items():
             if table.must_refill:
                 writer.refill(field)

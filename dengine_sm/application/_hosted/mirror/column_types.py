@@ -11,9 +11,10 @@ from dengine_sm.application._json.reading import duration
 
 Warn = Callable[[str], None]
 Types = Mapping[str, tuple[str, Callable[[Any, Warn], Any] | None]]
-"""Maps each `tabular.kind_of` to a column type and a function; `str` serves all unlisted kinds.
+"""Maps each kind of value (see `tabular.kind_of`) to an SQL column type and an optional adapter.
 
-The function turns a value of `export` into a value of that type, and warns if the two differ.
+A kind that is not listed uses the entry for `str`. The adapter gets a value as `dengine-sm export`
+writes it, and returns a value of the column's type. It warns if that changes the value.
 """
 
 _MOST_DIGITS, _MOST_DECIMALS = 131_072, 16_383
@@ -22,7 +23,8 @@ _JSON_TOKEN = re.compile(r'"(?:[^"\\]++|\\.)*+"|-?\d+')
 
 
 def _integer(value: Any, warn: Warn) -> Any:
-    if type(value) is str:  # SQLite would round these digits as text in a column of integers.
+    # An int beyond 64 bits arrives as text, which SQLite would round in a column of integers.
+    if type(value) is str:
         warn("an int beyond 64 bits is a BLOB of its digits")
     return value.encode() if type(value) is str else value
 
@@ -91,7 +93,8 @@ SQLITE: Types = {
 }
 POSTGRES: Types = {
     "str": ("text", _text),
-    # An `int` has no limit, and a view would keep a column from changing its type for a large int.
+    # An `int` has no limit, so it is `numeric` from the start. The column could not be widened for
+    # a large value later, because a user's view prevents a change of its type.
     **dict.fromkeys(["int", "Decimal", "number"], ("numeric", _number)),
     "bool": ("boolean", None),
     "float": ("float8", _float),

@@ -1,9 +1,13 @@
-"""Commits the tables of a mirror together with their position, in the format `mirror/1`.
+"""Commits the SQL tables of a mirror together with their log position, in the format `mirror/1`.
 
-`docs/reference/sql-tables.md` describes what users' SQL may rely on. The one row of `_mirror` also
-has the columns `effect`, with the id of the last effect in hexadecimal, and `details`, with
-`Details` as JSON. An index or constraint of the mirror is named `_mirror_KIND_HASH`.
-Release 0.10.0 refuses other keys in `details`, and ignores the column `warning`.
+The *destination* is an SQLite file or a PostgreSQL schema, and the *copy* is the mirror's tables in
+it. To *claim* a destination is to become its only mirror.
+
+`docs/reference/sql-tables.md` describes what users' SQL may rely on. The table `_mirror` has one
+row, with two further columns: `effect` has the id of the last effect in hexadecimal, and `details`
+has `Details` as JSON. An index or constraint of the mirror is named `_mirror_KIND_HASH`, where KIND
+is its purpose and HASH is `tag_of` its table. Release 0.10.0 refuses other keys in `details`, and
+ignores the column `warning`.
 """
 
 import json
@@ -46,25 +50,33 @@ class Details:
     tables: dict[str, dict[str, str]] = attrs.Factory(dict)
     """The tables that the mirror has created, with the type of each column."""
     orders: dict[str, list[str]] = attrs.Factory(dict)
-    """The `MirroredField.order` of each field, which decides between names that collide."""
+    """For each field, the fields of its record in the order in which they got their columns. If
+    the names of two columns collide, this order decides between them.
+    """
     marks: list[str] = attrs.Factory(list)
-    """Every place that `Secret` has ever marked. Marks come and go during a rolling deploy."""
+    """Every place in the data that was ever marked with `Secret`. None is forgotten, because marks
+    come and go during a rolling deploy.
+    """
     records: dict[str, list[str]] = attrs.Factory(dict)
-    """The names of the classes of records in each field, when its marks were last read."""
+    """The names of the record classes in each field, when the `Secret` marks were last read."""
     must_copy: str = "this is the first copy"
-    """Why all rows have to be copied; empty if the changes suffice."""
+    """The reason why all rows have to be copied; empty if writing the changed rows is enough."""
     must_erase: bool = False
 
 
 class Copy:
-    """The tables in a destination that is empty or a mirror; claims it, and commits to it."""
+    """The mirror's tables in a destination, and the row of `_mirror` that describes them.
+
+    The constructor claims the destination, which must be empty or a mirror already.
+    """
 
     def __init__(self, database: Database) -> None:
         self.database = database
         self.warnings = Warnings()
         self._about = database.qualified(ABOUT)
 
-        self._exists()  # A claim changes the destination, so it comes after the refusals.
+        # This refuses an unsuitable destination. It comes first, because a claim makes changes.
+        self._exists()
         try:
             database.claim()
             is_taken = database.is_pooled and self._exists() and self._is_being_written()
@@ -102,7 +114,10 @@ class Copy:
         return bool(tables)
 
     def _is_being_written(self) -> bool:
-        """Tell whether another mirror's heartbeat advances; through a pooler, no lock shows it."""
+        """Tell whether another mirror is running, by watching its position and heartbeat.
+
+        This is needed through a connection pooler, where a mirror holds no lasting lock.
+        """
         query = f"SELECT position, CAST(heartbeat AS text) FROM {self._about}"
         before = self.database.run(query)
         time.sleep(_WATCH_S)
@@ -111,7 +126,7 @@ class Copy:
     def load(self) -> Details:
         """Read the position, the details and the warning that were last committed."""
         self.has_warning_column = "warning" in self.database.columns(ABOUT)
-        """Whether `_mirror` has that column; it does not if only 0.10.0 has written the copy."""
+        """Whether `_mirror` has the column `warning`, which release 0.10.0 did not create."""
         warning = "warning" if self.has_warning_column else "NULL"
         query = f"SELECT position, effect, machine, details, {warning} FROM {self._about}"
         [row] = self.database.run(query)
@@ -124,7 +139,10 @@ class Copy:
         return self.details
 
     def add_warning_column(self) -> None:
-        """Add `_mirror.warning` to a copy that 0.10.0 wrote, or log what prevents that for now."""
+        """Add the column `_mirror.warning`, which release 0.10.0 did not create.
+
+        If a lock or logical replication prevents that for now, only log the reason.
+        """
         database = self.database
         statement = f"ALTER TABLE {self._about} ADD COLUMN warning text"
         try:
@@ -138,21 +156,26 @@ class Copy:
             warn_once(logger.name, "cannot add the column _mirror.warning yet: %s", str(exc))
 
     def dropped_tables(self) -> list[str]:
-        """Name each table that the user has dropped, and perhaps replaced with their own."""
+        """Name the mirror's tables that the user has dropped, or replaced with other tables."""
         present = self.database.tables()
         return [
             table for table in self.details.tables if tag_of(table) not in present.get(table, "")
         ]
 
     def forget_dropped(self) -> None:
-        """Let the next copy create the dropped tables again."""
+        """Forget the tables that the user has dropped, and ask for a full copy to recreate them."""
         for table in self.dropped_tables():
             del self.details.tables[table]
             self.details.must_copy = f"the table {table!r} was dropped"
 
     @contextmanager
     def commit(self, **columns: Any) -> Iterator[None]:
-        """Commit the writes of the block with the details, the warning, and other columns."""
+        """Run the block in one transaction with an update of the row in `_mirror`.
+
+        The update stores the details, the warning, and the values in `columns`. If someone else has
+        changed the row's position, details or heartbeat since this mirror's last commit,
+        `UnavailableError` is raised before the block.
+        """
         with self.database.transaction():
             is_own = "(heartbeat = $1) IS NOT FALSE"
             query = f"SELECT position, details FROM {self._about} WHERE {is_own}"
@@ -178,9 +201,10 @@ class Copy:
 
     @contextmanager
     def undoing_on_error(self) -> Iterator[None]:
-        """If the block raises, undo its changes to the details of the tables and to the warning.
+        """If the block raises, undo its changes in memory: to the warning, and to some details.
 
-        They then match the destination again, where the block's transaction is rolled back.
+        These details are `tables`, `orders` and `must_copy`. They then match the destination again,
+        where the block's transaction is rolled back.
         """
         before = deepcopy(self.details)
         warning = self.warnings.column
@@ -194,7 +218,7 @@ class Copy:
             raise
 
     def announce(self, status: str) -> None:
-        """Commit a status, the details and the warning."""
+        """Store `status` in `_mirror`, together with the present details and warning."""
         with self.commit(status=status):
             pass
 

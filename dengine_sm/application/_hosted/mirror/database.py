@@ -1,4 +1,4 @@
-"""What a mirror needs of its destination."""
+"""The interface of a mirror's *destination*: the SQL database to which it writes its tables."""
 
 import logging
 import re
@@ -19,7 +19,7 @@ class UnavailableError(StoreUnavailableError):
 
 
 class BusyError(UnavailableError):
-    """A lock cannot be taken now; the text names its holders."""
+    """A lock cannot be taken now. The error's message says who holds it."""
 
 
 class RefusedError(ConfigError):
@@ -43,25 +43,27 @@ class Database(Protocol):
     types: Types
     most_columns: int
     widens_ints: bool
-    """Whether an int in an `int | float` is written as an equal float, as in copies of 0.10.0."""
+    """Whether an int in an `int | float` column is written as an equal float, as 0.10.0 did."""
     altering_blocks_readers: bool
     is_pooled: bool
-    """Whether a claim holds only during each transaction."""
+    """Whether the connection goes through a pooler, so that the lock of `claim` is held only during
+    each transaction.
+    """
 
     def close(self) -> None:
-        """Disconnect, and give up the claim."""
+        """Disconnect, and release the lock that `claim` has taken."""
 
     def claim(self) -> None:
-        """Become the destination's only mirror; raise `BusyError` if it has one."""
+        """Take a lock that makes this the destination's only mirror, or raise `BusyError`."""
 
     def names(self, wanted: Sequence[str], *, of_tables: bool) -> list[str]:
         """Return valid and distinct names for some tables, or for the columns of one table."""
 
     def qualified(self, table: str, /) -> str:
-        """Return the name of a table for a statement."""
+        """Return a table's name as an SQL statement needs it: quoted, and with its schema."""
 
     def tables(self) -> dict[str, str]:
-        """Map the name of each table or view to a text with the name of its primary key."""
+        """Map the name of each table or view to a text that contains its primary key's name."""
 
     def columns(self, table: str) -> list[str]:
         """Name the columns of a table, without generated ones."""
@@ -70,7 +72,10 @@ class Database(Protocol):
         """Name the objects, such as indexes and views, that need a table or one of its columns."""
 
     def definitions(self, table: str) -> dict[str, str]:
-        """Return the SQL of the objects on a table or on its views, or raise `BusyError`."""
+        """Map the name of each object that uses a table, also through views, to the object's SQL.
+
+        Raise `BusyError` if a lock keeps the definitions from being read.
+        """
 
     def is_published(self, table: str) -> bool:
         """Tell whether logical replication sends a table to other databases."""
@@ -79,13 +84,16 @@ class Database(Protocol):
         """Run a statement with the values of `$1`, `$2` and so on, and return its rows."""
 
     def transaction(self) -> AbstractContextManager[object]:
-        """Commit all that the block writes, or nothing."""
+        """Return a context manager that commits all that its block writes, or nothing."""
 
     def altering(self, table: str) -> AbstractContextManager[object]:
-        """Let a part of a transaction alter a table, or undo that part and raise `BusyError`."""
+        """Return a context manager for a block that alters a table, within a transaction.
+
+        If readers hold a lock that is in the way, the block is undone and `BusyError` is raised.
+        """
 
     def retype(self, table: str, column: str, old: str, new: str) -> None:
-        """Change the type of a column, and discard all rows; the user's objects stay."""
+        """Change a column's type, and delete all rows; the user's indexes and triggers stay."""
 
     def drop_column(self, table: str, column: str, type: str) -> None:
         """Drop a column that no object needs."""
@@ -97,12 +105,19 @@ class Database(Protocol):
         """Insert any number of rows."""
 
     def erase(self, tables: Sequence[str], warnings: Warnings) -> Iterator[str]:
-        """Erase deleted values from the database's files; yield the reason for each wait."""
+        """Erase deleted values from the database's files.
+
+        Whenever this has to wait, it yields what it waits for. The caller resumes it later.
+        """
 
     def check_files(self, warnings: Warnings) -> None:
-        """Set or clear the warnings about what others must allow or do for the database's files."""
+        """Set or clear the warnings about the database's files that need someone else to act.
+
+        Examples are a WAL that grows because of a reader, and statistics that still hold deleted
+        values. This also continues any work that has waited for such a cause.
+        """
 
 
 def mentions(sql: str, name: str) -> bool:
-    """Tell whether a text has a name as a whole word."""
+    """Tell whether `sql` contains `name` as a whole word, ignoring case."""
     return bool(re.search(rf"(?i)(?<!\w){re.escape(name)}(?!\w)", sql))

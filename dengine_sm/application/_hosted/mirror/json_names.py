@@ -1,6 +1,7 @@
-"""Finds the user's objects that read the removed field of a nested record, and so get NULL.
+"""Finds the user's views and other SQL objects that read a removed field from a JSON column.
 
-No database knows that an object depends on a name within JSON, so its definition is searched.
+A mirror stores a nested record as JSON. If a field of that record is removed, such an object gets
+NULL. No database tracks a dependency on a name within JSON, so the object's SQL is searched.
 """
 
 import re
@@ -14,17 +15,23 @@ from dengine_sm.application._types.shapes import RecordShape, Shape, parse_shape
 from dengine_sm.storage._rows import Rows
 
 _TOKEN = re.compile(r"""--.*|/\*(?s:.*?)\*/|(\w+)|([>\[]?)\s*'((?:[^']|'')*)'""")
-"""Matches a comment, a word, or a text with the end of an operator such as `->>` before it."""
+"""Matches one token of SQL: a comment, a word, or a string literal.
+
+The groups are the word, any `>` or `[` before a literal (as in `->>'name'`), and the text of the
+literal.
+"""
 
 
 def removed_names(rows: Rows, field: str, part: str | None, shape: Shape) -> set[str]:
-    """Return the names that the JSON of a column has lost within the present version.
+    """Return the names of the nested fields that deploys have removed from a JSON column.
+
+    Only the earlier schemas of the class's present version are considered.
 
     Args:
         rows: the state.
         field: the stored name of the machine's field.
         part: the record field that the column holds; None if the column holds whole values.
-        shape: the present shape of the column.
+        shape: the stored description of the column's present type.
     """
     earlier: set[str] = set()
     for schema, _ in earlier_schemas_in(rows):
@@ -42,7 +49,11 @@ def _names_in(shape: Shape) -> set[str]:
 
 
 def readers(database: Database, table: str, names: Mapping[str, set[str]]) -> dict[str, str]:
-    """Map each `table.column.name` to the objects that read it, given the names of each column."""
+    """Find the user's SQL objects that read removed names from the JSON columns of `table`.
+
+    `names` has the removed names of each column. The result maps each `table.column.name` that is
+    still read to the names of the objects that read it, joined by commas.
+    """
     definitions = database.definitions(table) if any(names.values()) else {}
     users: dict[str, set[str]] = defaultdict(set)
     for user, sql in definitions.items():
@@ -53,9 +64,10 @@ def readers(database: Database, table: str, names: Mapping[str, set[str]]) -> di
 
 
 def _paths_in(sql: str, columns: Iterable[str]) -> Iterator[tuple[str, str]]:
-    """Yield each text in `sql` that may be a path into JSON, with the column that it may read.
+    """Yield each string literal in `sql` that may be a path into JSON, as `(column, path)`.
 
-    That is the column just before the text, or else each of the `columns` that `sql` mentions.
+    The column is the one just before the literal. If none of `columns` stands there, the literal is
+    yielded once for each of the `columns` that `sql` mentions.
     """
     used = {column.lower(): column for column in columns if mentions(sql, column)}
     last_word = ""

@@ -20,18 +20,24 @@ _SYSTEM_COLUMNS = "tableoid", "xmin", "cmin", "xmax", "cmax", "ctid"
 _TIMEOUTS = """SELECT name FROM unnest(ARRAY['statement_timeout', 'transaction_timeout',
         'idle_in_transaction_session_timeout', 'idle_session_timeout']) AS name
     WHERE current_setting(name, true) IS NOT NULL"""
-"""The limits that a full copy would exceed; older servers do not have all of them."""
+"""Finds the server's timeout settings, which the mirror turns off because a full copy would exceed
+them. Older servers do not have all of them.
+"""
 _KEEPALIVES = "tcp_keepalives_idle = 5", "tcp_keepalives_interval = 2", "tcp_user_timeout = 15000"
-"""With these, the server ends the session of a dead host, and with it that host's claim."""
-# A commit that a crash loses is repeated from the log, so none waits for a disk or a standby.
+"""These settings make the server end a dead host's session, which releases that mirror's lock."""
+# If a crash loses a commit, the mirror repeats it from the log. So no commit has to wait for a disk
+# or a standby.
 _SETTINGS = "SET LOCAL synchronous_commit = off; SET LOCAL lock_timeout = '20s'"
 _OUTLAST_AUTOVACUUM = """SELECT set_config('lock_timeout',
     (extract(epoch FROM current_setting('deadlock_timeout')::interval) + 1) || 's', true)"""
-"""The server cancels an autovacuum when a statement has waited for it for `deadlock_timeout`."""
+"""Sets the lock timeout to a second more than `deadlock_timeout`, to outlast an autovacuum.
+
+The server cancels an autovacuum when a statement has waited for it for `deadlock_timeout`.
+"""
 _OUTAGES = "08", "25", "40", "53", "57", "58"
-"""The classes of error codes for lost connections, standbys, deadlocks and shortages."""
+"""The SQLSTATE classes that mean an outage: lost connections, standbys, deadlocks and shortages."""
 _REFUSALS = "22", "23", "54"
-"""The classes of error codes for values, constraints and limits."""
+"""The SQLSTATE classes that mean a refused row: wrong values, constraints and exceeded limits."""
 _COLUMNS = """SELECT attname FROM pg_attribute
     WHERE attrelid = to_regclass($1) AND NOT attisdropped AND attgenerated = ''"""
 _TABLES = """SELECT relname, coalesce(conname, '')
@@ -61,10 +67,10 @@ _READERS = """SELECT pid, virtualtransaction FROM pg_locks
 
 
 class Postgres:
-    """A `Database` on one connection, which holds an advisory lock as its claim.
+    """A `Database` on one PostgreSQL connection, whose advisory lock keeps other mirrors out.
 
-    A pooler would keep a session's lock and settings for other clients. So through a pooler, each
-    transaction takes the lock and makes the settings for itself.
+    A connection pooler would pass a session's lock and settings on to other clients. So through a
+    pooler, each transaction takes the lock and makes the settings for itself.
 
     Args:
         url: the URL of the database, which may name the schema as that of a log does.
@@ -101,7 +107,7 @@ class Postgres:
         if (encoding := self.run("SHOW server_encoding")[0][0]) not in ("UTF8", "SQL_ASCII"):
             raise ConfigError(f"{self.name}: expected a database in UTF8, observed {encoding}")
 
-        # At the login, a pooler reports a process id of its own.
+        # A pooler reports a process id of its own at the login, so a different id here reveals it.
         [(pid,)] = self.run("SELECT pg_backend_pid()")
         self.is_pooled |= pid != self._connection.info.backend_pid
         scope = "LOCAL" if self.is_pooled else "SESSION"
@@ -110,7 +116,8 @@ class Postgres:
 
         settings = [*(f"{name} = 0" for (name,) in self.run(_TIMEOUTS)), *_KEEPALIVES]
         statements = [f"SET {scope} {setting}" for setting in settings]
-        statements.append("SET LOCAL lock_timeout = '2s'")  # A killed mirror's session ends soon.
+        # Wait briefly for the lock, because the session of a killed mirror ends soon.
+        statements.append("SET LOCAL lock_timeout = '2s'")
         self._beginning = "; ".join([*statements, f"SELECT {function}({key})", _SETTINGS])
         with self.transaction():
             # `IF NOT EXISTS` would need the right to create a schema, even if it exists.
@@ -154,15 +161,16 @@ class Postgres:
         with self._errors(), self._connection.transaction():
             self.run(self._beginning)
             yield
-            # A changed row is deleted and inserted, which a foreign key takes for a deletion.
+            # The mirror changes a row by deleting and inserting it. A foreign key with an ON DELETE
+            # action would therefore change the user's own rows.
             for (name,) in self.run(_CASCADES):
                 text = f"your foreign key {name!r} would delete or change your own rows; drop it"
                 raise ConfigError(f"{self.name}: {text}")
 
     @contextmanager
     def altering(self, table: str) -> Iterator[None]:
-        # New readers queue behind a request for a lock. So the request is short, and it is not
-        # repeated while the same transactions are open.
+        # New readers queue behind a request for a lock. So the request has a short timeout, and it
+        # is not repeated while a transaction that has made it fail is still open.
         name = self.qualified(table)
         readers = {*self.run(_READERS, name)}
         in_the_way = readers & self._in_the_way.pop(table, set())
@@ -181,7 +189,8 @@ class Postgres:
         raise BusyError(", ".join(named) or "a reader")
 
     def _lock(self, name: str) -> None:
-        # No reader waits for the first lock, so its request can last until an autovacuum gives way.
+        # The first lock blocks no reader, so its request can wait until an autovacuum is cancelled.
+        # The second lock blocks readers, so its request is short.
         self.run(f"{_OUTLAST_AUTOVACUUM}; LOCK {name} IN SHARE UPDATE EXCLUSIVE MODE")
         self.run(f"SET LOCAL lock_timeout = '500ms'; LOCK {name}")
         self.run(_OUTLAST_AUTOVACUUM)  # The TOAST table of long values has its own autovacuum.

@@ -1,8 +1,8 @@
 """Erases deleted values from the files of PostgreSQL: those of tables, and then of statistics.
 
-The statistics can wait for days, for a replication slot or a superuser. Their warning names the
-transaction or file in question, so that a restarted mirror goes on from there, and rewrites no
-table again.
+Erasing the statistics can take days, while it waits for a replication slot or a superuser. The
+line in `_mirror.warning` then names the transaction or file that it waits for. A restarted mirror
+continues from that line, and rewrites no table again.
 """
 
 import re
@@ -19,7 +19,7 @@ _HAS_STATISTICS = """SELECT 1 FROM pg_class c JOIN pg_namespace n ON n.oid = rel
         OR EXISTS (SELECT FROM pg_stats WHERE (schemaname, tablename) = (nspname, relname)))"""
 _IS_OWNER = """SELECT 1 FROM pg_database
     WHERE datname = current_database() AND pg_has_role(datdba, 'USAGE')"""
-# A vacuum has a snapshot too, but no row is kept for it.
+# A running vacuum has an old snapshot too, but it is ignored, since no deleted row is kept for it.
 _OLDER_TRANSACTIONS = """SELECT 'the transaction of process ' || pid FROM pg_stat_activity
     WHERE pid != pg_backend_pid() AND pid NOT IN (SELECT pid FROM pg_stat_progress_vacuum)
     AND (age(backend_xid) > age($1::xid)
@@ -28,13 +28,16 @@ _OLDER_TRANSACTIONS = """SELECT 'the transaction of process ' || pid FROM pg_sta
     WHERE age(xmin) > age($1::xid)
     UNION SELECT 'the prepared transaction ' || gid FROM pg_prepared_xacts
     WHERE age(transaction) > age($1::xid)"""
-# A transaction is in the future after a restore to another server.
+# The age of `$1` is negative after a restore to another server, where that id is in the future.
 _OLDER_SLOTS = """SELECT 'the replication slot ' || slot_name FROM pg_replication_slots
     WHERE age(catalog_xmin) > age($1::xid) AND age($1::xid) >= 0 ORDER BY 1"""
 
 
 def erase(database: Database, tables: Sequence[str], warnings: Warnings) -> Iterator[str]:
-    """Rewrite the tables, and yield the reason for each wait; then begin with the statistics."""
+    """Remove deleted values from the tables' files, and then begin to erase the old statistics.
+
+    Whenever this has to wait, it yields what it waits for.
+    """
     for table in tables:
         while reason := _analyze(database, table):
             yield reason
@@ -57,7 +60,10 @@ def erase(database: Database, tables: Sequence[str], warnings: Warnings) -> Iter
 
 
 def _analyze(database: Database, table: str) -> str:
-    """Replace a table's statistics, which hold values, or return what prevents that."""
+    """Compute a table's statistics anew, because the old ones may hold deleted values.
+
+    Return an empty text, or else what the mirror has to wait for.
+    """
     name = database.qualified(table)
     if table not in database.tables():  # The user has dropped it meanwhile.
         return ""
@@ -84,7 +90,7 @@ def _rewrite_table(database: Database, table: str) -> None:
 
 
 def continue_with_statistics(database: Database, warnings: Warnings) -> None:
-    """Take the next step that a warning about old statistics waits for, if there is one."""
+    """Continue to erase old statistics, if a warning says that this is unfinished."""
     if transaction := re.search(r"transaction (\d+)", warnings.get(Topic.SLOT)):
         _await_slots(database, warnings, transaction[1])
     elif file := re.search(r"file (\d+)", warnings.get(Topic.STATISTICS)):
@@ -92,7 +98,10 @@ def continue_with_statistics(database: Database, warnings: Warnings) -> None:
 
 
 def _await_slots(database: Database, warnings: Warnings, transaction: str) -> None:
-    """Rewrite the statistics, or warn if a slot keeps their old rows, as a logical slot does."""
+    """Rewrite the files of the statistics, or warn that a replication slot is in the way.
+
+    A logical slot keeps the old rows of the statistics until it has passed `transaction`.
+    """
     if slots := ", ".join(name for (name,) in database.run(_OLDER_SLOTS, transaction)):
         text = f"erasing old statistics waits for {slots} to pass transaction {transaction}"
         warnings.set(Topic.SLOT, f"{text}; run its consumer, or drop it")

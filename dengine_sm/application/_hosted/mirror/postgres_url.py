@@ -18,7 +18,9 @@ _DEFAULTS = """fallback_application_name='dengine-sm mirror' target_session_attr
     connect_timeout=10 keepalives_idle=5 keepalives_interval=2 tcp_user_timeout=15000"""
 _SCHEMA = re.compile("(?<=[?&])schema=([^&]*)&?")
 _EMPTIED = re.compile("[?&](options|passfile|sslcert|sslkey|sslrootcert|sslcrl)=(?![^&])")
-"""Matches an empty parameter, which the log ignores. In 0.10.0, it overrides a `PG*` variable."""
+"""Matches a URL parameter with an empty value. A `postgres` log ignores it, but the mirror of
+release 0.10.0 let it override a `PG*` environment variable, and so does this one.
+"""
 _WRONG_SETTING = re.compile("unrecognized configuration parameter|cannot be changed")
 _REFUSED_LOGIN = re.compile("password|authentication|pg_hba|does not exist|denied|invalid")
 """Matches the login failures that waiting does not cure. libpq gives them no error code."""
@@ -50,7 +52,11 @@ def parse(url: str) -> Url:
 
 
 def _parse_with_libpq(url: str, refusal: str) -> Url:
-    """Read a URL that the log refuses but 0.10.0 accepted, as with a raw `?` in its password."""
+    """Read a URL that a `postgres` log refuses, but the mirror of release 0.10.0 accepted.
+
+    An example is a URL with an unescaped `?` in its password. If libpq cannot read the URL either,
+    raise a `ConfigError` with `refusal`, the log's reason.
+    """
     address = _SCHEMA.sub("", url).partition("://")[2]
     try:
         given = conninfo_to_dict(f"postgresql://{address}", client_encoding="UTF8")

@@ -1,4 +1,4 @@
-"""Reads the source of a mirror into a replica of its rows.
+"""Reads a data directory or a shared log into a mirror's *replica*, its private set of the rows.
 
 The rows hold unmasked secrets, so this module writes only to unnamed temporary files.
 """
@@ -57,9 +57,10 @@ def _install(source: Source, start: LogId, rows: PastRows) -> None:
 
 
 def batches(source: Source, start: LogId) -> Iterator[tuple[list[Entry], float]]:
-    """Yield the entries after the log id `start` for ever, in batches that may be empty.
+    """Yield the entries after the log id `start` without end, in batches that may be empty.
 
-    Each batch comes with a Unix time at which the log had no later entry; 0 if more entries wait.
+    Each batch comes with a Unix time at which the log had no later entry. If more entries are
+    waiting to be read, that time is 0.
     """
     entries = list[Entry]()
     size_bytes = 0

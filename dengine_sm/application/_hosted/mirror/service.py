@@ -18,13 +18,19 @@ from dengine_sm.errors import CommitLogError, ConfigError, DEngineError
 from dengine_sm.log._retry import is_outage
 
 _ATTEMPTS = 3
-"""How often an error other than an outage may repeat. A trim during a read causes such errors."""
+"""The mirror stops after this many errors in a row that are not outages.
+
+One error is not enough, because a purge of the log during a read also causes such an error. A
+`ConfigError` stops the mirror at once.
+"""
 
 
 def mirror(
     where: Path | NodeConfig, connect: Callable[[], Database], *, replace: bool, once: bool
 ) -> Generator[Report]:
-    """Bring a mirror up to date again and again; the caller pauses after each report.
+    """Keep a mirror up to date, and yield its progress after each pass over the log or failure.
+
+    The caller pauses before it asks for the next pass.
 
     Args:
         where: a data directory, or a configuration with a shared log.
@@ -40,7 +46,7 @@ def mirror(
             try:
                 with _opened(where) as (source, identity):
                     machine = _machine_of(source)
-                    # The claim on the destination outlasts a failure of the source.
+                    # After a failure of the source, the destination stays open and locked.
                     copy = copy or Copy(destination.enter_context(closing(connect())))
                     _match(copy, identity, machine, replace)
                     replace = False
@@ -70,7 +76,7 @@ def mirror(
 
 
 def _warn_of_stop(copy: Copy) -> None:
-    """Store a warning, so that an alert fires at once.
+    """Store in `_mirror.warning` that the mirror has stopped, so that an alert fires at once.
 
     If the destination refuses the warning, the stopped heartbeat fires the alert instead.
     """
@@ -112,12 +118,13 @@ def _machine_of(source: Source) -> str:
 
 
 def _match(copy: Copy, identity: str, machine: str, replace: bool) -> None:
-    """Load the copy's position, and check that the copy is of this source.
+    """Load the state of the mirror's tables, and raise `ConfigError` if they have another source.
 
-    A new copy, or one that is to be replaced, is bound to this source instead.
+    If the tables are new, or `replace` is true, record this source as theirs instead.
     """
     details = copy.load()
-    # A first copy that was interrupted has left values in the files, which a purge may concern.
+    # An interrupted first copy has left values in the database's files. The source may have purged
+    # these values since, so they have to be erased.
     details.must_erase |= bool(details.source) and not copy.effect
     if replace or not details.source:
         if details.source:

@@ -29,7 +29,9 @@ from dengine_sm.files import storage_errors
 _BUSY_S = 0.1
 """How long SQLite waits for a lock at a time. No signal is handled meanwhile."""
 _ATTEMPTS = 20
-"""How often a checkpoint waits that long for readers, before the mirror writes again."""
+"""How many checkpoints are tried to empty the WAL, each waiting `_BUSY_S` for readers, before the
+mirror gives up and writes again.
+"""
 _AGAIN_S = 15.0
 """The seconds between attempts to empty the WAL, while a warning says that the WAL grows."""
 _WAL_BYTES = 16 << 20
@@ -93,18 +95,24 @@ class Sqlite:
         self._open.callback(self._stop)
 
     def _stop(self) -> None:
-        """Disconnect, but keep `-wal` and `-shm`, which a reader may be unable to create."""
+        """Empty the WAL before a close, and keep the files `-wal` and `-shm` where that helps.
+
+        SQLite would delete these files, but a reader needs them, and may be unable to create them.
+        """
         self._empty_wal()
         self._require_same_files()
         self._share_side_files()
 
-        # Private files would lock out a user who is given the database, and could create their own.
+        # The files are not kept if the database is private and others may write to its directory.
+        # A user who is given access to the database later could create both files, but would be
+        # locked out by private ones.
         directory = self._path.parent.stat()
         may_others_create = directory.st_mode & 0o022 or directory.st_uid != os.geteuid()
         if may_others_create and not self._path.stat().st_mode & 0o044:
             return
 
-        # The last connection deletes both files, unless it is read-only.
+        # The last connection to close deletes both files, unless it is read-only. So a read-only
+        # connection is made the last.
         address = f"{self._path.as_uri()}?mode=ro"
         with self._errors(), closing(sqlite3.connect(address, uri=True)) as last:
             last.execute("PRAGMA schema_version").fetchall()
@@ -168,7 +176,8 @@ class Sqlite:
     @contextmanager
     def transaction(self) -> Iterator[None]:
         self._require_same_files()
-        # A long reader makes each attempt wait in vain, so one is due only at each power of two.
+        # While a long read is open, each attempt to empty the WAL waits in vain. So an attempt is
+        # made only when the size of a large WAL has passed another power of two.
         before, self._wal_bytes = self._wal_bytes, self._wal.stat().st_size
         if self._wal_bytes.bit_length() > max(before, _WAL_BYTES).bit_length():
             self._empty_wal()
@@ -233,7 +242,8 @@ class Sqlite:
             with self._errors():
                 self._connection.executemany(f"INSERT INTO {into}", counted)
         except ConfigError as exc:
-            # An expression that fails for a value has the same code as a wrong statement.
+            # An SQL expression that fails for one value has the same error code as a wrong
+            # statement, so the message has to tell them apart.
             is_of_value = _code_of(exc.__cause__) == "SQLITE_ERROR" and not _MISSING.search(
                 str(exc)
             )
@@ -259,9 +269,10 @@ class Sqlite:
         warnings.set(Topic.WAL, text if is_growing else "")
 
     def _empty_wal(self) -> bool:
-        """Move all commits from the WAL into the file, and tell whether readers have allowed it.
+        """Move all commits from the WAL into the database file; return False if readers prevent it.
 
-        Readers whose transactions overlap leave the WAL only while nothing is written to it.
+        This tries repeatedly without writing in between. Readers whose transactions overlap stop
+        using the WAL only while nothing is written to it.
         """
         self._is_wal_held = not any(self._checkpoint() for _ in range(_ATTEMPTS))
         self._emptied_s = time.monotonic()

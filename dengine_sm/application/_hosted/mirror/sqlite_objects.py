@@ -1,4 +1,7 @@
-"""Finds the user's objects that need a table or column, which SQLite does not record."""
+"""Finds the user's views, indexes and triggers that depend on a table or column in SQLite.
+
+SQLite does not record such dependencies.
+"""
 
 from collections import Counter
 from contextlib import suppress
@@ -25,7 +28,8 @@ def dependents(database: Database, table: str, column: str = "") -> list[str]:
     try:
         database.run(f"ALTER TABLE {quoted(table)} RENAME {column and quoted(column)} TO {_PROBE}")
         names = {name for name, sql in database.run(_OBJECTS) if _PROBE in sql}
-        # A quoted name that comes through `SELECT *` is not renamed, and turns into a text.
+        # If a view gets the column through `SELECT *` and names it in double quotes, SQLite does
+        # not rename it there, but now reads the name as a string. So look for new strings.
         names |= {f"view {view}" for view in views if _texts_in(database, view) - before[view]}
         if column and database.tables()[table].count(_PROBE) > 1:
             names.add("a generated column")
@@ -34,13 +38,14 @@ def dependents(database: Database, table: str, column: str = "") -> list[str]:
         # A view is broken, or the new name has broken it. Search the SQL for the name instead.
         reached = definitions(database, table)
         suspects = {name for name, sql in reached.items() if mentions(sql, column or table)}
-        broken = {f"view {view}" for view in views if f"error in view {view}:" in str(exc)}
-        return [*suspects | broken] if suspects else []
+        broken_views = {f"view {view}" for view in views if f"error in view {view}:" in str(exc)}
+        return [*suspects | broken_views] if suspects else []
 
 
 def _texts_in(database: Database, view: str) -> Counter[str]:
-    """Count the constant texts in a view, as SQLite has compiled it."""
-    # The comment avoids the cache, whose EXPLAIN would not notice a change of the schema.
+    """Count the string constants in a view, as SQLite has compiled it; none if it is broken."""
+    # The unique SQL comment bypasses the statement cache. A cached EXPLAIN would not notice a
+    # change of the schema.
     with suppress(ConfigError):
         steps = database.run(f"EXPLAIN SELECT * FROM {quoted(view)} -- {uuid4()}")
         return Counter(text for _, opcode, _, _, _, text, *_ in steps if opcode == "String8")

@@ -21,9 +21,11 @@ Row = list[Any]
 
 
 class MirroredField:
-    """A field as a table of `export`, with the primary key `_id` before its other columns.
+    """Maps one field of a `Machine` to its SQL table.
 
-    A key can be masked, huge or ambiguous, so `_id` is the item's place in the stored container.
+    The table has the primary key `_id`, followed by the columns that `dengine-sm export` writes. An
+    item's own key cannot be the primary key, because it can be masked, huge or ambiguous. So `_id`
+    is the item's *place*, the bytes that locate it in the stored container.
 
     Args:
         field: the stored field.
@@ -55,7 +57,7 @@ class MirroredField:
         self.columns = {"_id": types["bytes"][0]}
         """The type of each column, by its name."""
         self.kinds: dict[str, set[str]] = {}
-        """The `tabular.member_kinds` of each column but `_id`."""
+        """For each column but `_id`, the kinds of values that it holds, such as `int` or `json`."""
 
         self._adapters = []
         for position, (name, (wanted, shape)) in enumerate(zip(names[1:], shapes, strict=True)):
@@ -79,13 +81,16 @@ class MirroredField:
         self.salt = os.urandom(32) if sort_key and may_be_masked(sort_key) else b""
         """The salt for hashing the `_id` of a `Table` whose keys may be secret; otherwise empty.
 
-        The place of an item in a `Table` is its key, so a secret one must not be shown. The salt is
-        never stored, because guesses of a key could then be tested.
+        The place of an item in a `Table` is its key, so `_id` would reveal a secret key. The salt
+        is never stored, because guesses of a key could then be tested.
         """
         self._prefix, self._start = self._origin()
 
     def _origin(self) -> tuple[bytes, int]:
-        """Return the prefix of the items' rows, and the place of a list's first item."""
+        """Return the key prefix of the items' rows, and the stored position of a list's first item.
+
+        For a field that is not a list, the position is 0.
+        """
         is_list = self.field.kind == "list"
         return self.field.item_prefix(), self.field.positions().start if is_list else 0
 
@@ -120,7 +125,10 @@ class MirroredField:
             yield [id, *row]
 
     def describe(self, row: Row) -> str:
-        """Name a row by its key, or by its first values if it has no key that can be shown."""
+        """Describe a row for a message: by its key, or else by its first four values.
+
+        The values are used if the row has no key, or if its key may be masked.
+        """
         key_shape = self.field.key_shape
         count = 1 if key_shape and not may_be_masked(key_shape) else 4
         values = [*zip(self.columns, row, strict=True)][1 : 1 + count]

@@ -1,4 +1,4 @@
-"""The column `_mirror.warning`, which has a line `TOPIC: TEXT` for each reason to act."""
+"""The column `_mirror.warning`, with a line `TOPIC: TEXT` for each problem that needs the user."""
 
 import logging
 from enum import StrEnum
@@ -18,7 +18,7 @@ class Topic(StrEnum):
 
 
 class Warnings:
-    """The lines of the warning. A stored line stays until its cause has been checked again.
+    """The lines of `_mirror.warning`. A stored line stays until its cause has been checked again.
 
     No line quotes a row's values, because a reader of `_mirror` may not be allowed to see them.
     """
@@ -28,13 +28,13 @@ class Warnings:
         self._logged: dict[Topic, str] = {}
 
     def load(self, column: str | None) -> None:
-        """Replace the lines with those of the column."""
+        """Replace all lines with those in `column`, a stored value of `_mirror.warning`."""
         lines = (line.partition(": ") for line in (column or "").splitlines())
         self._texts = {topic: text for topic, _, text in lines}
 
     @property
     def column(self) -> str | None:
-        """The value to store."""
+        """The value for `_mirror.warning`: all lines as one text, or None if there are none."""
         return (
             "\n".join(f"{topic}: {self.get(topic)}" for topic in Topic if self.get(topic)) or None
         )
@@ -44,11 +44,15 @@ class Warnings:
         return self._texts.get(topic, "")
 
     def set(self, topic: Topic, text: str) -> None:
-        """Replace a line, and log the change; an empty text removes the line."""
+        """Replace a topic's line; an empty text removes it.
+
+        A change is logged, except for the topics `WAITING` and `STOPPED`.
+        """
         text = " ".join(text.split())
         self._texts[topic] = text
         if topic in (Topic.WAITING, Topic.STOPPED):
-            return  # The command reports these, also while the destination is unreachable.
+            # `dengine-sm mirror` logs these itself, also while the destination is unreachable.
+            return
 
         before = self._logged.get(topic, "")
         self._logged[topic] = text

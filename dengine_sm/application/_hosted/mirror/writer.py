@@ -1,4 +1,7 @@
-"""Creates, alters, fills and drops the tables of a mirror, beside the user's objects."""
+"""Creates, alters, fills and drops the SQL tables of a mirror.
+
+The *user's objects* are the views, indexes, triggers and constraints that the user has added.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
@@ -17,7 +20,10 @@ _SHORT_KEY = 200
 
 
 class _RefusedRowError(Exception):
-    """Carries a refusal out of its transaction, in which PostgreSQL answers no further query."""
+    """Carries a refused row out of its transaction, so that the cause can be looked up.
+
+    After an error, PostgreSQL answers no further query within the same transaction.
+    """
 
     def __init__(self, cause: RefusedError, field: MirroredField, row: Row | None) -> None:
         self.cause = cause
@@ -26,13 +32,13 @@ class _RefusedRowError(Exception):
 
 
 class Writer:
-    """Writes the tables of a copy."""
+    """Writes rows to the SQL tables of a mirror, and adapts the tables to the machine's fields."""
 
     def __init__(self, copy: Copy) -> None:
         self._copy = copy
         self._database = copy.database
         self.may_have_unused = True
-        """Whether another `drop_unused` may drop something, or change its warning."""
+        """Whether `drop_unused` is worth calling again: it may drop something, or end a warning."""
 
     # Rows
 
@@ -40,7 +46,8 @@ class Writer:
         """Call `commit`, which writes rows; retry with a hash index if a key is too long.
 
         Raises:
-            RefusedError: it names the row, and the user's objects on its table.
+            RefusedError: the database refuses a row. The message names the row, and the user's
+                objects on its table.
         """
         try:
             commit()
@@ -55,7 +62,10 @@ class Writer:
             self.write(commit)
 
     def insert(self, field: MirroredField, rows: Callable[[], Iterator[Row]]) -> None:
-        """Add rows to a table, within `write`; `rows` is called again to find a refused row."""
+        """Insert the rows that `rows()` yields; call this only from the `commit` of `write`.
+
+        If the database refuses a row, `rows` is called again to find that row.
+        """
         try:
             self._database.insert(field.table, field.columns, rows())
         except RefusedError as exc:
@@ -63,7 +73,7 @@ class Writer:
             raise _RefusedRowError(exc, field, row) from exc
 
     def refill(self, field: MirroredField) -> None:
-        """Replace all rows of one table, within `write`."""
+        """Replace all rows of one table; call this only from the `commit` of `write`."""
 
         def rows() -> Iterator[Row]:
             progress = ProgressLog(logger)
@@ -76,11 +86,11 @@ class Writer:
         self.insert(field, rows)
 
     def _empty(self, table: str) -> None:
-        """Delete all rows with `DELETE`, the only way that the user's row triggers see."""
+        """Delete all rows of a table. This uses `DELETE`, so that the user's row triggers fire."""
         self._database.run(f"DELETE FROM {self._database.qualified(table)}")
 
-    # The index on the keys. A B-tree also sorts, but PostgreSQL limits its entries to 2,704 bytes.
-    # So a table with a longer key gets a hash index instead.
+    # The index on the column `key`. A B-tree is preferred, because it also sorts. But PostgreSQL
+    # limits its entries to 2,704 bytes, so a table with a longer key gets a hash index instead.
 
     def _index_keys(self, table: str) -> None:
         name = self._database.qualified(table)
@@ -120,7 +130,10 @@ class Writer:
     # A full copy
 
     def replace_all(self, fields: Sequence[MirroredField], **columns: object) -> None:
-        """Copy all rows in one commit, and adapt the tables, within `write`."""
+        """Adapt the tables to `fields`, and replace all their rows in one transaction.
+
+        `columns` are values for the row in `_mirror`. Call this only from the `commit` of `write`.
+        """
         database = self._database
         details = self._copy.details
         self._copy.forget_dropped()
@@ -132,8 +145,9 @@ class Writer:
 
         retyped = [field for field in fields if self._new_types(field)]
         if database.altering_blocks_readers:
-            # Readers wait until an alteration commits, so new columns get a short transaction. A
-            # rehearsal finds what is in the way of a new type, before the long transaction does.
+            # Readers wait until an alteration commits, so new columns are added in short
+            # transactions of their own. Changes of type are first tried and rolled back, to find
+            # any obstacle before the long transaction begins.
             with database.transaction():
                 database.run("SAVEPOINT rehearsal")
                 self._retype(retyped)
@@ -149,7 +163,9 @@ class Writer:
             for table in details.tables.keys() - {field.table for field in fields}:
                 self._empty(table)
             if not database.altering_blocks_readers:
-                self.drop_unused(fields)  # SQLite refuses a new name that differs only in case.
+                # This precedes the filling, because SQLite refuses a new name that differs from an
+                # existing one only in case.
+                self.drop_unused(fields)
 
             self._fill(fields, retyped)
             if database.altering_blocks_readers:
@@ -217,7 +233,10 @@ class Writer:
     # Removed fields
 
     def drop_unused(self, fields: Sequence[MirroredField]) -> None:
-        """Drop the tables and columns of removed fields in a commit; warn of those that stay."""
+        """Drop the tables and columns of removed fields, and warn of those that cannot be dropped.
+
+        The caller must be within `Copy.commit`.
+        """
         wanted = {field.table: field.columns for field in fields}
         tables = self._copy.details.tables
         dropped = self._copy.dropped_tables()
@@ -239,9 +258,10 @@ class Writer:
         self._warn_of(kept, fields)
 
     def _warn_of(self, kept: dict[str, str], fields: Sequence[MirroredField]) -> None:
-        """Warn of removed fields that the user's objects still use, also of those within JSON.
+        """Warn of removed fields that the user's objects still use, also within JSON columns.
 
-        `kept` maps each emptied table or column to the objects or the error that kept it in place.
+        `kept` maps each table or column that was emptied, but could not be dropped, to the objects
+        or the error that prevented the drop.
         """
         try:
             for field in fields:
@@ -250,7 +270,7 @@ class Writer:
         except BusyError:
             self.may_have_unused = True
             if not kept:
-                return  # An earlier warning stays until the next look.
+                return  # An earlier warning stays until the next call.
 
         texts = [
             f"{place} is no longer a field, but stays empty for {kept[place]}" for place in kept

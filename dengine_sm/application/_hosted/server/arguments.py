@@ -26,7 +26,10 @@ _OTHERS = bytes(set(range(256)) - set(b"[{]}"))
 
 
 def from_body(call: Operation[Any, Any, Any], body: bytes) -> list[Any]:
-    """Return all arguments in order, given a JSON object or nothing; or raise TypeError."""
+    """Return a call's arguments in order, from a body that is a JSON object or is empty.
+
+    Raise `TypeError` if the body does not fit the call.
+    """
     try:
         members = _parse(body) if body.strip() else {}
     except ValueError as exc:
@@ -37,7 +40,10 @@ def from_body(call: Operation[Any, Any, Any], body: bytes) -> list[Any]:
 
 
 def from_url(call: Operation[Any, Any, Any], query: str) -> list[Any]:
-    """Return all arguments in order, given `name=value&...`; or raise TypeError."""
+    """Return a call's arguments in order, from a URL's query string such as `name=value&...`.
+
+    Raise `TypeError` if the query string does not fit the call.
+    """
     try:
         pairs = parse_qsl(query, keep_blank_values=True, errors="strict")
     except ValueError as exc:
@@ -51,8 +57,8 @@ def from_url(call: Operation[Any, Any, Any], query: str) -> list[Any]:
 def _parameter(type_: Type, text: str) -> Any:
     """Return the value of a parameter in a URL.
 
-    The text is read as JSON where the OpenAPI document asks for JSON, and otherwise like an
-    argument on the command line.
+    The text is read as JSON if the OpenAPI document asks for JSON there. Otherwise, or if that
+    fails, it is read like an argument on the command line.
     """
     if not type_.classes <= {str, bytes, type(None)}:
         # This only enforces the limits on JSON. Text that is not JSON, such as a date, is fine.

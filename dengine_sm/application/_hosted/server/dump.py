@@ -1,7 +1,7 @@
 """Streams the dump of an application.
 
 A thread writes the dump to an unnamed temporary file, from which the response is read. So a slow
-client holds no read view open, for which stopping and rebuilding would have to wait.
+client holds no read view open, which would delay a stop of the node or a rebuild of its state.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ async def dump(node: Node, prefix: str) -> AsyncGenerator[bytes]:
     with storage_errors(directory, "write a dump"):
         spool = TemporaryFile(dir=directory)  # noqa: SIM115 - closed below
 
-    # Only this many bytes may be sent. They end with a whole line, so that an error can follow.
+    # Only this many bytes of the file may be sent so far. They end with a whole line, so that an
+    # error message can still follow on a line of its own.
     whole_bytes = 0
 
     def write(application: Application) -> None:

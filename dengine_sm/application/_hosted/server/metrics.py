@@ -17,12 +17,13 @@ from dengine_sm.server._metrics import buckets_of
 
 
 def count_queries(node: Node, request: node_pb.ReportQueriesRequest) -> None:
-    """Count the queries that another process has run."""
+    """Add the local queries that another process has reported to the node's metrics."""
     state = machine_of(node).state
     state.metrics.merge(
         Series("query", query.name, query.outcome, query.counts[:], query.sum_s)
         for query in request.queries
-        # The sender may have other code, and the labels must stay bounded.
+        # Unknown names and outcomes are dropped. The sender may have other code, and the number of
+        # label values must stay bounded.
         if isinstance(state.newest.operations.get(query.name), Query)
         and query.outcome in OUTCOMES
         and len(query.counts) == len(BOUNDS_S) + 1
@@ -35,11 +36,13 @@ def metrics(node: Node) -> Iterator[Metric]:
         return
 
     series = application.state.metrics.series()
+    # Every counter is exported from the start, as 0. Otherwise Prometheus's `increase` would miss a
+    # first failure.
     totals = {
         (kind, name): dict.fromkeys(["failed", "rejected"] if kind == "timer" else OUTCOMES, 0)
         for name, operation in application.state.newest.operations.items()
         for kind in (["query"] if operation.is_read_only else ["command", "timer"])
-    }  # counters begin at 0, because `increase` would miss a first failure otherwise
+    }
     for counted in series:
         totals.setdefault(counted[:2], dict.fromkeys(OUTCOMES, 0))[counted.outcome] = sum(
             counted.counts

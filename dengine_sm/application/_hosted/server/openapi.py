@@ -89,7 +89,8 @@ def _methods(call: Operation[Any, Any, Any], schemas: Json) -> Json:
             required.append(parameter.name)
         else:
             with suppress(TypeError):
-                # Any other default would not be valid input in JSON, or would reveal too much.
+                # A default is shown only if pydantic's rules leave its JSON as it is. Otherwise it
+                # would not be valid input, or would reveal too much.
                 if is_shown_as_stored(parameter.default):
                     schema["default"] = json_of(parameter.default)
 
@@ -109,7 +110,7 @@ def _methods(call: Operation[Any, Any, Any], schemas: Json) -> Json:
 
 
 def _common(call: Operation[Any, Any, Any], schemas: Json) -> Json:
-    """Return what GET and POST share: the docstring and the responses."""
+    """Return the OpenAPI fields that a call's GET and POST share: tags, texts and responses."""
     summary, _, rest = inspect.cleandoc(call.__doc__ or "").partition("\n\n")
     texts = {"summary": " ".join(summary.split()), "description": rest}
     result = _object({"result": json_schema(call.result_type, schemas, is_result=True)}, ["result"])

@@ -1,4 +1,7 @@
-"""An application as JSON over HTTP; `server/_machine.py` lists the paths, and checks the rights."""
+"""Serves the calls and the state of a `Machine` as JSON over HTTP.
+
+`server/_machine.py` lists the paths, and checks the user's rights.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,7 @@ logger = logging.getLogger("dengine_sm.server")
 
 
 async def answer_page(node: Node, request: PageRequest, limits: Limits) -> Answer:
-    """Run a command or a query, or show the state."""
+    """Answer an HTTP request: run a command or query, or show the state or OpenAPI document."""
     try:
         return await _answer(node, request, limits)
     except Rejected as exc:
@@ -146,7 +149,7 @@ async def _posted(call: Any, headers: Mapping[str, str], body: bytes) -> list[An
 
 
 def _key_in(header: str) -> str:
-    """Return an idempotency key, which may be in double quotes."""
+    """Decode the `Idempotency-Key` header as UTF-8, and remove any double quotes around it."""
     try:
         key = header.encode("latin-1").decode()
     except UnicodeError:
@@ -173,14 +176,16 @@ def _view(kind: str, name: str, after: str) -> Callable[[Application], bytes]:
 
 def _encode_result(call: Any, result: Any) -> bytes:
     body = response_of({"result": json_of(shown_result(call, result))})
-    # Searching the text spares most results the slower walk by their type.
+    # A bool that is declared as a number has to be sent as 0 or 1. Finding one by its type is slow,
+    # so that is done only if the JSON may contain a bool.
     has_bool = b"true" in body or b"false" in body
     exact = with_numbers(call.result_type, result) if has_bool else result
     return body if exact is result else _encode_result(call, exact)
 
 
 def _rejection(error: Rejected) -> HttpError:
-    # HTTP clients compare the name, and cannot know that one class derives from the other.
+    # These subclasses are reported under the name of their base class, because HTTP clients compare
+    # names, and cannot know that one class derives from another.
     kind = Rejected if type(error) is CodeNotDeployed else type(error)
     kind = DeployPending if kind is _MigrationPending else kind
     status = (

@@ -1,4 +1,4 @@
-"""The `ServerPart` of a `Machine`."""
+"""Collects the handlers that the server uses only for a `Machine`, as a `ServerPart`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ class _MachinePart:
     metrics = staticmethod(metrics.metrics)
 
     async def erase(self, node: Node) -> None:
-        # A wrapper may forward `__service__`, and have an evaluator that knows no such request.
+        # Only an `Application` is asked to erase. A class that wraps one may forward its attribute
+        # `__service__`, and so get this part, but have an evaluator that knows no such request.
         request = purge.FIRST_REQUEST if isinstance(machine_of(node), Application) else None
         while request is not None:
             result = await core_of(node).commit_own(request)
