@@ -171,7 +171,7 @@ _fields_of = attrgetter(*(field.name for field in attrs.fields(Progress)))
 
 @attrs.define
 class Effect:
-    """The rows that a batch of commands has changed, as one commit for the log."""
+    """The rows that one batch of commands, timers or maintenance has changed."""
 
     base: bytes
     id: bytes

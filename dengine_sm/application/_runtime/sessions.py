@@ -31,7 +31,7 @@ class Sessions:
         """
 
     def run_once(self, call: Call, run: Callable[[], Answer], elapsed_ms: int, most: int) -> Answer:
-        """Call `run`, unless the session has already run this call; then return the stored answer.
+        """Return the answer of `run`, or the stored answer if the session has already run the call.
 
         The answer is an error if the session is unknown, or has since run a later call.
         """
