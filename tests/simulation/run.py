@@ -13,6 +13,7 @@ from simulation.world import dice, now
 
 from dengine_sm import CommitLogError, DEngineError
 from dengine_sm.application import SchemaError
+from dengine_sm.application.failures import ConversionFailed
 from dengine_sm.config import HistorySection
 from dengine_sm.errors import ProposalOutcomeUnknown, UpgradeRequiredError
 from dengine_sm.node._readiness import why_not_ready
@@ -159,7 +160,9 @@ async def _start(host):
             is_excused = service.is_replaced
             host.machine = cluster.workload.releases[-1]
         else:
-            is_of_log = isinstance(exc, CommitLogError | ProposalOutcomeUnknown)
+            # A migration reports a full log with an error of its own.
+            is_full = isinstance(exc, ConversionFailed) and "the log is too full" in str(exc)
+            is_of_log = is_full or isinstance(exc, CommitLogError | ProposalOutcomeUnknown)
             is_excused = (
                 is_of_log and max(host.troubled_s, cluster.servers.full_s) > service.began_s
             )
