@@ -52,6 +52,24 @@ async def test_an_older_snapshot_whose_upload_begins_later_does_not_delete_a_new
     assert len(empty.service.node._core.shared._follower.published) == 2
 
 
+@scenario
+async def test_a_stop_during_a_snapshot_that_another_node_has_asked_for_is_no_warning(cluster):
+    async def write_for_ever(*_):
+        cluster.tell(stopping, "snapshot")
+        await asyncio.Event().wait()
+
+    asking, stopping = await cluster.start("file", 2)
+    stopping.service.node._core.manager.machine.generate_snapshot_data = write_for_ever
+    await send(asking, Put(b"key", b"value"))
+    taking = asyncio.create_task(asking.call(lambda node: node.take_snapshot()))
+    await cluster.next_moment(["snapshot"])
+
+    await stopping.stop()
+    await taking
+
+    assert not [line for line in cluster._trace if "no snapshot was taken at the mark" in line]
+
+
 async def purge(host):
     for _ in range(3):
         await send(host, Put(b"key", b"new"))
