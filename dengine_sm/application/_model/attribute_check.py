@@ -23,7 +23,7 @@ _HOLD_NO_STATE = Enum, MappingProxyType, ModuleType, logging.Logger, logging.Log
 
 
 def no_field(cls: type, name: str) -> str:
-    """Return why a machine cannot keep an attribute, and what to write instead."""
+    """Return the message for an attribute that is no field: why it is not stored, and the fix."""
     owner = next((base for base in cls.__mro__ if name in (*_annotations(base), *vars(base))), cls)
     if "__body__" in vars(owner):
         advice = "annotate it in the class, with the type to store"
@@ -35,18 +35,21 @@ def no_field(cls: type, name: str) -> str:
 def check(cls: MachineClass, root: type) -> None:
     """Warn of each mutable class attribute that is neither a field nor a `ClassVar`.
 
-    It also wraps the class's caches, so that they keep no value that depends on the state.
+    It also wraps the class's `cached_property` and `functools.cache` members, so that they keep no
+    value that depends on the state. `root` and its bases are not checked.
     """
     bases = [base for base in reversed(cls.__mro__) if base not in root.__mro__]
     members = {name: member for base in bases for name, member in vars(base).items()}
     hints = [item for base in bases for item in _annotations(base).items()]
-    declared = {*dir(root), *(name for name, hint in hints if "ClassVar" in str(hint))}
-    # These bases gave their warnings when they were defined. A strict class checks them again,
-    # because it has to refuse their attributes.
-    checked = [base for base in bases[:-1] if "__body__" in vars(base) and not cls.__is_strict__]
+    exempt_names = {*dir(root), *(name for name, hint in hints if "ClassVar" in str(hint))}
+    # A base that is a `Machine` or a `Part` gave its own warnings when it was defined, so its
+    # attributes are skipped. A strict class skips none, because it has to refuse them.
+    checked_bases = [
+        base for base in bases[:-1] if "__body__" in vars(base) and not cls.__is_strict__
+    ]
 
     for name, member in members.items():
-        is_exempt = name in declared or name.startswith("__")
+        is_exempt = name in exempt_names or name.startswith("__")
         if isinstance(member, cached_property) and not isinstance(member, ObservedProperty):
             observed = ObservedProperty(member.func, partial(_check_cached, name, is_exempt))
             observed.__set_name__(cls, name)
@@ -54,7 +57,7 @@ def check(cls: MachineClass, root: type) -> None:
         elif observing(member) is not member:
             setattr(cls, name, observing(member))
         elif not is_exempt and all(
-            inspect.getattr_static(base, name, None) is not member for base in checked
+            inspect.getattr_static(base, name, None) is not member for base in checked_bases
         ):
             _warn_if_mutable(cls, name, member)
 

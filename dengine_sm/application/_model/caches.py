@@ -1,6 +1,7 @@
 """Keeps a cached value of a machine only if computing it has read no state.
 
-An instance outlives calls and rollbacks, so a cached value that depends on state would go stale.
+A machine's instance outlives its calls and their rollbacks. A cached value that depends on the
+state would therefore go stale.
 """
 
 from __future__ import annotations
@@ -33,30 +34,35 @@ class _Observer:
 def _observed(compute: Callable[[], Any], arguments: Sequence[Any]) -> tuple[Any, bool]:
     """Call `compute`; return its result, and whether it has read the state of a machine.
 
-    Only the machines among `arguments` are observed. All reads go through a machine's scope, except
-    reads of the containers that the machine has already made, so these are hidden meanwhile.
+    Only the machines among `arguments` are observed. A read normally goes through the machine's
+    `Scope`, where an `_Observer` notices it. A container object that the machine already holds as
+    an attribute would bypass the scope, so such attributes are removed during the call.
     """
     uses: list[str] = []
-    hidden = []
+    hidden_attributes = []
     for machine in arguments:
         if hasattr(type(machine), "__body__") and _SCOPE in (attributes := vars(machine)):
             names = [_SCOPE, *(attributes.keys() & machine.fields.keys())]
-            hidden.append((attributes, originals := {name: attributes.pop(name) for name in names}))
+            hidden_attributes.append(
+                (attributes, originals := {name: attributes.pop(name) for name in names})
+            )
             attributes[_SCOPE] = _Observer(originals[_SCOPE], uses)
 
     try:
         value = compute()
-        return value, bool(uses) or _reads_later(value, [attributes for attributes, _ in hidden])
+        return value, bool(uses) or _reads_later(
+            value, [attributes for attributes, _ in hidden_attributes]
+        )
     finally:
-        for attributes, originals in reversed(hidden):
+        for attributes, originals in reversed(hidden_attributes):
             attributes.update(originals)
 
 
 def _reads_later(value: Any, attributes: Sequence[dict[str, Any]]) -> bool:
     """Tell whether a value is a generator or function that could read a machine's state later.
 
-    It could if it holds a reference to a machine. `attributes` has the `__dict__` of each machine
-    to look for.
+    It could if its local variables or its closure refer directly to a machine. `attributes` has the
+    `__dict__` of each machine to look for.
     """
     referents: list[Any] = []
     if inspect.isgenerator(value):
@@ -74,7 +80,7 @@ def _reads_later(value: Any, attributes: Sequence[dict[str, Any]]) -> bool:
 class ObservedProperty(cached_property[Any]):
     """A `cached_property` of a machine that caches only values computed without reading state.
 
-    `check` sees each value before it is cached.
+    Before a value is cached, `check` is called with the machine and the value.
     """
 
     def __init__(self, function: Callable[[Any], Any], check: Callable[[Any, Any], None]) -> None:
@@ -100,9 +106,9 @@ class _NotKeptError(Exception):
 
 
 def observing(member: Any) -> Any:
-    """Wrap a member that has `functools.cache`, so that it caches no result that has read state.
+    """Wrap a method that has `functools.cache`, so that it caches nothing computed from the state.
 
-    Any other member of a class is returned unchanged.
+    `member` may be any attribute of a class. One without such a cache is returned unchanged.
     """
     if type(member) in (staticmethod, classmethod):
         inner = observing(member.__func__)

@@ -1,7 +1,9 @@
 """Cron expressions: parsing them and finding their next run.
 
-cronsim only lists the matching times of a calendar without a zone. This module places them in the
-zone, because cronsim steps over runs where the clocks change by less than an hour.
+A *run* is a time at which an expression matches, in Unix milliseconds unless it is a `datetime`.
+
+The library cronsim is used only to list the matching local times, without a time zone. This module
+applies the zone itself, because cronsim skips runs where the clocks change by less than an hour.
 """
 
 from __future__ import annotations
@@ -22,13 +24,16 @@ _UP_TO_SUNDAY = re.compile(r"\b([1-7]|mon|tue|wed|thu|fri|sat)-(?:sun|0)\b(?=\S*
 
 
 def checked(expression: str, zone_name: str) -> str:
-    """Return a declared expression in the form to store; raise ValueError if it has no run."""
+    """Check a cron expression and its zone, and return the expression in the form to store.
+
+    It raises ValueError if either is invalid, or if the expression matches no future time.
+    """
     next_run(expression, zone_name, time.time_ns() // 10**6)
     return _expanded(expression)
 
 
 def next_runs(expression: str, zone_name: str) -> str:
-    """Return the next three runs, for a message."""
+    """Return the next three times at which a cron expression matches, as text for a message."""
     runs_ms = [time.time_ns() // 10**6]
     for _ in range(3):
         runs_ms.append(next_run(expression, zone_name, runs_ms[-1]))
@@ -36,7 +41,7 @@ def next_runs(expression: str, zone_name: str) -> str:
 
 
 def next_run(expression: str, zone_name: str, time_ms: int) -> int:
-    """Return the first run after a time; raise ValueError if there is none."""
+    """Return when a cron expression first matches after `time_ms`; raise ValueError if never."""
     now = datetime.fromtimestamp(time_ms // 1000, zone := _zone(zone_name))
     # If the clocks are about to go back, times before the present one come again.
     repeated = timedelta(seconds=now.replace(fold=1).timestamp() - now.timestamp())
@@ -45,9 +50,9 @@ def next_run(expression: str, zone_name: str, time_ms: int) -> int:
 
 
 def latest_run(expression: str, zone_name: str, time_ms: int) -> datetime:
-    """Return the last run up to a time, in the zone.
+    """Return when a cron expression last matched, up to `time_ms`, as a time in the zone.
 
-    It searches with `next_run`, so that both agree where the clocks change.
+    It bisects with `next_run`, so that the two functions agree where the clocks change.
     """
     after = partial(next_run, expression, zone_name)
     span_ms = 1000
@@ -72,7 +77,9 @@ def _first_run(expression: str, zone: tzinfo, start: datetime, time_ms: int) -> 
     is_fixed = len(fields) == 5 and "*" not in (fields[0][0], fields[1][0])
     try:
         for local in CronSim(" ".join(fields), start):
-            # As in crontab, a fixed time runs once: after a gap, or the first of two times.
+            # As in crontab, an expression with a fixed hour and minute runs once when the clocks
+            # change. If they skip its time, it runs right after the gap. If its time occurs twice,
+            # it runs the first time.
             first_ms, second_ms = readings_ms(local, zone)
             while is_fixed and first_ms > second_ms:
                 first_ms, second_ms = readings_ms(local := local + timedelta(minutes=1), zone)
@@ -87,7 +94,10 @@ def _first_run(expression: str, zone: tzinfo, start: datetime, time_ms: int) -> 
 
 
 def _expanded(expression: str) -> str:
-    """Return a cron expression in the spelling that cronsim and nodes of 0.3.0 can read."""
+    """Return a cron expression in the spelling that cronsim and nodes of 0.3.0 can read.
+
+    A nickname such as `@daily` becomes five fields, and a range up to Sunday ends in 7.
+    """
     return _NICKNAMES.get(expression.strip().lower()) or _UP_TO_SUNDAY.sub(r"\1-7", expression)
 
 

@@ -1,7 +1,8 @@
 """Carries the caller's `decimal` context to the node, so a call computes as in a unit test.
 
-A context other than the default follows the call as a second CBOR item, which release 0.2.0
-ignores: `[precision, rounding, least exponent, greatest exponent, capitals, clamp, [trap, ...]]`.
+A context other than the default is appended to the encoded call as a second CBOR item:
+`[precision, rounding, least exponent, greatest exponent, capitals, clamp, [trap, ...]]`.
+Release 0.2.0 ignores that item.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ def _described(context: decimal.Context) -> list[Any]:
 
 
 def own_context() -> decimal.Context | None:
-    """Return a copy of the present context; None if it is the default one."""
+    """Return a copy of the current `decimal` context; None if it has the default settings."""
     context = decimal.getcontext()
     return None if _settings(context) == _settings(_DEFAULT) else context.copy()
 

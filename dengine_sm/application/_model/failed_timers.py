@@ -1,9 +1,12 @@
 """Records the crashes of timers, for operators.
 
-A crashed one-off timer moves to the rows of `crashed_timers.py`. A periodic timer stays, and gets a
-record in the row `FAILED_TIMERS`: `{timer: [command, crashes, error, time in ms, is periodic]}`.
-Release 0.4.0 deleted crashed one-off timers, and left one record in that row for all such timers of
-a command.
+A crashed one-off timer moves to the rows of `crashed_timers.py`. A periodic timer stays scheduled,
+and gets a record in the row `FAILED_TIMERS`:
+
+    {timer number: [command name, number of crashes, error, time in ms, is periodic]}
+
+Release 0.4.0 deleted crashed one-off timers. It left one record in that row for each command that
+had such timers.
 
 A stored error omits the exception's text, since that may hold data that a purge has to erase.
 """
@@ -66,7 +69,7 @@ def record(rows: Overlay, number: int, call: bytes, error: CommandFailed, time_m
 
 
 def dismiss(rows: Overlay, number: int) -> None:
-    """Delete the record of a timer's crashes, if it has one."""
+    """Delete a timer's record of crashes from the row `FAILED_TIMERS`, if it has one."""
     if (failures := failures_in(rows)).pop(number, None):
         _store(rows, failures)
 
@@ -77,7 +80,10 @@ def _store(rows: Overlay, failures: dict[int, Failure]) -> None:
 
 
 def describe(rows: Overlay) -> dict[str, Any]:
-    """Return counts by state and some failures, for the status; nothing if there is no timer."""
+    """Return the timers' counts by state, and a few failed timers, for the node's status.
+
+    The result is empty if there is no timer.
+    """
     timers = Timers(rows)
     failed = {
         number: failure
@@ -90,7 +96,7 @@ def describe(rows: Overlay) -> dict[str, Any]:
     states["parked"] = len(timers.parked)
 
     all_failures: Iterable[tuple[int, Failure | Crashed]] = chain(failed.items(), crashed.items())
-    # Every user may read the status, so it has only the class of the error.
+    # Every user may read the status, so the examples show only the class of each error.
     examples = [
         {"id": str(number), "name": failure.name, "state": "failed", "failures": failure.failures}
         | {"error": failure.error.partition(":")[0]}

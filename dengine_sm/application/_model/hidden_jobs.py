@@ -1,6 +1,8 @@
 """Notices a periodic or `on_failure` command that another decorator hides from its class.
 
-No caller ever calls such a command, so no other error would show the mistake.
+A decorator that is written above `@every`, `@cron` or `@on_failure` may replace the command by a
+wrapper, so that the class never sees the declaration. Only the node calls periodic and `on_failure`
+commands, so the command would silently never run.
 """
 
 from __future__ import annotations
@@ -12,11 +14,13 @@ from dengine_sm.application._code_warnings import Definition, WarningKind, first
 from dengine_sm.application._model.operations import Operation
 
 _expected: WeakValueDictionary[tuple[str, str], Operation[Any, Any, Any]] = WeakValueDictionary()
-"""The commands whose classes are still being defined, by their modules and qualified names."""
+"""The periodic and `on_failure` commands of classes that are still being defined, by module and
+qualified name. `check` removes each command once its class exists.
+"""
 
 
 def expect(call: Operation[Any, Any, Any]) -> None:
-    """Note a command that has just been declared as periodic, or with `on_failure`."""
+    """Remember a new periodic or `on_failure` command, for `check` to look for in its class."""
     _expected[_place_of(call)] = call
 
 
@@ -25,7 +29,10 @@ def _place_of(call: Operation[Any, Any, Any]) -> tuple[str, str]:
 
 
 def check(cls: type) -> None:
-    """Warn of each hidden periodic command of a new class, and refuse a hidden `on_failure`."""
+    """Check that no decorator hides a periodic or `on_failure` command of a new class.
+
+    A hidden periodic command causes a warning, and a hidden `on_failure` command raises TypeError.
+    """
     members = [(base, *item) for base in cls.__mro__ for item in vars(base).items()]
     for _, _, attribute in members:
         if isinstance(attribute, Operation) and (
@@ -34,11 +41,13 @@ def check(cls: type) -> None:
             _expected.pop(_place_of(attribute), None)
 
     for base, name, member in members:
-        hidden = _expected.pop((base.__module__, f"{base.__qualname__}.{name}"), None)
-        if hidden is None or (isinstance(member, Operation) and member.function is hidden.function):
+        hidden_command = _expected.pop((base.__module__, f"{base.__qualname__}.{name}"), None)
+        if hidden_command is None or (
+            isinstance(member, Operation) and member.function is hidden_command.function
+        ):
             continue
-        if hidden._failed_tasks:
+        if hidden_command._failed_tasks:
             text = "a decorator hides this on_failure command: write it below @command"
             raise TypeError(f"{base.__name__}.{name}: {text}")
-        code = Definition(False, hidden.function)
-        warn(WarningKind.HIDDEN_SCHEDULE, code=code, line=first_line(hidden.function))
+        code = Definition(False, hidden_command.function)
+        warn(WarningKind.HIDDEN_SCHEDULE, code=code, line=first_line(hidden_command.function))

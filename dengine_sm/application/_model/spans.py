@@ -3,24 +3,25 @@
 They follow OpenTelemetry's conventions for databases and for messaging. They never have arguments,
 results, or the text of an exception, since each of these may hold user data.
 
-The caller's trace context follows an encoded call as a CBOR map, after the `decimal` context if
-there is one. Earlier releases ignore it, and it is not logged.
+The caller's trace context is appended to an encoded call as a CBOR map, after the `decimal` context
+if there is one. Earlier releases ignore the trace context, and it is not stored in the commit log.
 
 The attributes are `dengine_sm.kind` (command, query, timer or task), `db.system.name` (dengine_sm),
 `db.namespace` (the machine) and `db.operation.name` (the method). A task has
 `messaging.destination.name`, `messaging.message.id` and `dengine_sm.attempt`, which counts from 1.
-An `exception` event has files and lines.
+An `exception` event has the files and line numbers of the traceback.
 
-The server span, and the link to tasks, need a provider in the process that runs the node. A query
-in the caller's process has only the client span. In a cluster, a command that loses a conflict has
-a server span for each run. Watches have no spans.
+The server span, and the link from a command to its tasks, need a tracer provider in the process
+that runs the node. A query in the caller's process has only the client span. In a cluster, a
+command that loses a conflict runs again, and has a server span for each run. Watched queries have
+no spans.
 
 The trace context affects neither a result nor an idempotency key. It is stored only with a task
 whose command was sampled, until the task succeeds or is cancelled.
 
-A rejection is an answer, so its span is not an error, and has the class in
-`db.response.status_code`. A task's `RetryAfter` is no error either. Any other exception marks the
-span as an error, with its class in `error.type`.
+A rejection is an ordinary answer, so its span is not an error. The span has the rejection's class
+in `db.response.status_code`. A task's `RetryAfter` is no error either. Any other exception marks
+the span as an error, with the exception's class in `error.type`.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ class MissingTaskError(TypeError):
 
 
 def defined_tasks() -> int:
-    """Return a number that changes when a task is defined."""
+    """Return how many task functions this process has defined, to notice new imports."""
     return sum(map(len, [*Task._known.values()]))
 
 
@@ -41,7 +41,8 @@ def stored_call(
 ) -> tuple[Task[Any, Any], Any]:
     """Return this program's function for a stored task, and the task's arguments by name.
 
-    Given the class of the machine, this imports the task's module if no command has yet.
+    If `machine`, the machine's class, is given, this also imports the task's module when the task
+    is not defined yet.
 
     Raises:
         MissingTaskError: this program cannot run the task, but other code may be able to.
@@ -64,9 +65,10 @@ def stored_call(
 def function_of(
     stored: StoredTask, signatures: Sequence[TaskSignature], machine: Any = None
 ) -> tuple[Task[Any, Any], list[dict[str, Any]]]:
-    """Return a stored task's function, and all parameter shapes that it was ever scheduled with.
+    """Return this program's function for a stored task, and the parameter types it has ever had.
 
-    `machine` and the errors are as in `stored_call`.
+    The second result has a dict for each stored signature of the function, with the stored type
+    (shape) of each parameter. `machine` and the errors are as in `stored_call`.
     """
     module = stored.module
     name = stored.name
@@ -82,8 +84,8 @@ def function_of(
 
     known = Task._known.get(name, {})
     if (task := known.get(module)) is None:
-        # A function of the same name that already existed beside the stored task is another task,
-        # and not this task after a move.
+        # The function may have moved to another module. A function of the same name that already
+        # existed when the task was stored is a different task, so its module is ruled out.
         moved = known.keys() - {
             other for signature in own_signatures for other in signature.namesakes
         }
@@ -105,7 +107,10 @@ def _import_if_present(module: str) -> None:
 
 
 def _imported_for(name: str, machine: Any) -> Iterator[str]:
-    """Yield the modules that a machine's methods import in their bodies, if they use `name`."""
+    """Yield the modules that may define the task `name`, judging by the machine's methods.
+
+    These are the modules that a method imports in its body, if that body also uses `name`.
+    """
     for member in (attribute for base in machine.__mro__ for attribute in vars(base).values()):
         function = inspect.unwrap(getattr(member, "function", member))
         if inspect.isfunction(function) and name in function.__code__.co_names:

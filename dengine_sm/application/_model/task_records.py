@@ -1,9 +1,12 @@
 """The stored forms of tasks, and of the reports about them.
 
-A new task is a row of the table `NEW_TASKS`, under its number. After a failure it moves to the
-table `FAILING_TASKS`, under the time of its next attempt. Its value is a `StoredTask`. A task that
-has failed for good, or is quarantined, has the time `FAILED` or `PARKED`. These times never come,
-so earlier releases leave such tasks alone, too.
+A *report* is a request in which the node that runs tasks commits how its attempts have ended, or
+takes, renews or gives up the task lease. A *death* is a crash of the process while a task runs.
+
+A new task is a `StoredTask` in the table `NEW_TASKS`, and its *key* is its number. After a failure
+it moves to the table `FAILING_TASKS`, where its key is `(time of the next attempt, number)`. A task
+that has failed for good, or is quarantined, has the time `FAILED` or `PARKED`. These times never
+come, so earlier releases leave such tasks alone, too.
 
 Each record is encoded as an array, so the order of its fields is part of the format.
 """
@@ -18,16 +21,16 @@ TASK_REPORT = b"\xffT1"
 """The prefix of the request in which a node reports how its attempts at tasks have ended. The
 prefix is followed by `[node, [ReportedOutcome, ...]]`.
 
-In a cluster, one node holds a lease to run tasks. Only a report about that lease names its node,
-and has a `LeaseReport` as a second item.
+In a cluster, one node holds a lease to run tasks. In a report about that lease, `node` is the
+node's name, and a `LeaseReport` follows as a second CBOR item. In other reports, `node` is empty.
 """
 LEASE_GRANTED = b"granted"
-"""The answer to a report that has taken, renewed or given up the task lease, and so has stored its
-counts of deaths. No answer is stored.
+"""The answer to a report that has succeeded in taking, renewing or giving up the task lease. It
+also tells the node that the report's crash counts were stored. The answer itself is not stored.
 """
 DEFERRED = 1
-"""The verdict on an attempt that does not count as a failure, because it has raised `RetryAfter`,
-or has met an unfinished deploy or a blocked event loop.
+"""The verdict on an attempt that does not count as a failure. Such an attempt has raised
+`RetryAfter`, for example, or was stopped by an unfinished deploy or a blocked event loop.
 """
 FAILED, PARKED = 1 << 60, 1 << 61
 """Two times that never come. Stored as the time of a task's next attempt, `FAILED` marks it as
@@ -37,7 +40,7 @@ that a later edit of that code is noticed.
 
 
 class StoredTask(NamedTuple):
-    """The row of a task. It cannot grow, because earlier releases rewrite it with six items."""
+    """The row of a task. No field can be added, since earlier releases rewrite it with six."""
 
     id: str
     module: str
@@ -52,8 +55,8 @@ class StoredTask(NamedTuple):
 class TaskSignature(NamedTuple):
     """The parameters that a task function had when a call of it was scheduled.
 
-    If the arguments carry fields that the scheduling code did not have, the task's id ends with the
-    first digits of the digest of these shapes.
+    The arguments may be records with fields that the scheduling code did not declare. The task's id
+    then ends with the first digits of a digest of `shapes`, which identifies this signature.
     """
 
     module: str
@@ -61,13 +64,14 @@ class TaskSignature(NamedTuple):
     namesakes: list[str]
     """The other modules that had a task of this name."""
     shapes: dict[str, Any]
-    """The shape of each parameter, by its name."""
+    """The stored description of each parameter's type, by the parameter's name."""
 
 
 class QuarantineRetry(NamedTuple):
     """The row `TASK_RETRY`, which has the back-off of all quarantined tasks.
 
-    They share it, so that many of them crash the process no more often than one.
+    All of them share one back-off, so that many quarantined tasks crash the process no more often
+    than a single one would.
     """
 
     due_ms: int = FAILED
@@ -94,7 +98,7 @@ class TaskDeaths(NamedTuple):
 
 
 class ReportedOutcome(NamedTuple):
-    """How an attempt has ended. A report may lack the items that have defaults."""
+    """How an attempt at a task has ended. A stored array may lack the items that have defaults."""
 
     key: Any
     error: str | None
@@ -110,17 +114,22 @@ class ReportedOutcome(NamedTuple):
 
 
 class LeaseReport(NamedTuple):
-    """Takes, renews or gives up the task lease. Reports of 0.9.0 lack the last two items."""
+    """A node's request to take, renew or give up the task lease.
+
+    Release 0.9.0 sends neither `seen` nor `survived`.
+    """
 
     deaths: list[TaskDeaths]
-    """The new row `TASK_DEATHS`."""
+    """The crash counts of tasks, to be stored in the row `TASK_DEATHS` if the request succeeds."""
     gives_up: bool
     replaces_ms: int
-    """The end of the lease that the node replaces."""
+    """The end time of the stored lease that the node wants to take over; otherwise -1."""
     seen: Sequence[TaskDeaths] = ()
-    """The row `TASK_DEATHS` that the node has seen."""
+    """The crash counts that the row `TASK_DEATHS` had when the node made this request."""
     survived: Sequence[Any] = ()
-    """The keys of the tasks whose counts the node takes back."""
+    """The keys of the tasks whose crash counts are lowered by one. The node had raised these counts
+    in advance, and has since lost the lease without crashing.
+    """
 
     @classmethod
     def decoded(cls, *items: Any) -> LeaseReport:
@@ -134,16 +143,16 @@ class LeaseReport(NamedTuple):
 
 
 class ReportResult(NamedTuple):
-    """The result of applying a task runner's report."""
+    """The result of applying a report, the request that begins with `TASK_REPORT`."""
 
     failed: dict[Any, StoredTask]
     """The tasks that have failed for good, by their new keys."""
     answer: bytes | None
-    """`LEASE_GRANTED`, or None for any other report."""
+    """`LEASE_GRANTED` if a request about the task lease has succeeded; otherwise None."""
 
 
 def due_ms(key: Any) -> int:
-    """Return the elapsed time at which the task with a key is due."""
+    """Return the elapsed time at which a task is due, given its key; 0 for a new task."""
     if type(key) is int:
         return 0
     time_ms, _ = key
@@ -159,7 +168,7 @@ def retry_key(key: Any, time_ms: int) -> tuple[int, int]:
 
 
 def state_of(key: Any) -> str:
-    """Return the state of the task with a key."""
+    """Return "pending", "failing", "failed" or "parked", given a task's key."""
     if type(key) is int:
         return "pending"
     time_ms = due_ms(key)
@@ -167,15 +176,15 @@ def state_of(key: Any) -> str:
 
 
 def task_key(decoded: Any) -> Any:
-    """Return the key of a task, given that key as it is decoded from a report or a `TaskNote`."""
+    """Return a task's key after CBOR has decoded it, which turns a tuple into a list."""
     return decoded if type(decoded) is int else tuple(decoded)
 
 
 def deaths_in(decoded: Iterable[Sequence[Any]]) -> list[TaskDeaths]:
-    """Return the records in a decoded row `TASK_DEATHS`, or in the file of a `TaskNote`."""
+    """Return the crash counts of tasks, given the decoded row `TASK_DEATHS` or file `TASKS`."""
     return [TaskDeaths(task_key(key), int(times), int(code)) for key, times, code in decoded]
 
 
 def death_counts(noted: Iterable[TaskDeaths]) -> Counter[Any]:
-    """Return the counts in a row `TASK_DEATHS`, by task key."""
+    """Return how often a process has died during each task, by the task's key."""
     return Counter({deaths.key: deaths.times for deaths in noted})

@@ -12,14 +12,18 @@ _LONGEST_QUARANTINE_MS = 86_400_000
 def backoff_ms(
     failures: int, first: timedelta = _RETRY_DELAY, longest: timedelta = _MAX_RETRY_DELAY
 ) -> int:
-    """Return the pause after an attempt, given how many had failed before it."""
+    """Return the pause in ms after a failed attempt, given how many attempts had failed before it.
+
+    The pause begins at `first`, and doubles with each failure up to `longest`.
+    """
     return min(first // MILLISECOND << min(failures, 64), longest // MILLISECOND)
 
 
 def checked_delays(name: str, first: object, longest: object) -> tuple[timedelta, timedelta]:
     """Check a task's retry delays, and return the first and the longest pause.
 
-    If only one of them is given, the default of the other is adjusted so as not to contradict it.
+    A delay that is None gets its default. If only one delay is given, the other's default is
+    adjusted so that the first pause is not longer than the longest.
     """
     given: dict[str, timedelta] = {}
     for option, delay in {"retry_delay": first, "max_retry_delay": longest}.items():

@@ -9,14 +9,17 @@ from dengine_sm.application._model.task_records import StoredTask
 
 
 class TaskSearch:
-    """Scans the tables of tasks only as far as needed, and remembers the keys on the way."""
+    """Finds tasks by id, scanning their tables only as far as needed.
+
+    It remembers the key of each task that it passes, so that many lookups share one scan.
+    """
 
     def __init__(self, *tables: Table[Any, StoredTask]) -> None:
         self.keys: dict[str, Any] = {}
         """The key of each task that the scan has passed or the command has added, by its id."""
         self._unread: list[tuple[Table[Any, StoredTask], Any]] = [(table, None) for table in tables]
-        """Each unfinished table, with the key at which to resume. An iterator would not survive the
-        rollback of an inner command.
+        """Each table that is not fully scanned, with the key at which to resume. A key is kept
+        instead of an iterator, which would not survive the rollback of an inner command.
         """
 
     def key_of(self, id: str) -> Any:

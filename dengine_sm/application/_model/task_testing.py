@@ -17,7 +17,7 @@ from dengine_sm.application._model.tasks import CURRENT, PendingTask
 def run_tasks(machine: Any) -> None:
     """Run and delete the tasks of a machine without a node, in a test; an error propagates.
 
-    So does `RetryAfter`. Limits, retries and `on_failure` need a node, as in a `sandbox`.
+    `RetryAfter` propagates too. Limits, retries and `on_failure` need a node, as in a `sandbox`.
     """
     tasks = Tasks(machine.__scope__.rows)
 

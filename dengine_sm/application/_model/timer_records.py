@@ -44,7 +44,9 @@ class Scheduled(NamedTuple):
     """A pending timer."""
 
     by_wall_clock: int
-    """`WALL_CLOCK` or `ELAPSED`; a bool would be stored as other bytes."""
+    """The clock of `due_ms`: `WALL_CLOCK` or `ELAPSED`. It has to be an int, because a bool would
+    be stored as other bytes.
+    """
     due_ms: int
     call: bytes
     """An encoded `TimerCall`."""

@@ -1,7 +1,8 @@
 """Decides what the error of a validator means when it runs again on an argument.
 
-A validator may convert its input, and then crash on its own result: one that splits text gets a
-list the second time. Such a crash says nothing about the value, so it is only a warning.
+A record's validators ran when the record was built, and run again when it is passed to a method. A
+validator may convert its input, and then crash on its own result: one that splits text gets a list
+the second time. Such a crash says nothing about the value, so it is only a warning.
 """
 
 from __future__ import annotations
@@ -28,11 +29,13 @@ _WRONG_KIND = TypeError, AttributeError
 def judge(code: Code, record: object, error: Exception, *, was_sent: bool) -> None:
     """Decide what an error from validating an argument means: refuse the call, or only warn.
 
-    An error in `_REFUSALS` says that the value is invalid, and is raised. Another error may only
-    mean that a validator cannot handle its own output. It is a warning if that is plausible, or if
-    the caller is in the node's process (`was_sent` is False), since earlier releases ran such
-    calls. An attrs class without a post-init method only checks values, so its errors always refuse
-    the call.
+    An error in `_REFUSALS`, or one caused by such an error, says that the value is invalid, and is
+    raised. Any other error may only mean that a validator cannot handle its own output. It is a
+    warning if `_may_be_of_own_result` finds that plausible. It is also a warning if the caller is
+    in the node's process (`was_sent` is False), since earlier releases ran such calls.
+
+    An attrs class without a post-init method only checks values and converts none, so its errors
+    always refuse the call.
     """
     if isinstance(error, _REFUSALS) or isinstance(error.__cause__, _REFUSALS):
         raise error
@@ -66,8 +69,10 @@ def _may_be_of_own_result(record: object, error: Exception) -> bool:
         return False
     if not is_pydantic(cls):  # a post-init method
         return isinstance(error, _WRONG_KIND)
-    ran = {frame.f_code for frame, _ in walk_tb(error.__traceback__)}
-    return isinstance(error, (*_WRONG_KIND, LookupError)) and ran.isdisjoint(_after_validators(cls))
+    traceback_codes = {frame.f_code for frame, _ in walk_tb(error.__traceback__)}
+    return isinstance(error, (*_WRONG_KIND, LookupError)) and traceback_codes.isdisjoint(
+        _after_validators(cls)
+    )
 
 
 def _is_immutable(value: Any) -> bool:
@@ -102,7 +107,10 @@ def _is_users(frame: Any, cls: type) -> bool:
 
 
 def _after_validators(cls: Any) -> set[CodeType | None]:
-    """Return the validators of a pydantic class that always get values of the annotated types."""
+    """Return the code objects of a pydantic class's "after" validators.
+
+    These validators always get values of the annotated types, also when they run again.
+    """
     decorators = cls.__pydantic_decorators__
     declared = [*decorators.field_validators.values(), *decorators.model_validators.values()]
     functions = [decorator.func for decorator in declared if decorator.info.mode == "after"]

@@ -1,4 +1,4 @@
-"""Counts the tasks or timers that wait for other code, at a cost that suits a health check."""
+"""Counts the tasks or timers (*jobs*) that this node's code cannot run, cheaply, for the status."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ the rest.
 class WaitingJobs:
     """Counts the tasks or timers that a node has set aside because its code cannot run them.
 
-    It remembers which of these jobs were since cancelled, or have run on another node.
+    It remembers which of these jobs have since been cancelled or have run on another node, and
+    leaves those out of the count.
     """
 
     def __init__(self) -> None:
@@ -36,7 +37,7 @@ class WaitingJobs:
         gone = (self._gone - checked) | {key for key in checked if not still_waits(key)}
         self._gone, self._next = gone & names.keys(), start + _CHECKS
 
-        left = [name for key, name in names.items() if key not in gone]
-        if not (count := min(len(left), total)):
+        waiting_names = [name for key, name in names.items() if key not in gone]
+        if not (count := min(len(waiting_names), total)):
             return {}
-        return {"waiting_for_code": ", ".join(sorted({*left})), "waiting_count": count}
+        return {"waiting_for_code": ", ".join(sorted({*waiting_names})), "waiting_count": count}

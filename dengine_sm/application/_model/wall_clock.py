@@ -1,8 +1,10 @@
 """The wall-clock time of commands and queries.
 
-The time of the log never goes back. So after a wall clock was ahead, the log's time stands still
-until the real time catches up. Meanwhile the row `CLOCK` has `[time of the log, time, elapsed time,
-step back]` of the last evaluation.
+The time of the log never goes back. So if a wall clock was ahead and is then corrected, the log's
+time stands still until the real time catches up. Meanwhile the row `CLOCK` records the times that
+the last batch of commands has seen, all in ms:
+
+    [time of the log, wall-clock time, elapsed time, how far the wall clock went back]
 """
 
 from __future__ import annotations
@@ -33,21 +35,22 @@ def last_times(row: bytes | None, log_ms: int, elapsed_ms: int) -> tuple[int, in
 def now_ms(rows: Overlay, log_ms: int, wall_ms: int) -> int:
     """Return the time that a call sees, given the log's time and a reading of the wall clock.
 
-    `wall_ms` is 0 without a reading. The result is not before the time of the last commands, unless
-    the clock has jumped back by more than `JUMP_MS`.
+    `wall_ms` is 0 if the clock was not read. The result is never before the time that the last
+    commands have seen, unless the clock has jumped back by more than `JUMP_MS`.
     """
     if wall_ms >= log_ms:
         return wall_ms
-    # `Overlay.get` keeps this row out of the reads that a watched query records.
+    # A watched query records which rows it reads. Calling the base class's `Overlay.get` keeps the
+    # row `CLOCK` out of that record.
     last_ms, _ = last_times(Overlay.get(rows, CLOCK), log_ms, 0)
     return wall_ms if 0 < wall_ms < last_ms - JUMP_MS else max(wall_ms, last_ms)
 
 
 def record(rows: Overlay, log_ms: int, time_ms: int, elapsed_ms: int) -> int:
-    """Store an evaluation's times in the row `CLOCK`, while the wall clock is behind the log.
+    """Store the times that a batch of commands sees, while the wall clock is behind the log's time.
 
-    The log's own time, `log_ms`, never goes back, so it cannot record them. The result is by how
-    many ms `time_ms` is before the time of the last evaluation, or 0.
+    They go into the row `CLOCK`, because the log's own time, `log_ms`, cannot go back. The result
+    is by how many ms `time_ms` is before the time that the previous batch has seen, or 0.
     """
     last_ms, _ = last_times(rows.get(CLOCK), log_ms, 0)
     back_ms = max(0, last_ms - time_ms)
