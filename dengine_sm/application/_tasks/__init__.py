@@ -1,8 +1,11 @@
 """Runs the tasks that commands have stored, and lets operators manage them.
 
+Its main modules:
+
 scheduler   the loop of a node's task runner, which drives the other modules
 lease       decides whether this node of a cluster runs the tasks
-slots       gives slots to the tasks of `_runtime/backlog.py`, as `turns` and `quarantine` allow
-workers     runs each `attempt` in a thread or on the `task_loop`; `verdicts` decides its outcome
-reports     commits the outcomes
+slots       picks the waiting tasks that begin next, by the rules in `turns` and `quarantine`
+workers     runs each attempt in a thread, or on the event loop of `task_loop`
+verdicts    decides whether an attempt has succeeded, has failed, or does not count
+reports     commits the outcomes of attempts, and the changes of the task lease
 """

@@ -16,10 +16,10 @@ from dengine_sm.application._runtime.backlog import Lane
 
 
 class Stage(Enum):
-    """How far an attempt has come. Before it runs, it can still lose its slot."""
+    """How far an attempt has come. Until the stage `RUNNING`, it can still lose its slot."""
 
     UNANNOUNCED = auto()
-    """The attempt may kill the process, so it waits until a report has recorded it in the log."""
+    """The attempt may kill the process, so it waits until a commit has recorded that it begins."""
     ANNOUNCED = auto()
     QUEUED = auto()
     """The attempt was handed to a thread or an event loop."""
@@ -27,7 +27,7 @@ class Stage(Enum):
 
 
 class Outcome(NamedTuple):
-    """How an attempt has ended; see `TASK_REPORT`."""
+    """How an attempt has ended, to be committed as a `ReportedOutcome`; no error means success."""
 
     error: str | None = None
     verdict: int = 0
@@ -38,27 +38,33 @@ class Outcome(NamedTuple):
 
 @attrs.define(eq=False)
 class Attempt:
-    """A task that has a slot."""
+    """One try to run a stored task, from when it gets a slot until it ends."""
 
     key: Any
     lane: Lane
     task: Task[Any, Any] | None
-    """The function under whose limits the attempt got its slot; None if it is not imported yet."""
+    """The task's function, which has the limits for the slot; None if it is not imported yet."""
     stage: Stage
     is_recorded: bool
-    """Whether the reports of a cluster name the attempt as running."""
+    """Whether the node records in the log that the attempt runs, so that a crash is counted."""
     began_s: float = math.inf
     clock_lead_s: float | None = None
-    """How far a test's clock was ahead when the node's event loop first saw the attempt."""
+    """How far a test had moved the clock ahead when the node's event loop first saw the attempt."""
     timeout_s: float = math.inf
     is_past_grace: bool = False
-    """Whether the attempt has outlasted the grace of all running attempts, in a stop or exit."""
+    """Whether a stop or exit has waited out the longest `shutdown_grace` of the running attempts,
+    and this attempt still ran. If it fails after that, the failure does not count.
+    """
     pending: PendingTask | None = None
     """What `current_task` returns, once the task's row is read."""
     signatures: Sequence[TaskSignature] = ()
-    """The stored signatures of tasks, which are read after the row so that they cover it."""
+    """The stored parameter types of all task functions. They are read after the task's row, so that
+    they include the types with which this task was stored.
+    """
     calls: TaskCalls | None = None
-    """Watches the calls that the task makes, once its function is called."""
+    """Notices the calls of the connection that the task never awaits. It is None until the task's
+    function is called.
+    """
     waits_for_loop: bool = False
     """Whether the task's coroutine has yet to begin; another task may block the event loop."""
     is_repeat: bool = False
@@ -68,17 +74,20 @@ class Attempt:
 
     @property
     def code(self) -> int:
-        """The digest of the function's code, as `code_in` returns it."""
+        """A digest of the bytecode of the task's function; 0 if the function is not imported."""
         return code_of_lane(self.lane)
 
     def skipped_s(self, clock_lead_s: float) -> float:
-        """Return the time that a test has skipped during the attempt; it counts for the timeout."""
+        """Return by how many seconds a test has moved the clock ahead during this attempt.
+
+        That time counts towards the timeout. `clock_lead_s` is how far the clock is ahead now.
+        """
         if self.clock_lead_s is None:
             self.clock_lead_s = clock_lead_s
         return max(0.0, clock_lead_s - self.clock_lead_s)
 
 
 def code_of_lane(lane: Lane) -> int:
-    """Return the digest of the code of a lane's function; 0 if that is not imported."""
+    """Return a digest of the bytecode of a lane's task function; 0 if it is not imported."""
     task = Task._known.get(lane.name, {}).get(lane.module)
     return task._code if task else 0

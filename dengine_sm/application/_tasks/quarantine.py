@@ -1,7 +1,8 @@
 """Decides how tasks run after a process has died; `crash_loop.py` counts the deaths.
 
 A *suspect* is a task during which the process has died at least `ALONE_AFTER` times. To *park* a
-task is to quarantine it.
+task is to quarantine it. To *announce* a task is to commit, before it runs, that it is about to
+run, so that a crash is counted. A *takeover* is this node's taking of the task lease.
 """
 
 from __future__ import annotations
@@ -27,23 +28,28 @@ from dengine_sm.application._tasks.crash_loop import ALONE_AFTER, PARKED_AFTER, 
 from dengine_sm.application._tasks.turns import SHARED_SLOTS
 
 _MOST_INHERITED = 256
-"""How many of the tasks that were due at a takeover are announced, in each lane."""
+"""For each lane, how many of the tasks that were due when this node took the task lease are
+announced before they run.
+"""
 
 logger = logging.getLogger("dengine_sm.application")
 
 
 class Quarantine:
-    """Runs the suspects of a crash one at a time, parks the task that causes it, and retries that.
+    """Finds the task that kills the process, quarantines it, and retries it after a back-off.
 
-    The lock of `Slots` guards this object and its note.
+    To find that task, it runs the suspects one at a time. The lock of `Slots` guards this object
+    and its `TaskNote`.
     """
 
     def __init__(self, note: TaskNote) -> None:
         self.note = note
         self.front: dict[Lane, Any] = {}
-        """The key of a suspected or parked task that goes before the others of its lane."""
+        """By lane, the key of a suspected or quarantined task that runs before the waiting ones."""
         self.has_suspects = False
-        """Whether no task but that in `front` may begin."""
+        """Whether a task is suspected of killing the process. Only the task in `front` may begin
+        then.
+        """
         self.most_running = math.inf
         """A limit on the running tasks of all functions together."""
         self._takeover: tuple[int, int] | None = None
@@ -58,9 +64,11 @@ class Quarantine:
         self._inherited.clear()
 
     def review(self, tasks: Tasks, taken: Collection[Any]) -> dict[Any, Outcome]:
-        """Choose the suspect that runs next; return the outcomes that park the crashing tasks.
+        """Choose the suspect that runs next; return an outcome for each task to quarantine.
 
-        `taken` has the keys of the tasks that run, or whose outcomes are not committed yet.
+        A task is quarantined after `PARKED_AFTER` deaths, once the caller commits its outcome.
+        `taken` has the keys of the tasks that run, or whose outcomes are not committed yet. No
+        suspect is chosen while there are such tasks, because a suspect has to run alone.
         """
         suspects = self._suspects(tasks)
         parked = {}
@@ -87,8 +95,9 @@ class Quarantine:
                 suspects.append((key, stored))
 
         if len(suspects) > SHARED_SLOTS:
-            # So many would take too long one by one. Their last crash is not counted, and they run
-            # in a group that is small enough for the next crash to leave few suspects.
+            # Running so many suspects one by one would take too long. So their last crash is not
+            # counted, and they run in groups that are small enough for the next crash to leave few
+            # suspects.
             note.load(TaskDeaths(key, 1, record.code) for key, record in note.deaths.items())
             self.most_running = SHARED_SLOTS
             return []
@@ -98,27 +107,37 @@ class Quarantine:
         return suspects
 
     def plan_retry(self, tasks: Tasks, taken: Collection[Any], now_ms: int) -> None:
-        """Let a parked task run next if its back-off has ended; call this after `review`."""
+        """Let a quarantined task run next if its back-off has ended; call this after `review`.
+
+        No retry is planned while there are suspects, or while `taken` has a quarantined task.
+        """
         for key, stored in tasks.due_in_quarantine(now_ms):
             if not self.has_suspects and "parked" not in map(state_of, taken):
                 self.front = {lane_of(key, stored): key}
 
     def take(self, lane: Lane, key: Any) -> bool:
-        """Note that a task gets a slot; return whether a report has to announce it first.
+        """Note that a task gets a slot; return whether a commit has to announce it before it runs.
 
-        If the task then kills the process, the log already has that death, or for a parked task the
-        next back-off.
+        If an announced task kills the process, the log has already counted that death. For the
+        retry of a quarantined task, the log already has the next back-off.
+
+        Such a retry is always announced. In a cluster, so is a task during which a process has died
+        before, or that was due when this node took the task lease.
         """
         if self.front.pop(lane, None) and state_of(key) == "parked":
             return True
-        if self._takeover is None:  # a lone node notes each task in its file
+        if self._takeover is None:  # A node outside a cluster counts each task in its file.
             return False
         is_inherited = bool(self.inherited(lane, [key]))
         self._inherited[lane] += 1
         return is_inherited or key in self.note.deaths
 
     def inherited(self, lane: Lane, keys: list[Any]) -> list[Any]:
-        """Return those of a lane's next tasks that are announced because of the last takeover."""
+        """Return those of `keys` whose tasks were already due when this node took the task lease.
+
+        Any of them may have killed the previous holder, so they are announced before they run.
+        `keys` are the next tasks of a lane. Only a lane's first `_MOST_INHERITED` tasks count.
+        """
         if self._takeover is None or (left := _MOST_INHERITED - self._inherited[lane]) <= 0:
             return []
         number, time_ms = self._takeover

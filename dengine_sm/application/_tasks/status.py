@@ -10,13 +10,16 @@ from dengine_sm.application._model.task_tables import Tasks
 from dengine_sm.application._runtime.state import ApplicationState
 
 _MOST_STEPS = 40
-"""How many steps of the backlog one status request reads, if the node has not counted all tasks
-since its start.
+"""The node counts its stored tasks by function in steps, after each start. While that count is
+unfinished, one status request advances it by at most this many steps.
 """
 
 
 def describe_tasks(state: ApplicationState, tasks: Tasks) -> dict[str, Any]:
-    """Return the counts of the tasks by state and by function; nothing if there is no task."""
+    """Return the counts of the tasks by state and by function; nothing if there is no task.
+
+    If the node has not finished counting them by function, the result says how many are left.
+    """
     described = tasks.describe()
     described |= state.waiting_counts["tasks"].describe(
         {**state.waiting_tasks}, lambda key: key in tasks.table_of(key), described.get("pending", 0)
@@ -34,7 +37,10 @@ def describe_tasks(state: ApplicationState, tasks: Tasks) -> dict[str, Any]:
 
 
 def _by_function(state: ApplicationState, tasks: Tasks) -> dict[str, dict[str, int | None]]:
-    """Return the running and waiting tasks by name; `running` is None if another node runs them."""
+    """Return how many tasks of each function are running and waiting, by the function's name.
+
+    `running` is None if another node of the cluster runs the tasks.
+    """
     waiting = state.backlog.counts()
     taken = state.taken_tasks()
     is_elsewhere = taken is None and tasks.runner().until_ms > state.progress.elapsed_ms

@@ -17,7 +17,9 @@ _POLL_S = 0.005
 
 
 class TaskLoop:
-    """Starts and cancels the coroutines of tasks from any thread; it is made on the node's loop.
+    """Starts and cancels the coroutines of async tasks, from any thread.
+
+    It has to be created on the node's event loop.
 
     Under `connect`, the tasks get a loop of their own, so that they cannot block the node; after
     `serve(share_loop=True)` they run on the caller's loop. Otherwise they use the node's loop.
@@ -28,12 +30,13 @@ class TaskLoop:
         self.loop = self._shared or asyncio.get_running_loop()
         self._is_idle = asyncio.Event()
         self.is_own = False
-        """Whether the loop runs nothing but tasks."""
+        """Whether the tasks have an event loop of their own, which runs nothing else."""
         self._running: set[asyncio.Task[None]] = set()
         """The asyncio tasks that have not ended; their loop has only weak references to them."""
         self._sentinel: asyncio.Task[object] | None = None
-        """An asyncio task that idles on a shared loop while tasks run. The end of `asyncio.run`
-        cancels it together with them, which `is_ending` detects.
+        """An asyncio task that only waits, on the program's shared loop, while async tasks run.
+        When `asyncio.run` ends, it cancels all asyncio tasks. `is_ending` detects that by the
+        cancellation of this one.
         """
 
     def open(self) -> None:
@@ -44,12 +47,12 @@ class TaskLoop:
                 self.is_own = self.loop is not asyncio.get_running_loop()
 
     def is_ending(self) -> bool:
-        """Tell whether the program has begun to end the loop that it shares."""
+        """Tell whether the program is ending, or has closed, the loop that it shares with tasks."""
         sentinel = self._sentinel
         return self.has_ended() or bool(sentinel and sentinel.cancelling())
 
     def has_ended(self) -> bool:
-        """Tell whether the program has closed the loop that it shares."""
+        """Tell whether the program has closed the event loop that it shares with tasks."""
         return self._shared is not None and self._shared.is_closed()
 
     def start(self, work: Callable[[], Coroutine[Any, Any, None]], context: Context) -> None:
@@ -84,7 +87,10 @@ class TaskLoop:
         return cancel
 
     async def close(self) -> None:
-        """Let cancelled tasks end on a shared loop, before the program closes their clients."""
+        """Wait up to `_CLEANUP_S` for cancelled tasks to end, if they share the program's loop.
+
+        They can then clean up before the program closes the clients that they use.
+        """
         if self._shared is None:
             return
         end_s = unfrozen_s() + _CLEANUP_S

@@ -10,11 +10,13 @@ from dengine_sm.application._model.task_options import RateLimit
 SHARED_SLOTS = 16
 """The slots that all functions without a `concurrency` share. Retries take at most half of them."""
 _SLACK_MS = 5
-"""A start that is this late does not delay the next one, or late wake-ups would lower the rate."""
+"""Under a rate limit, a start that is at most this late does not delay the next start. Otherwise
+late wake-ups would lower the rate.
+"""
 
 
 class Demand(NamedTuple):
-    """Describes the first attempts of one function, or its retries."""
+    """One lane's claim on a slot. A lane is a task function's first attempts, or its retries."""
 
     function: Hashable
     is_retry: bool
@@ -30,8 +32,9 @@ class Demand(NamedTuple):
 def choose(demands: Sequence[Demand], now_ms: int) -> int | None:
     """Return the position of the demand that gets the next slot; None if no task may begin.
 
-    The function with the fewest running tasks wins, and those that tie take turns. Functions that
-    share a rate limit always take turns, or the quickest would get all its starts.
+    Among the functions with a ready task and a free slot, the one with the fewest running tasks
+    wins, and those that tie take turns. Functions that share a rate limit always take turns.
+    Otherwise the function with the shortest tasks would get all the starts that the limit allows.
     """
     running_by_function: dict[Hashable, int] = {}
     shared = retries = 0
@@ -66,6 +69,9 @@ def choose(demands: Sequence[Demand], now_ms: int) -> int | None:
 
 
 def next_start_ms(limit: RateLimit, allowed_ms: float, now_ms: int) -> float:
-    """Return when the next attempt may start, if one allowed at `allowed_ms` starts now."""
+    """Return when a rate limit allows the next start, given that an attempt starts at `now_ms`.
+
+    `allowed_ms` is the time from which the limit has allowed that attempt to start.
+    """
     interval_ms = limit.per.total_seconds() * 1000 / limit.count
     return (allowed_ms if now_ms - allowed_ms <= _SLACK_MS else now_ms) + interval_ms
