@@ -44,7 +44,7 @@ class Field:
     of the class's earlier version.
     """
     secrets: Sequence[str] = ()
-    """The parts of the field, its keys or its values, that `Secret` marks; see `secret_parts`."""
+    """The parts of the field that are annotated with `Secret`, as `secret_parts` names them."""
 
     @property
     def has_keys(self) -> bool:
@@ -88,22 +88,23 @@ class Body:
 def body_of(cls: type, reserved: frozenset[str], names: Mapping[str, Any]) -> Body:
     """Read the fields and methods that a new class declares in its own body.
 
-    `names` holds the names that are visible where the class is defined, to resolve annotations.
+    `reserved` has the names that `Machine` uses itself, which the class must not declare. `names`
+    holds the names that are visible where the class is defined, to resolve annotations.
 
     Raises:
         TypeError: some fields or methods cannot work; the message lists them all.
     """
     annotations = inspect.get_annotations(cls)
     members = {**vars(cls)}
-    taken = sorted({*annotations, *members} & reserved)
-    problems = [f"{cls.__name__}: Machine uses the name {name!r} itself" for name in taken]
+    reserved_names = sorted({*annotations, *members} & reserved)
+    problems = [f"{cls.__name__}: Machine uses the name {name!r} itself" for name in reserved_names]
 
     fields = {}
     operations = {}
     migrations = {}
     for name, annotation in annotations.items():
         with _collected(problems, f"{cls.__name__}.{name}"):
-            if name not in taken and (field := _own_field(cls, name, annotation, names)):
+            if name not in reserved_names and (field := _own_field(cls, name, annotation, names)):
                 fields[name] = field
 
     for name, member in members.items():
@@ -118,8 +119,8 @@ def body_of(cls: type, reserved: frozenset[str], names: Mapping[str, Any]) -> Bo
             if is_migration(member):
                 migrations[name] = Migration(name, member, names)
             if isinstance(member, Operation):
-                # The member is copied, because it may be another name for an inherited command or
-                # query.
+                # The member is copied before it gets its name, because it may be an alias of an
+                # inherited command or query, which has to keep its own name.
                 operations[name] = new = copy(member)
                 new.name, new.function = name, observing(new.function)
                 new.read_types(names)
@@ -155,9 +156,9 @@ def bodies_of(cls: type) -> list[Body]:
     for base in reversed(cls.__mro__):
         if "__body__" in vars(base):
             bodies.append(vars(base)["__body__"])
-        elif marked := [name for name, member in vars(base).items() if _is_marked(member)]:
+        elif names := [name for name, member in vars(base).items() if _is_marked(member)]:
             raise TypeError(
-                f"{base.__name__}.{marked[0]}: expected a class that is a Machine or a part of "
+                f"{base.__name__}.{names[0]}: expected a class that is a Machine or a part of "
                 f"one: write class {base.__name__}(Part)"
             )
 
@@ -173,9 +174,10 @@ def _is_marked(member: object) -> bool:
 
 
 def _require_disjoint(cls: type, first: Body, second: Body, bodies: Sequence[Body]) -> None:
-    """Refuse a name that two unrelated parts both define.
+    """Raise TypeError if two parts define the same name, and neither inherits from the other.
 
-    The name is allowed if it comes from a common base, or if the first part has it as abstract.
+    This always holds for a field. Another name is allowed if it begins with `__`, if a common base
+    defines it, if both parts have the same object, or if it is abstract in `first`.
     """
     common = {*first.cls.__mro__} & {*second.cls.__mro__}
     inherited = {name for body in bodies if body.cls in common for name in body.members}
@@ -194,7 +196,7 @@ def _require_disjoint(cls: type, first: Body, second: Body, bodies: Sequence[Bod
 
 
 def _own_field(cls: type, name: str, annotation: Any, names: Mapping[str, Any]) -> Field | None:
-    """Return the field of an annotation; None for a `ClassVar`."""
+    """Return the field that a class declares with an annotation; None for a `ClassVar`."""
     # The annotation is resolved on a class without bases, since `names` may not fit the annotations
     # of the bases.
     body = {"__annotations__": {name: annotation}, "__module__": cls.__module__}
@@ -212,7 +214,11 @@ def _own_field(cls: type, name: str, annotation: Any, names: Mapping[str, Any]) 
 
 
 def fields_of(cls: type, before: Mapping[str, Field], added: Sequence[Body]) -> dict[str, Field]:
-    """Return all fields of a class: the inherited ones in `before`, and those of `added`."""
+    """Return all fields of a class by name.
+
+    `before` has the inherited fields, and `added` the class bodies that declare further fields or
+    declare a field again.
+    """
     fields = {**before}
     for body in added:
         for name, field in body.fields.items():
@@ -223,7 +229,10 @@ def fields_of(cls: type, before: Mapping[str, Field], added: Sequence[Body]) -> 
 
 
 def require_unhidden(bodies: Sequence[Body], added: Sequence[Body]) -> None:
-    """Refuse a method or an attribute without a type that has the name of an inherited field."""
+    """Raise TypeError if a class hides an inherited field by a method or an untyped attribute.
+
+    `bodies` has all class bodies of the machine. Only those in `added` are checked.
+    """
     owners = {name: body.cls for body in bodies for name in body.fields}
     for body in added:
         for name in sorted(body.members.keys() & owners.keys() - body.fields.keys()):
@@ -245,7 +254,8 @@ def _after(old: Field | None, field: Field, name: str) -> Field:
 
     orders = {**field.orders}
     for index, order in old.orders.items() if old and field.inherits_indexes else ():
-        # The new values may lack the index's fields. A deploy then refuses to lose a unique index.
+        # The new type of the values may lack the fields of an index, which is then left out. If
+        # that index is unique, the deploy is refused later.
         with suppress(TypeError):
             orders |= orders_of(Declared({index: order.is_unique} if index else {}), *field.types)
     return attrs.evolve(field, orders=orders)
@@ -285,7 +295,11 @@ def _field(hint: Any, default: Any, names: Mapping[str, Any]) -> Field:
 def converters_of(
     before: Mapping[str, Field], added: Sequence[Body]
 ) -> dict[str, Callable[[Any], Any]]:
-    """Return a converter for each field that a new version declares again."""
+    """Return the method `convert_NAME` of each field that a new version declares again.
+
+    `before` has the fields of the earlier version. It raises TypeError if a converter is missing,
+    if a field would be converted twice, or if its container or its keys have changed.
+    """
     converters = {}
     for body in added:
         for name in before.keys() & body.fields.keys():
@@ -366,7 +380,12 @@ def operations_of(cls: MachineClass, bodies: Sequence[Body]) -> dict[str, Operat
 
 
 def _override(old: Operation[Any, Any, Any], new: Operation[Any, Any, Any]) -> None:
-    """Pass a command's declarations on to its override, which has to accept the same calls."""
+    """Let the command `new` inherit the `on_failure` tasks and the schedule of the command `old`.
+
+    `new` overrides `old`, and inherits each of the two unless it declares its own. TypeError is
+    raised if `new` cannot be called with the arguments of `old`. As an exception, a periodic
+    command may add the parameter `due`.
+    """
     if not new._failed_tasks:
         new._failed_tasks, new._unkept_tasks = old._failed_tasks, old._unkept_tasks
     if schedule := vars(old).get("schedule"):
