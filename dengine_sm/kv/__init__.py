@@ -8,10 +8,11 @@ Changes are commands, and their results tell the outcome:
     is_new = Compare(b"leader", "create", "=", 0)
     take = Transaction((is_new,), (Put(b"leader", b"me", lease=7),), (Range(b"leader"),))
     result = await node.propose(encode_command(take))
-    answer = decode_answer(result.value)  # a TransactionAnswer; result.value has the reason if
-                                          # it was rejected, one of those in `_results.py`
+    answer = decode_answer(result.value)  # a TransactionAnswer
 
-Reads and changes that others make come from the node:
+If a command was rejected, `result.value` is the reason instead; `_results.py` lists the reasons.
+
+The node reads keys, and streams the changes that any client makes:
 
     answer = await node.range(Range(b"a", b"b", limit=10, revision=5))
     async for revision, events in node.events(start_revision, b"a", b"b"):

@@ -33,19 +33,22 @@ def _history_rows(rows: Rows, state: State) -> Iterator[tuple[bytes, bytes]]:
     for revisions, keys, before in columns_since(rows, state, state.compacted):
         count += sum(map(ne, revisions, [latest, *revisions]))
 
-        # A row's key has the number of its last record in that record's revision, which may have
-        # begun in an earlier row.
+        # The key of a history row has the revision of its last record, and that record's number
+        # within the revision. If the revision began in an earlier row, the numbering continues.
         earlier = number + 1 if revisions[-1] == latest else 0
         latest = revisions[-1]
         number = earlier + len(revisions) - bisect_left(revisions, latest) - 1
         yield history_key(latest, number), encode(packable(revisions, keys, before))
 
-    # The first change makes revision 2.
+    # A new store is at revision 1, so the history begins with revision 2 at the earliest.
     _expect_count("revisions", state.revision + 1 - max(state.compacted, 2), count)
 
 
 def _all_rows(rows: Rows, state: State) -> Iterator[Iterator[tuple[bytes, bytes]]]:
-    """Yield a scan for each of the three key ranges; each begins when the previous one ends."""
+    """Yield three scans in turn: the rows before the history, the history, and the rows after it.
+
+    Each scan is created only when the caller asks for it.
+    """
     yield scan_all(rows, b"", HISTORY)
     yield _history_rows(rows, state)
     yield scan_all(rows, AFTER_HISTORY, None)

@@ -1,9 +1,12 @@
 """Adds the changes of one chunk to the history, and keeps the history within its limit.
 
+The history has a *record* for each change of a key, with the row that the key had before.
+
 A delete copies the values of its keys into the history, which may be more than fits in memory. So
-once a chunk's history exceeds 16 MiB, its rows are written ahead, one at a time. The keys
-and `STATE` still change in one last write, and readers ignore the history above the revision of
-`STATE`, so the chunk stays atomic.
+once a chunk's history exceeds 16 MiB, its rows are *written ahead*: they go to the engine one at a
+time, while the chunk is still being executed. The keys and the bookkeeping row `STATE` still change
+in one last write. Readers ignore the history above the revision in `STATE`, so the chunk stays
+atomic.
 
 If rows were written ahead for changes that never take effect, they are deleted before their
 revision is used again: after an undone transaction, after a failed or cancelled chunk, and at a
@@ -32,7 +35,7 @@ class Store(Protocol):
 
     @property
     def pack(self) -> Pack:
-        """The function that makes a row of the history from its columns."""
+        """The function that makes a history row from lists of revisions, keys and previous rows."""
 
     def scan(self, start: bytes, stop: bytes, /) -> Iterator[tuple[bytes, bytes]]:
         """Yield rows from before the chunk; those that were written ahead may be among them."""
@@ -45,7 +48,7 @@ class Store(Protocol):
 
 
 class Savepoint(NamedTuple):
-    """What `ChunkHistory.roll_back` restores."""
+    """How far a `ChunkHistory` had come at one point, so that `roll_back` can return to it."""
 
     row_count: int
     chunk_bytes: int
@@ -90,9 +93,10 @@ class ChunkHistory:
     def add_puts(
         self, state: State, revisions: list[int], keys: list[bytes], before: list[bytes | None]
     ) -> None:
-        """Record puts that each have a revision of their own, and apply the limit after each.
+        """Record the previous rows of puts that each have a revision of their own.
 
-        This also advances the revision of `state`, and counts its new keys.
+        The history is kept within `history_bytes` as if `limit` were called after each put. This
+        also advances the revision of `state`, and adds the new keys to its count of keys.
         """
         existing = [*filter(None, before)]
         state.revision = revisions[-1]
@@ -130,21 +134,27 @@ class ChunkHistory:
             self._end_row()
 
     def _end_row(self) -> None:
-        """Pack the pending records into a row, and hold it or write it ahead."""
+        """Pack the pending records into a history row, if there are any.
+
+        The row stays in memory, unless the chunk's earlier rows exceed `_HELD_BYTES`. In that case,
+        it is written ahead together with all rows that are still in memory.
+        """
         if not self._pending.revisions:
             return
 
         key, row = self._pending.take_row()
         is_large = self._chunk_bytes > _HELD_BYTES
         self._rows[key] = row
-        if type(row) is bytes:  # the engine in memory keeps the columns, which copy no value
+        # The in-memory engine's rows are tuples that copy no value, so their size does not count.
+        if type(row) is bytes:
             self._chunk_bytes += len(row)
 
         if is_large:
             self._write_ahead()
 
     def _write_ahead(self) -> None:
-        """Write the rows that are still held, one at a time. They are the chunk's last rows."""
+        """Write the history rows that are still in memory to the engine, one at a time."""
+        # These are always the last of the chunk's rows, so the search begins at the end.
         held = takewhile(lambda item: item[1] is not None, reversed(self._rows.items()))
         for key, row in [*held][::-1]:
             self._store.write_ahead({key: row})
@@ -186,7 +196,10 @@ class ChunkHistory:
         return self._store.scan(start, stop) if start < stop else iter(())
 
     def finish(self, state: State) -> dict[bytes, bytes | None]:
-        """Return the rows that the chunk still has to add, and compacted ones that it deletes."""
+        """Return the history's part of the chunk's last write.
+
+        It has the new rows that were not written ahead, and None for some compacted rows to delete.
+        """
         self._end_row()
         rows: dict[bytes, bytes | None] = {key: row for key, row in self._rows.items() if row}
 
@@ -195,7 +208,10 @@ class ChunkHistory:
         return rows
 
     def _trim(self, stop: bytes) -> list[bytes]:
-        """Return the keys of some rows before `stop`, the oldest key that readers still need."""
+        """Return the keys of some compacted history rows to delete, and advance `trimmed`.
+
+        All these keys are before `stop`, which is the first key that readers still need.
+        """
         # The limit grows with the chunk, or large chunks would add more rows than they delete.
         most_rows = _TRIMMED_ROWS + len(self._rows)
         stored = [key for key, _ in islice(self._scan_stored(self.trimmed, stop), most_rows)]

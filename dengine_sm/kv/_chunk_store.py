@@ -1,4 +1,9 @@
-"""The engine as the execution of one chunk uses it."""
+"""Gives the execution of one chunk its access to the engine.
+
+A chunk is first executed on the event loop, with a `ChunkStore`. If it turns out to be long, it is
+executed again in a thread, with a `LongChunkStore`. Only a long chunk may *write ahead*: it stores
+rows of its history before the write that changes its keys; see `_chunk_history.py`.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +43,8 @@ class ChunkStore:
         engine = storage.store
         self.pack = engine.pack
         self.get = engine.get
-        # The values in memory are not copied, so their size does not matter.
+        # `get_leading` reads only the first keys if their values are large. The in-memory engine
+        # copies no values, so it can read all keys with `get_many`.
         self.get_leading = (
             engine.get_leading if isinstance(engine, StoredEngine) else engine.get_many
         )
@@ -72,11 +78,17 @@ class ChunkStore:
             raise LongChunkError
 
     def write_ahead(self, rows: Mapping[bytes, bytes | None]) -> None:
-        """Raise `LongChunkError`: `prepare` writes nothing, because its chunk may never commit."""
+        """Raise `LongChunkError`, because only a `LongChunkStore` may write ahead.
+
+        This store also serves the machine's `prepare`, whose chunk may never be committed.
+        """
         raise LongChunkError
 
     def written_ahead(self, key: bytes) -> bytes:
-        """Return a row that `write_ahead` has set, which the view may be too old to show."""
+        """Return a row that `write_ahead` has set.
+
+        The row is read from the engine, because the view may have been opened before that write.
+        """
         row = self.get(key)
         if row is None:
             raise CorruptionError(f"the row {key!r} was written, but is not found")
@@ -103,7 +115,7 @@ class LongChunkStore(ChunkStore):
 
     @property
     def is_in_use(self) -> bool:
-        """Whether a thread is executing the chunk, or is taking back its rows."""
+        """Whether a thread is in `run`, `take_back` or `abandon` at this moment."""
         return self._in_use.locked()
 
     def run(self, execute: Callable[[], T]) -> T:
@@ -123,7 +135,10 @@ class LongChunkStore(ChunkStore):
             self._storage.fail(exc, rows)
 
     def take_back(self) -> None:
-        """Wait for the execution to end, and delete what it has written ahead, if not yet done."""
+        """Wait for the execution to end, and delete the history rows that it has written ahead.
+
+        An execution that has not begun yet is refused. A second call deletes nothing.
+        """
         with self._in_use:
             self._is_abandoned = True
             if self._keys_ahead:
@@ -131,7 +146,10 @@ class LongChunkStore(ChunkStore):
                 self._keys_ahead.clear()
 
     def abandon(self) -> None:
-        """Wait for the execution's end, and leave its rows for the next start to delete."""
+        """Wait for the execution to end, but leave the rows that it has written ahead.
+
+        The machine's next start deletes them.
+        """
         with self._in_use:
             self._is_abandoned = True
             self._keys_ahead.clear()

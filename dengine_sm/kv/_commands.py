@@ -2,16 +2,19 @@
 
 A command is one CBOR array in deterministic encoding: its number, then its fields. Fields at the
 end that have their defaults are left out. `Node.propose` and `Client.apply` take this encoding
-(RFC 8949, core deterministic encoding). In CDDL:
+(RFC 8949, core deterministic encoding). The grammar is in CDDL (RFC 8610), where `/` separates
+alternatives, `?` marks an optional field, `*` means any number of items, and `;` begins a comment:
 
     command = change / open-session / in-session / configure / set-users
     change = put / delete / compare-and-swap / transaction / grant-lease / keep-alive
              / revoke-lease / compact
     operation = put / delete / range / transaction
 
-    put              = [1, key: bytes, value: bytes / null, ? ttl_ms: number / null, ; null
-                        ? lease: uint / null, ? returns_previous: bool]              ; 0, false
-    delete           = [2, key: bytes, ? end: bytes, ? returns_previous: bool]       ; h'', false
+    put              = [1, key: bytes, value: bytes / null,
+                        ? ttl_ms: number / null,                      ; default: null
+                        ? lease: uint / null,                         ; default: 0
+                        ? returns_previous: bool]
+    delete           = [2, key: bytes, ? end: bytes, ? returns_previous: bool]
     compare-and-swap = [3, key: bytes, expected: bytes / null, new: bytes / null]
     open-session     = [4]
     in-session       = [5, session: number, sequence: number, change]
@@ -30,9 +33,12 @@ end that have their defaults are left out. `Node.propose` and `Client.apply` tak
     keep-alive       = [11, lease: number]
     revoke-lease     = [12, lease: number]
     compact          = [13, revision: uint]
-    set-users        = [14, ? revision: uint, ? users: bytes]                        ; 0, h''
+    set-users        = [14, ? revision: uint, ? users: bytes]
 
     number = 1..9223372036854775807
+
+The other defaults are empty for bytes and arrays, 0 for integers and for `operand`, and false for
+booleans. In a `range`, `order` defaults to "none" and `target` to "key".
 
 A range is a `key` with an `end`: empty for that key alone, a zero byte for all keys from `key` on,
 or otherwise the exclusive upper bound.
@@ -45,12 +51,13 @@ The result of an applied `put`, `delete`, `compare-and-swap` or `compact` is the
 bytes big-endian. `decode_answer` decodes the result of a transaction or a lease command.
 
 Earlier states stay readable, for `range` with a `revision` and for `Node.events`, back to the
-latest `compact`. When the history is larger than `history_bytes`, about half of it is dropped. A
-change counts as its key, its previous row, and 128 bytes.
+latest `compact`. When the history is larger than `history_bytes`, about half of it is dropped. For
+that limit, the size of a change is that of its key and the key's previous row, plus 128 bytes.
 
 A lease expires `ttl_ms` after it was granted or kept alive, by the log's elapsed time, and its keys
 are deleted in one revision. A `put` detaches a key from its lease, unless it names the lease again
-or has `null` there. A `put` with `ttl_ms` creates a lease for that key alone, with a negative id.
+or its `lease` is `null`. A `put` with `ttl_ms` creates a lease for that key alone, with a negative
+id.
 
 `open-session` returns the session's id, 8 bytes big-endian. An `in-session` command is executed
 once; a retry returns the same result. Idle sessions expire.
@@ -99,13 +106,13 @@ class Put:
     exist, and keeps its present lease.
     """
     returns_previous: bool = False
-    """Whether the answer in a transaction has what the key was before."""
+    """Whether, in a transaction, the answer includes the key's previous value and revisions."""
 
 
 @keeps_defaults
 @attrs.frozen
 class Delete:
-    """Make a key absent, or all keys of a range; applied also when there is none.
+    """Delete a key, or all keys of a range. The command succeeds even if there is no such key.
 
     Deleting a range is atomic for any number of keys, and so is revoking a lease. A command that
     scans over 4,096 rows is applied in a thread. Meanwhile, reads see the earlier state, but
@@ -122,7 +129,7 @@ class Delete:
     end: bytes = b""
     """The end of a range of keys that begins at `key`, as in `Range.end`; empty for one key."""
     returns_previous: bool = False
-    """Whether the answer in a transaction has what the keys were before."""
+    """Whether, in a transaction, the answer includes the deleted keys with their values."""
 
 
 SortTarget: TypeAlias = Literal["key", "version", "create", "mod", "value"]
@@ -135,7 +142,9 @@ class Range:
 
     key: bytes
     end: bytes = b""
-    """Empty: the one key; one zero byte: all keys from `key` on; else keys before this one."""
+    """The exclusive upper bound of the range. Empty means only `key`, and a single zero byte means
+    all keys from `key` on.
+    """
     limit: int = 0
     """Most keys to return; 0 for all."""
     revision: int = 0
@@ -156,9 +165,10 @@ Relation: TypeAlias = Literal["=", "!=", "<", ">"]
 
 @attrs.frozen
 class Compare:
-    """Holds if a key, or each key of a range, has such a value, version, revision or lease.
+    """A condition of a `Transaction`: compares a key's `target`, such as its value, with `operand`.
 
-    An absent key has no value, and 0 for all else.
+    For a range, the condition has to hold for each key. An absent key, or a range without keys,
+    fails every comparison of its value, and has 0 as its version, revisions and lease.
     """
 
     key: bytes
@@ -179,8 +189,8 @@ class Compare:
 class Transaction:
     """Execute the operations of `success` if all comparisons hold, else those of `failure`.
 
-    All changes get one revision. No key may be put twice, or be put and deleted, except with a
-    deletion that has no end.
+    All changes get one revision. No key may be put twice, or be both put and deleted. As an
+    exception, a `Delete` without an upper bound, whose `end` is a zero byte, may cover a put key.
     """
 
     compares: tuple[Compare, ...] = ()
@@ -206,7 +216,7 @@ class CompareAndSwap:
 
 @attrs.frozen
 class GrantLease:
-    """Create a lease; keys are attached by `Put`, and go with it."""
+    """Create a lease. `Put` attaches keys to it, and these keys are deleted when the lease ends."""
 
     ttl_ms: int
     """Milliseconds of elapsed log time until it expires, unless it is kept alive."""
@@ -216,7 +226,7 @@ class GrantLease:
 
 @attrs.frozen
 class KeepAlive:
-    """Let the time to live of a lease begin anew."""
+    """Renew a lease, so that its whole time to live begins again."""
 
     lease: int
 
@@ -344,8 +354,9 @@ def encode_command(command: Command) -> bytes:
         TypeError: a field has a type that the command set does not know.
         ValueError: a field has a value that it cannot have.
     """
+    # A put without options is the usual command, and `encode_put` takes a third of the time.
     if (
-        type(command) is Put  # the usual command, in a third of the time
+        type(command) is Put
         and command.ttl_ms is None
         and command.lease == 0
         and not command.returns_previous
@@ -360,7 +371,7 @@ def encode_command(command: Command) -> bytes:
 
 
 def encode_put(key: bytes, value: bytes) -> bytes:
-    """Encode a put without options; cbor2 would take twice as long for the array."""
+    """Encode a put without options, in half the time that cbor2 takes for the whole array."""
     return b"\x83\x01" + encode(key) + encode(value)
 
 
@@ -417,7 +428,7 @@ def decode_command(data: bytes) -> Command:
 
 
 def _from_array(array: Any, classes: Iterable[type], level: int) -> Any:
-    """Build a command of one of these classes."""
+    """Build a command from its decoded CBOR array; it must be an instance of one of `classes`."""
     if type(array) is not list or not array or type(array[0]) is not int or level > _MOST_LEVELS:
         raise ValueError("no array that begins with a number")
 
@@ -446,13 +457,19 @@ NO_USERS = encode_command(SetUsers())
 
 
 def follows(command: SetUsers, present: bytes) -> bool:
-    """Tell whether a `SetUsers` has the revision that follows the stored command `present`."""
+    """Tell whether the revision of `command` is 1 above that of the stored `SetUsers` command.
+
+    `present` is the stored command, encoded.
+    """
     last = decode_command(present)
     return isinstance(last, SetUsers) and command.revision == last.revision + 1
 
 
 def changes_a_key_twice(transaction: Transaction) -> bool:
-    """Tell whether a list of operations puts a key twice, or puts a key that it deletes."""
+    """Tell whether either branch of a transaction puts a key twice, or puts a key that it deletes.
+
+    Some deletions do not count; see `_changes`.
+    """
     try:
         _changes(transaction.success)
         _changes(transaction.failure)
@@ -468,7 +485,9 @@ class _KeyIsChangedTwiceError(Exception):
 def _changes(operations: Iterable[Operation]) -> tuple[set[bytes], list[Delete]]:
     """Return the keys that some operations put, and their deletions, including nested ones.
 
-    Raise `_KeyIsChangedTwiceError` if a key is put twice, or is both put and deleted.
+    Raise `_KeyIsChangedTwiceError` if a key is put twice, or is both put and deleted. A deletion
+    without an upper bound does not count. Nor does a deletion in a nested transaction conflict with
+    a put in an earlier nested transaction.
     """
     puts: set[bytes] = set()
     deletes = [operation for operation in operations if isinstance(operation, Delete)]
@@ -486,7 +505,7 @@ def _changes(operations: Iterable[Operation]) -> tuple[set[bytes], list[Delete]]
             success, deletes_then = _changes(operation.success)
             failure, deletes_else = _changes(operation.failure)
             add(success)
-            add(failure - success)  # only one of the lists is executed
+            add(failure - success)  # both branches may put a key, since only one is executed
             deleted.add(deletes_then + deletes_else)
             deletes += deletes_then + deletes_else
 
@@ -525,7 +544,10 @@ class _Ranges:
 
 
 def is_in_range(key: bytes, start: bytes, end: bytes) -> bool:
-    """Tell whether `key` lies in a range, whose `end` is as in `Range`."""
+    """Tell whether `key` lies in a range. An empty `end` means only the key `start`.
+
+    An `end` of one zero byte means no upper bound. Any other `end` is the exclusive upper bound.
+    """
     if not end:
         return key == start
     return start <= key and (end == b"\0" or key < end)
@@ -533,10 +555,10 @@ def is_in_range(key: bytes, start: bytes, end: bytes) -> bool:
 
 @attrs.define
 class PlainPuts:
-    """The key and value of each put without options, by its place in a list of commands."""
+    """The keys and values of the puts without options among some commands, in the same order."""
 
     keys: list[Any]
-    """The key of each command; None for any command other than a put without options."""
+    """The key of each command; None for a command that `_plain_put` does not decode."""
     values: list[bytes]
     longest_key: int
     longest_value: int
@@ -583,7 +605,8 @@ def _plain_put(command: bytes) -> tuple[bytes, bytes] | None:
     """Return the key and the value of a put without options; None for any other command.
 
     This reads the deterministic encoding byte by byte, in a quarter of the time of
-    `decode_command`. Every unusual command is left to `decode_command`.
+    `decode_command`. The result is also None for an unusual put, such as one with a key of 256
+    bytes or more. The caller has to decode such a put with `decode_command`.
     """
     if command[:2] != b"\x83\x01":
         return None

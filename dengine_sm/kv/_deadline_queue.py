@@ -1,4 +1,4 @@
-"""The deadlines of leases in the order of their times, while a chunk changes them.
+"""Finds the lease that expires next, while a chunk grants, renews and ends leases.
 
 Each renewal and each expiry deletes a row of the stored deadlines, and an engine may be slow to
 skip deleted rows. So the scan of the deadlines resumes where the last chunk has left it, and the
@@ -21,14 +21,21 @@ Deadline: TypeAlias = tuple[int, bytes]
 
 _NO_DEADLINE: Deadline = (NEVER, b"")
 _PAGE_ROWS = 128
-"""How many deadlines a scan reads; it may have to skip the deleted rows at the index's end."""
+"""How many stored deadlines are read at a time.
+
+A scan that reaches the last deadline may have to skip the deleted rows after it.
+"""
 _MOST_REMEMBERED = 256
 
 
 class KnownDeadlines(NamedTuple):
-    """Where the search for the next deadline resumes; the default is for a state without leases."""
+    """What one chunk passes on to the next, so that the search for a deadline can resume.
+
+    The default instance describes a state without leases.
+    """
 
     scan_from: Deadline = _NO_DEADLINE
+    """The deadline at which the scan of the stored rows resumes."""
     earlier: tuple[Deadline, ...] = ()
     """Each stored deadline before `scan_from`, in order, and perhaps some that were deleted."""
 
@@ -39,7 +46,10 @@ class KnownDeadlines(NamedTuple):
 
     @property
     def next_due_ms(self) -> int:
-        """A lower bound for the earliest deadline, whose lease may have been renewed or ended."""
+        """A time before which no lease expires.
+
+        It may be too early, because the lease with this deadline may have been renewed or ended.
+        """
         return (self.earlier[0] if self.earlier else self.scan_from)[0]
 
 
@@ -58,7 +68,9 @@ class DeadlineQueue:
         self._known = known
         self._scan_from = known.scan_from
         self._earlier: list[Deadline] | None = None
-        """The deadlines that the scan will not find, in order; None until the queue changes."""
+        """The deadlines that the next scan will not find, in order: those that were read already,
+        and those that this chunk has set. It is None until this chunk first needs the list.
+        """
 
     def add(self, deadline: Deadline) -> None:
         """Add a deadline that the chunk has set."""
@@ -66,7 +78,10 @@ class DeadlineQueue:
         self.next_due_ms = min(self.next_due_ms, deadline[0])
 
     def first(self, get: Callable[[bytes], bytes | None]) -> Deadline:
-        """Return the earliest deadline whose row `get` still finds, and drop those before it."""
+        """Return the earliest deadline that is still valid, or `_NO_DEADLINE`.
+
+        A deadline is valid if `get` still finds its row. Earlier, invalid deadlines are dropped.
+        """
         while (deadline := self._peek()) != _NO_DEADLINE and get(DEADLINES.key(*deadline)) is None:
             self.drop_first()
 
@@ -78,7 +93,7 @@ class DeadlineQueue:
         del self._listed()[0]
 
     def known(self) -> KnownDeadlines:
-        """Return what the next chunk has to know, once this one is written."""
+        """Return the `KnownDeadlines` with which the next chunk begins, once this one is stored."""
         earlier = self._earlier
         if earlier is None:
             return self._known

@@ -22,7 +22,8 @@ from dengine_sm.storage._rows import Rows
 class _EarlierRows:
     """The present rows, overlaid with the earlier rows of the keys that have changed since.
 
-    An earlier row is None if its key was absent, and a `Place` if it is still in the history.
+    `earlier` has the earlier row of each changed key. It has None if the key was absent, and a
+    `Place` if the row was not loaded, and has to be read from the history when it is needed.
     """
 
     def __init__(
@@ -53,8 +54,9 @@ class _EarlierRows:
 def at_revision(rows: Rows, history: HistoryRows, state: State, request: Range) -> tuple[Rows, int]:
     """Return the rows of a request's range at its revision, and the number of all later changes.
 
-    One revision can hold more than fits in memory, so most of its values stay in the history until
-    they are read. All other revisions together are limited by `history_bytes`.
+    A single revision can have more previous values than fit in memory. So beyond
+    `LARGE_REVISION_BYTES`, a revision's values are loaded from the history only when they are read.
+    Apart from such a revision, the size of the history is limited by `history_bytes`.
     """
     start, stop = stored_range(request.key, request.end)
     earlier: dict[bytes, bytes | Place | None] = {}

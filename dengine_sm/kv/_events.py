@@ -1,4 +1,8 @@
-"""Converts the records of the history to events, for watches."""
+"""Converts the records of the history to events, for watches.
+
+A *record* has the row that a key had before one change. A *page* is the events that one read
+returns. An event is *abridged* if its previous value was left out to save memory.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +40,7 @@ class AbridgedEvent(Event):
     """An event of a large revision, whose `previous` lacks its value; see `completed`."""
 
     place: Place
+    """Where the history has the whole previous row."""
     row_bytes: int
     """The size of the whole previous row."""
 
@@ -55,7 +60,7 @@ def size_of(event: Event) -> int:
 
 @attrs.define
 class _Change:
-    """A record of the history, together with the row that its change has left."""
+    """One change of a key, with the key's rows from before and after it; None for an absent key."""
 
     revision: int
     stored: bytes
@@ -99,7 +104,10 @@ class _Page:
         self._latest: dict[bytes, _Change] = {}
         """Each key's last change in the page, until the key's next record is read."""
         self._open: set[bytes] = set()
-        """The keys of `_latest` that are absent or have changed again, so a record may follow."""
+        """The keys of `_latest` whose row after the change may be in a later record.
+
+        That is so if the key is absent now, or if a later revision has written it.
+        """
 
     def read(self, records: Iterable[NumberedRecord]) -> list[Event]:
         """Read as many records as the page needs, and return its events."""
@@ -126,7 +134,11 @@ class _Page:
         return revision > self._changes[-1].revision
 
     def _settle(self, stored: bytes, row: bytes | None) -> bool:
-        """Complete a key's last change with the row that it left; tell whether the page has one."""
+        """Set `row` as the row after a key's last change in the page.
+
+        `row` is the previous row in the key's next record. Return False, and do nothing, if no
+        change of this key is waiting for that record.
+        """
         change = self._latest.pop(stored, None)
         if change is None:
             return False
@@ -214,7 +226,10 @@ def events_page(
 def few_events(
     rows: Rows, state: State, revision: int, key: bytes, end: bytes
 ) -> list[Event] | None:
-    """Return a range's changes from a revision on; None if the store has had many or large ones.
+    """Return a range's changes from a revision on, or None if they would be slow to read.
+
+    The result is None if the whole store has had more than `_FEW_RECORDS` changes since then, or if
+    the values to read exceed about `LARGE_REVISION_BYTES`.
 
     Raises:
         Refused: the history does not reach back so far.
@@ -244,9 +259,10 @@ def history_reader(rows: Rows, state: State, revision: int) -> ReadPrevious:
 
 
 def completed(events: Sequence[Event], read: ReadPrevious, max_bytes: int) -> list[Event]:
-    """Return the first events of one revision, until about `max_bytes` of values are restored.
+    """Restore the previous values of one revision's abridged events, by calling `read`.
 
-    None of the returned events is abridged: `read` supplies the missing previous values.
+    Once about `max_bytes` of values are restored, the remaining events are left out of the result.
+    So none of the returned events is abridged.
     """
     whole: list[Event] = []
 

@@ -1,4 +1,8 @@
-"""Executes the commands of one chunk into rows that are written together."""
+"""Executes the key-value commands of one chunk, and collects the changed rows for one write.
+
+`_state.py` describes the rows, stored keys and private leases. A lease is *due* once the log's
+elapsed time has reached its deadline.
+"""
 
 from __future__ import annotations
 
@@ -101,7 +105,7 @@ _KEPT_ANSWER_BYTES = 256 << 10
 _MOST_ROWS = 1 << 20
 """A transaction that has examined more rows than this is rejected at its next read."""
 _LARGE_BYTES = 64 << 10
-"""Answers of more bytes than this count against the limit of `SupportsAnswerLimit`."""
+"""An answer above this size is large. The large answers of one chunk share a budget of bytes."""
 _MOST_PUTS = 1024
 _COLUMNS_PAY = 16
 """The least number of puts that `_put_distinct` handles at once; fewer are faster one by one."""
@@ -116,7 +120,7 @@ class Applied(NamedTuple):
 
     state: State
     state_row: bytes | None
-    """The row `STATE`, which holds `state`."""
+    """The encoded form of `state`, as the engine stores it under the key `STATE`."""
     last_id: LogId
     deadlines: KnownDeadlines
     trimmed: bytes
@@ -126,7 +130,7 @@ class Applied(NamedTuple):
 
     @classmethod
     def read(cls, rows: Rows) -> Applied:
-        """Read these facts from the rows of a state."""
+        """Build an instance from the stored rows of a state."""
         row = rows.get(STATE)
         state = State.unpack(row)
         users = rows.get(USERS) or NO_USERS
@@ -181,7 +185,7 @@ class Execution:
     Args:
         store: has the rows from before the chunk; `run` closes it.
         base: describes those rows.
-        large_answers_bytes: the limit of `SupportsAnswerLimit`.
+        large_answers_bytes: the limit for the total size of the chunk's large answers.
     """
 
     def __init__(self, store: ChunkStore, base: Applied, large_answers_bytes: int) -> None:
@@ -212,7 +216,10 @@ class Execution:
         """
 
     def run(self, block: EntryBlock) -> None:
-        """Execute entries in order."""
+        """Execute the entries in order, and leave the outcome in `rows`, `results` and `applied`.
+
+        This also closes the store.
+        """
         length = len(block.payloads)
         self.values = Values(length)
         self.results: Sequence[ApplyResult] = Results(
@@ -222,7 +229,8 @@ class Execution:
             self._run(block)
             self._finish(block.last_id)
         except Exception:
-            # If this write fails too, the machine refuses chunks until a start deletes the rows.
+            # `discard` deletes the history rows that were written ahead. If that fails too, the
+            # machine refuses all chunks until its next start, which deletes these rows.
             with suppress(Exception):
                 self._history.discard()
             raise
@@ -279,7 +287,8 @@ class Execution:
         """Find the consecutive puts from `start` on that `_put_many` can execute in one step.
 
         These puts have no options, come before the next deadline, and are within the size limits.
-        The result is the position after the last of them, or `start` if there is none.
+        There are at most `_MOST_PUTS` of them. The result is the position after the last of them,
+        or `start` if there is none.
         """
         keys = puts.keys
         values = puts.values
@@ -424,7 +433,8 @@ class Execution:
         match command:
             case Put() | Delete():
                 self._check(command)
-                if command.returns_previous:  # the answer is only a revision
+                # Outside a transaction, the result is only a revision, without previous values.
+                if command.returns_previous:
                     command = attrs.evolve(command, returns_previous=False)
                 self._operate(command)
             case CompareAndSwap(key, expected, new):
@@ -467,7 +477,8 @@ class Execution:
         session = lease_bytes(-command.session_id)
         self._expire_lease(session)
         row = self._get(LEASE + session)
-        # A session's row ends with the sequence, the success and the value of its newest command.
+        # A session's row ends with three items about its newest command: the sequence number,
+        # whether the command succeeded, and the value of its result.
         last_run = [] if row is None else decode_prefix(row)[2:]
         if not last_run or command.sequence < last_run[0]:
             return False, SEQUENCE_PASSED if last_run else SESSION_UNKNOWN
@@ -562,7 +573,10 @@ class Execution:
                 check_revision(revision, self.state)
 
     def _transact_or_undo(self, chosen: tuple[bool, list[Any]]) -> TransactionAnswer:
-        """Execute a transaction; if its answer is too large, leave everything as it was."""
+        """Execute the steps that `_choose` has returned, and return the transaction's answer.
+
+        If a step raises `Refused`, as when the answer is too large, all steps are undone.
+        """
         state = self.state.copy()
         savepoint = self._history.savepoint()
         rows = self.rows
@@ -713,7 +727,10 @@ class Execution:
     # every due lease that it names, or whose keys it reads or changes.
 
     def _expire(self, most: int) -> None:
-        """End leases that are due, the earliest first, until `most` leases and keys are gone."""
+        """End the leases that are due, the earliest first, and delete their keys.
+
+        No further lease is ended once this call has deleted `most` leases and keys in total.
+        """
         stop_at_count = self.state.keys + self.state.leases - most
         while (due := self._deadlines.first(self._get))[0] <= self.state.elapsed_ms:
             if self.state.keys + self.state.leases <= stop_at_count:
@@ -723,7 +740,7 @@ class Execution:
             self._expire_lease(due[1])
 
     def _expire_lease(self, lease: bytes) -> None:
-        """End a lease if it is due."""
+        """End a lease and delete its keys, if its deadline has passed."""
         if self._deadlines.next_due_ms > self.state.elapsed_ms:
             return
         row = self._get(LEASE + lease)
@@ -734,7 +751,10 @@ class Execution:
             self._history.end_revision()
 
     def _expire_range(self, key: bytes, end: bytes) -> None:
-        """End each lease that is due and has a key in a range, in the order of those keys."""
+        """End each lease that is due and has a key in a range, in the order of those keys.
+
+        If the command has used more than `_SEARCHED_RANGES` ranges, end all due leases instead.
+        """
         self._ranges += bool(end)
         if self._deadlines.next_due_ms > self.state.elapsed_ms:
             return
@@ -748,7 +768,10 @@ class Execution:
 
 
 def _latest(times: list[tuple[int, int]]) -> tuple[int, int]:
-    """Return the latest clock time and the latest elapsed time; in a log, either may decrease."""
+    """Return the latest clock time and the latest elapsed time of some log entries.
+
+    These need not be the last entry's times, because either time may decrease within a log.
+    """
     if times[0] == times[-1] and times.count(times[0]) == len(times):
         return times[0]
     return max(map(operator.itemgetter(0), times)), max(map(operator.itemgetter(1), times))

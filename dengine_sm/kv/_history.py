@@ -1,7 +1,9 @@
 """The history of the key-value state: the row that each changed key had before its change.
 
-A large chunk writes rows of the history ahead of its keys and `STATE`; see `_chunk_history.py`. So
-the rows above the revision of `STATE` do not exist for any reader.
+Each change makes one *record*, and one row of the history holds many records.
+
+A large chunk stores rows of the history before it writes its keys and the bookkeeping row `STATE`;
+see `_chunk_history.py`. So every reader ignores the history above the revision in `STATE`.
 """
 
 from __future__ import annotations
@@ -23,7 +25,10 @@ from dengine_sm.kv._state import (
 HISTORY_ROW_BYTES = 1 << 20
 _HISTORY_ROW_RECORDS = 1024
 LARGE_REVISION_BYTES = 16 << 20
-"""The most bytes of one revision's previous values that a reader holds without returning them."""
+"""The most bytes of one revision's previous values that a reader loads before it needs them.
+
+The other values stay in the history, and the reader keeps only a `Place` for each.
+"""
 
 Record: TypeAlias = tuple[int, bytes, bytes | None]
 """A record of the history: the revision, the stored key, and the key's previous row or None."""
@@ -47,7 +52,10 @@ class HistoryRows(Protocol):
 
 
 def history_key(revision: int, number: int = 0) -> bytes:
-    """Return the key of a history row: its last record's revision, and number in that revision."""
+    """Return the key of the history row that ends with the given record.
+
+    `number` is the position of that record among the changes of its revision, from 0 on.
+    """
     return HISTORY + revision.to_bytes(8, "big") + number.to_bytes(4, "big")
 
 
@@ -148,7 +156,10 @@ def records_since(rows: HistoryRows, state: State, revision: int) -> Iterator[Nu
 
 
 def columns_since(rows: HistoryRows, state: State, revision: int) -> Iterator[Columns]:
-    """Yield the records of `records_since` in groups, split where `HistoryRow.add` ends a row."""
+    """Yield the records from a revision on, in groups that each make one row of the history.
+
+    A group ends at the same limits at which `HistoryRow.add` reports a full row.
+    """
     records = _stored_records(rows, state, revision)
     while True:
         revisions: list[int] = []
@@ -182,7 +193,7 @@ class Place(NamedTuple):
 
 
 class PreviousRows:
-    """Reads previous rows that a reader has left in the history, because they are too many to hold.
+    """Reads single previous rows from the history, for a reader that has kept only their `Place`s.
 
     For each revision, only the history row that was read last is cached. So the places of one
     revision are best read in order, but those of several revisions may alternate.
@@ -193,7 +204,7 @@ class PreviousRows:
         self._read: dict[int, dict[bytes, bytes]] = {}
 
     def get(self, place: Place) -> bytes:
-        """Return the previous row of a record, which must have one."""
+        """Return the row that a key had before the change at `place`; the key must have existed."""
         if place.stored not in self._read.get(place.revision, ()):
             self._read[place.revision] = self._rows_near(place)
 
@@ -203,7 +214,10 @@ class PreviousRows:
         return before
 
     def _rows_near(self, place: Place) -> dict[bytes, bytes]:
-        """Return the previous rows of a revision that share a row of the history with a place."""
+        """Read the history row that has the record at `place`, and return its previous rows by key.
+
+        Only the records of the same revision as `place` are included.
+        """
         history_rows = self._rows.scan(history_key(place.revision, place.number), AFTER_HISTORY)
         return {
             stored: before

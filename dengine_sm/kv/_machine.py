@@ -1,4 +1,9 @@
-"""The key-value state machine: everything but the storage, which is an `Engine`."""
+"""The key-value state machine: everything but the storage, which is an `Engine`.
+
+`_state.py` describes the stored rows. The *history* has the earlier rows of changed keys. A *long*
+chunk is applied in a thread, and may write its history *ahead*, that is, before the write that
+changes its keys; see `_chunk_history.py`.
+"""
 
 from __future__ import annotations
 
@@ -94,7 +99,10 @@ _STORED_PURGE_KEY = stored_key(PURGE_KEY)
 
 @attrs.define
 class _Purges:
-    """What a machine has seen of purges. This is kept in memory, outside the replicated state."""
+    """The revisions at which a machine has seen `dengine-sm purge` erase the history.
+
+    They are kept in memory, outside the replicated state, for `last_purge`.
+    """
 
     known_since: int = 0
     """The revision of the state that the machine has opened or installed."""
@@ -173,7 +181,8 @@ class KeyValueStateMachine(MachineOnEngine):
     # Starting and stopping
 
     def _open(self) -> None:
-        # An external engine gets no catalog, and `_begin` checks its rows.
+        # An external engine gets no catalog of its keys. Instead, `_begin` checks all its rows,
+        # unless the engine has checksums of its own.
         if self._external is not None:
             self._storage.store.open()
         else:
@@ -193,7 +202,7 @@ class KeyValueStateMachine(MachineOnEngine):
         self._get, self._value = self._engine.get, self._engine.value
 
     def __delete_written_ahead(self) -> None:
-        """Delete the history of a chunk that was interrupted; see `_chunk_history.py`."""
+        """Delete the history rows that an interrupted chunk has written ahead of its keys."""
         with closing(self._engine.view()) as view:
             keys = keys_written_ahead(view, self.__applied.state)
         if keys:
@@ -240,7 +249,8 @@ class KeyValueStateMachine(MachineOnEngine):
     def _end(self) -> None:
         self._get = self._value = refuse
         self.__page_counts.is_outdated = True
-        # The thread of a cancelled chunk could otherwise write ahead after the next start.
+        # The thread of a cancelled long chunk may still run. Wait for it, or it could write
+        # history rows after the next start.
         if (unfinished := self.__unfinished) is not None:
             unfinished.abandon()
             self.__unfinished = None
@@ -248,7 +258,9 @@ class KeyValueStateMachine(MachineOnEngine):
     def _install(self, metadata: SnapshotMetadata, directory: Path) -> None:
         self.__page_counts.is_outdated = True
         if (unfinished := self.__unfinished) is not None:
-            unfinished.take_back()  # the next chunk would otherwise delete rows of the snapshot
+            # Delete now the history rows that a cancelled chunk has written ahead. If the next
+            # chunk did that, it would delete the snapshot's rows with the same keys.
+            unfinished.take_back()
         super()._install(metadata, directory)
 
     def _long_key_error(self, rows: Mapping[bytes, Any]) -> ConfigError | None:
@@ -274,7 +286,7 @@ class KeyValueStateMachine(MachineOnEngine):
         self._answers_bytes = max_bytes
 
     def prepare(self, chunk: Sequence[Entry]) -> None:
-        """Execute entries that may be applied next; nothing is written."""
+        """Execute a chunk ahead of time, in memory, so that `apply_chunk` only has to write it."""
         self._prepared = None
         if self.__unfinished is not None:  # its thread may still use the engine
             return
@@ -330,7 +342,7 @@ class KeyValueStateMachine(MachineOnEngine):
         return execution
 
     async def apply_chunk(self, chunk: Sequence[Entry]) -> Sequence[ApplyResult]:
-        """Execute entries, and write what they change at once; a long chunk in a thread."""
+        """Execute entries, and write their changes atomically. A long chunk runs in a thread."""
         self._storage.require_sound()
         if (unfinished := self.__unfinished) is not None:
             await in_thread(unfinished.take_back)
@@ -340,7 +352,8 @@ class KeyValueStateMachine(MachineOnEngine):
         prepared, execution = self._prepared or (None, None)
         self._prepared = None
         if prepared is not chunk:
-            try:  # entering `errors` for each chunk would cost two generators
+            # `errors` is entered only after a failure, because entering it costs two generators.
+            try:
                 execution = self._execute_short(chunk)
             except BaseException:
                 with self._storage.errors("apply"):
@@ -371,7 +384,7 @@ class KeyValueStateMachine(MachineOnEngine):
         return execution.results
 
     def next_deadline(self) -> int | None:
-        """Return the elapsed time at which something expires next."""
+        """Return the log's elapsed time at which a lease may expire next; None without leases."""
         applied = self.__applied
         return applied.deadlines.next_due_ms if applied.state.leases else None
 
@@ -381,7 +394,7 @@ class KeyValueStateMachine(MachineOnEngine):
         return state.time_ms, state.elapsed_ms
 
     def settings_command(self, node: str) -> bytes | None:
-        """Return the command that puts this node's limits into the log, if they are not there."""
+        """Return a `Configure` command with this node's limits; None if the state has them."""
         limits = self.__applied.state.limits
         changes = {
             field.name: value
@@ -469,7 +482,7 @@ class KeyValueStateMachine(MachineOnEngine):
         return state.keys
 
     def range(self, request: Range, max_bytes: int | None = None) -> RangeAnswer:
-        """Read keys with their revisions, also as they were; see `Node.range`.
+        """Read keys with their revisions, now or as of an earlier revision; see `Node.range`.
 
         Raises:
             RevisionError: the revision cannot be read.
@@ -515,8 +528,9 @@ class KeyValueStateMachine(MachineOnEngine):
         return answer
 
     def __page_counter(self) -> PageCounter:
-        # The counts are read before `__applied`. If they are not outdated once the view is open,
-        # then the counts, `__applied` and the view all belong to the same rows.
+        # The counts are marked as outdated before the rows are replaced, and new counts are created
+        # after `__applied` is replaced. So read the counts first. If they are not outdated once the
+        # view is open, then the counts, `__applied` and the view all belong to the same rows.
         counts = self.__page_counts
         return PageCounter(counts, self.__applied)
 
@@ -615,7 +629,7 @@ class KeyValueStateMachine(MachineOnEngine):
         return state.revision, state.compacted
 
     def last_applied(self) -> LogId:
-        """Return the applied id: a row of the engine, so that it changes with the data."""
+        """Return the id of the last applied entry, which is stored atomically with the data."""
         state = self._present()
         applied = self.__applied
         return applied.last_id if state is applied.state else state.last_applied
@@ -627,7 +641,8 @@ class KeyValueStateMachine(MachineOnEngine):
             with self._storage.errors("read"):
                 raise
 
-        # The two rows differ between the end of a write and the update of `__applied`.
+        # The stored row differs from `state_row` if a write has ended, but `apply_chunk` has not
+        # updated `__applied` yet.
         applied = self.__applied
         return applied.state if row == applied.state_row else State.unpack(row)
 
@@ -659,15 +674,19 @@ class KeyValueStateMachine(MachineOnEngine):
             yield view if 0 < revision < state.revision else self.__unexpired(view, state), state
 
     def __unexpired(self, view: View, state: State) -> Rows:
-        # This uses `__applied`, because a scan for the view's first deadline would have to skip
-        # the deleted rows of all earlier deadlines.
+        # `__applied` tells whether keys may have expired. Asking the view would be slower, because
+        # a scan for its first deadline has to skip the deleted rows of all earlier deadlines.
         applied = self.__applied
         may_have_expired = applied.state.index != state.index or applied.has_expired_keys
         return Unexpired(view, state.elapsed_ms) if state.leases and may_have_expired else view
 
 
 def can_abridge(machine: object) -> TypeGuard[KeyValueStateMachine]:
-    """Tell whether `abridged_page` may be used, which would bypass overridden event methods."""
+    """Tell whether `abridged_page` may be used in place of a machine's own methods for events.
+
+    The machine must be a key-value machine that overrides neither `events` nor `events_page`,
+    because `abridged_page` would bypass such an override.
+    """
     if not isinstance(machine, KeyValueStateMachine):
         return False
 
@@ -703,9 +722,10 @@ def abridged_page(
 def completed_events(
     machine: KeyValueStateMachine, events: Sequence[Event], max_bytes: int
 ) -> list[Event]:
-    """Return the first events of one revision, until about `max_bytes` of values are restored.
+    """Restore the previous values that `abridged_page` has left out of one revision's events.
 
-    The restored values are the previous values that `abridged_page` has left out.
+    The values come from the history. Once about `max_bytes` of them are restored, the remaining
+    events are left out of the result.
     """
     with machine._view() as (view, state):
         read = _events.history_reader(view, state, events[0].revision)
@@ -715,8 +735,9 @@ def completed_events(
 def last_purge(machine: object, seen_revision: int) -> int:
     """Return the revision up to which a purge, on any host, may have erased the history; or 0.
 
-    A machine knows only of the purges that it has applied. If it started from a state that is newer
-    than the caller's `seen_revision`, such as another host's snapshot, that state may hide a purge.
+    A machine knows only of the purges that it has applied. It may have started from a state that is
+    newer than the caller's `seen_revision`, such as another host's snapshot. A purge may have
+    happened in between, so the result is then at least the revision of that state.
     """
     if not isinstance(machine, KeyValueStateMachine):
         return 0
@@ -732,7 +753,7 @@ def _applied_in(row: bytes | None) -> LogId:
 
 
 def _up_to(size: int, entries: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
-    """Yield entries until they have `size` bytes."""
+    """Yield keys with their values, and stop after the pair that brings the total to `size`."""
     for key, value in entries:
         yield key, value
         size -= len(key) + len(value)
@@ -775,7 +796,8 @@ def key_value_backend(
 
     Args:
         name: what users write in the configuration.
-        engine: called with the directory, and with the options if they are a class of its own.
+        engine: creates the engine from the directory. It gets the options as a second argument,
+            unless `options` is `KeyValueOptions` itself.
         survives: what the engine's files survive.
         options: a subclass of `KeyValueOptions` if the engine has options of its own.
         summary: one line for `dengine-sm backends`.

@@ -1,8 +1,9 @@
 """Remembers how many keys follow a page, so that the next page need not read them to count them.
 
-etcd's answer to a range with a limit has the count of the whole range. The number of keys between
-two bounds at one revision never changes, so a page can derive its count from that of the page
-before it. Logged commands never use these counts; see `_ranges.py`.
+A *page* is the answer to a range with a limit. In etcd's API, it includes the *count*: the number
+of keys in the whole range. The number of keys between two bounds at one revision never changes, so
+a page can derive its count from that of the page before it. Logged commands never use these counts;
+see `_ranges.py`.
 """
 
 from __future__ import annotations
@@ -17,14 +18,17 @@ from dengine_sm.kv._state import DEADLINES, State, stored_range
 from dengine_sm.storage._rows import Rows
 
 _GENERATION_COUNTS = 2048
-"""How many counts each of the two generations holds. A page adds four, of about 200 bytes each."""
+"""The size at which the newer of the cache's two dicts replaces the older one.
+
+A page adds four counts, of about 200 bytes each.
+"""
 _ROWS_PER_CHANGE = 8
 """About how many rows a scan passes in the time that it takes to look up one changed key."""
 _LATEST = 0
-"""Stands for the revision in the `_Name` under which a range's most recent count is stored."""
+"""A placeholder for the revision in a `_Name`. Under that name is a range's most recent count."""
 
 _Name: TypeAlias = tuple[bytes, int]
-"""The digest of a range's bounds, and a revision."""
+"""The key of a count in the cache: the digest of a range's bounds, and a revision."""
 
 
 class _Count(NamedTuple):
@@ -41,7 +45,11 @@ class PageCounts:
 
     def __init__(self) -> None:
         self.is_outdated = False
-        """Set before the rows are replaced, since another state can have the same revisions."""
+        """Whether these counts must no longer be used.
+
+        The machine sets this before it replaces its rows, because the new state can have other keys
+        at the same revisions.
+        """
         self._newer: dict[_Name, _Count] = {}
         self._older: dict[_Name, _Count] = {}
 
@@ -59,7 +67,9 @@ class PageCounts:
 
 
 class PageCounter:
-    """Recalls and notes counts for the reads of one view. Create it before that view is opened.
+    """Looks up and collects the counts of ranges for the reads of one view of the engine.
+
+    It has to be created before that view is opened.
 
     A count is filed under the first stored key of its range, and not under the request's key. So
     it does not matter how a client derives the start of a page from the page before it.
@@ -75,11 +85,16 @@ class PageCounter:
         self._noted: dict[_Name, _Count] = {}
 
     def can_count(self, rows: Rows, state: State, request: Range) -> bool:
-        """Tell whether `recall` and `note` may be called for a request on the open view."""
+        """Tell whether `recall` and `note` may be called for a request on the open view.
+
+        They may not if the cache is outdated, or if the request reads the newest revision while
+        expired keys may still be stored.
+        """
         if self._counts.is_outdated:
             return False
 
-        # The newest revision hides expired keys, so its counts can fall without a new revision.
+        # A read of the newest revision hides the keys that have expired but are not deleted yet.
+        # So its count can fall although the revision stays the same.
         is_earlier = 0 < request.revision < state.revision
         return is_earlier or not self._has_expired_keys(rows, state)
 
@@ -90,7 +105,8 @@ class PageCounter:
         if state.index == applied.state.index:
             return applied.has_expired_keys
 
-        # No later entry can have added a deadline before `earliest_ms`. A scan from the very first
+        # The view may show later entries than `applied` does, but none of them can have added a
+        # deadline before `earliest_ms`. The scan begins there, because a scan from the very first
         # deadline would have to skip the deleted rows of all leases that have ended.
         earliest_ms = min(applied.deadlines.next_due_ms, applied.state.elapsed_ms)
         start = DEADLINES.key(earliest_ms, b"")
@@ -112,9 +128,10 @@ class PageCounter:
         return _updated(count, rows, state, first, stop)
 
     def note(self, state: State, request: Range, last: bytes, following: bytes, left: int) -> None:
-        """Note that a page has ended with the stored key `last`, and has `left` keys after it.
+        """Note the count for the next page, given that `left` keys remain after this page.
 
-        Most clients continue with the key `following`, but some ask for the last key again.
+        `last` is the last stored key of this page, and `following` is the next one. Most clients
+        continue with `following`, but some ask for `last` again, so both get a count.
         """
         revision = _revision_read(state, request)
         for first, keys in ((last, left + 1), (following, left)):
@@ -124,16 +141,18 @@ class PageCounter:
             self._noted[digest, _LATEST] = count
 
     def keep(self) -> None:
-        """Hand the noted counts to later reads, after the view has been closed without an error.
+        """Add the noted counts to the cache, for later reads.
 
-        Until then, the view may have read from a database server that has gone back in time.
+        Call this only after the view has been closed without an error. Until then, the view may
+        have read from a database server that has lost confirmed writes.
         """
         for name, count in self._noted.items():
             self._counts.add(name, count)
 
 
 def _revision_read(state: State, request: Range) -> int:
-    """Return the revision that a request reads; until the first compaction, -1 acts as 0 does."""
+    """Return the revision that a request reads, which is the newest if it names none above 0."""
+    # The revision can be -1, which passes `check_revision` until the first compaction.
     return request.revision if request.revision > 0 else state.revision
 
 

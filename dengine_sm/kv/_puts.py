@@ -1,6 +1,9 @@
-"""Rewrites the put of `kv/1`, which ends with a null TTL, before it is appended to the log.
+"""Rewrites the puts of old clients, before they are appended to the log.
 
-The decoder must go on rejecting that form. The logs of the second 0.1 preview (commit 6286cdb) hold
+In the old command set `kv/1`, a put without a time to live ends with null. `kv/3` leaves that field
+out, and `decode_command` rejects the old form.
+
+`decode_command` must go on rejecting it. The logs of the second 0.1 preview (commit 6286cdb) hold
 such entries as rejected, and a replay would otherwise apply them.
 """
 

@@ -25,7 +25,7 @@ from dengine_sm.storage._rows import Rows
 
 
 def rows_in(rows: Rows, key: bytes, end: bytes) -> Iterable[tuple[bytes, bytes]]:
-    """Return the users' rows of a range; `end` is as in `Range`."""
+    """Return the stored keys and rows of the clients' keys in a range; `end` is as in `Range`."""
     start, stop = stored_range(key, end)
     if not end:
         row = rows.get(start)

@@ -1,7 +1,8 @@
 """Reads of the key-value state that bypass the log.
 
 `_ranges.read_range` answers the ranges of logged transactions. Its limits decide which log entries
-are rejected, so they must never change. The limits here count only what is returned.
+are rejected, so they must never change. This module has separate code, whose limits in bytes count
+only the keys and values that are returned.
 """
 
 from __future__ import annotations
@@ -60,7 +61,11 @@ def select(
 def _select_in_key_order(
     rows: Rows, state: State, request: Range, max_bytes: int, counter: PageCounter
 ) -> RangeAnswer:
-    """Answer a `Range` that needs no sorting; read past its limit only if its count is unknown."""
+    """Answer a `Range` in ascending key order, which needs no sorting.
+
+    The answer counts all keys of the range, also those beyond the limit. They are scanned for that
+    only if `counter` does not know the count from an earlier page.
+    """
     scan = iter(rows_in(_rows_at(rows, state, request), request.key, request.end))
     passes = _filter_of(request)
     row_end = HEADER_BYTES if request.keys_only else None
@@ -173,7 +178,10 @@ def _sorted(
 def range_page(
     rows: Rows, state: State, request: Range, max_bytes: int, counter: PageCounter
 ) -> RangeAnswer:
-    """Return about `max_bytes` of a range's first entries, in key order; `count` has only these."""
+    """Return about `max_bytes` of a range's first entries, in key order.
+
+    The answer's `count` is the number of returned entries, and not that of the whole range.
+    """
     row_end = HEADER_BYTES if request.keys_only else None
     entries: list[KeyValue] = []
     for stored, row in rows_in(_rows_at(rows, state, request), request.key, request.end):
@@ -184,7 +192,8 @@ def range_page(
     else:
         return RangeAnswer(state.revision, len(entries), False, tuple(entries))
 
-    # Carry a known count over to the next page, as `RangeStream` counts the keys after its limit.
+    # If the count of this range is known, note the count of its rest. `RangeStream` needs that
+    # count when it reaches its limit, because it reports how many keys the whole range has.
     if counter.can_count(rows, state, request):
         count = counter.recall(rows, state, request, stored_key(entries[0].key))
         if count is not None:

@@ -36,10 +36,16 @@ class Renewals:
         self._elapsed_ms = state.elapsed_ms
         self._get = get
         self._leases: dict[int, tuple[int, int]] = {}
-        """The time to live and the deadline of each lease that the unapplied entries have named."""
+        """The time to live and the deadline of each lease that the unapplied entries have named.
+
+        A lease is `_UNCERTAIN` if it is not stored, or if such an entry grants or revokes it. Its
+        renewals are then not answered early.
+        """
 
     def answers(self, block: EntryBlock) -> Iterator[tuple[int, bytes]]:
-        """Yield the position and the result's value of each renewal that will succeed.
+        """Yield the position in the block and the encoded answer of each renewal that must succeed.
+
+        Renewals inside a session are left out.
 
         The caller has to pass the blocks in log order.
         """

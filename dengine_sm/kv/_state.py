@@ -1,6 +1,8 @@
-"""The rows of an engine under the key-value machine.
+"""The layout of the rows that the key-value machine stores in its engine.
 
-In key order; "stored" is a user's key as the engine has it:
+The left column has the parts of each row's key, in key order, and the right one says what the row
+holds. 00 and 01 are bytes, and a quoted letter stands for itself. `key` is a user's key, and
+`stored` is its *stored key*, which has one of the last two forms.
 
     00 "S"                          the bookkeeping, see `State`
     00 "U"                          the latest `SetUsers`
@@ -15,8 +17,8 @@ The row of a user's key has the key's revisions, version and lease before its va
 an undo log: it records the row that each changed key had before. That is enough to rebuild every
 earlier state, and a new key's value is not stored twice.
 
-A lease has a positive number. A key with a time to live of its own has a private lease, and so has
-a session; their numbers are negative.
+A lease that a client has granted has a positive number. The machine itself creates a *private
+lease*, with a negative number, for each session and for each key with a time to live of its own.
 """
 
 from __future__ import annotations
@@ -70,7 +72,7 @@ class Refused(Exception):  # noqa: N818  # a refusal is not an error of the mach
 
 
 def stored_key(key: bytes) -> bytes:
-    """Return a user's key as the engine has it."""
+    """Convert a client's key to the key of its row, which sorts after all bookkeeping rows."""
     return key if key >= PLAIN else USER + key
 
 
@@ -99,7 +101,7 @@ def after(prefix: bytes) -> bytes | None:
 
 
 def end_of_prefix(prefix: bytes) -> bytes:
-    """Return the end of the range of all keys with a prefix, as `Range` has it."""
+    """Return the `end` with which a `Range` that starts at `prefix` has all keys of that prefix."""
     return after(prefix) or b"\0"
 
 
@@ -123,7 +125,8 @@ def next_headers(rows: list[bytes], revisions: list[int]) -> tuple[bytes, ...] |
     loop over the rows.
     """
     layout = f"{HEADER_BYTES}s" * len(rows)
-    fields = array("Q", struct.pack(layout, *rows))  # only to cut and join the columns
+    # The array serves only to split and join columns of 8 bytes, so its byte order does not matter.
+    fields = array("Q", struct.pack(layout, *rows))
     # One field of all rows is read as one long integer. Adding two such integers adds the fields
     # row by row, because no field overflows.
     changed, ages, versions, leases = (
@@ -131,7 +134,8 @@ def next_headers(rows: list[bytes], revisions: list[int]) -> tuple[bytes, ...] |
     )
     if leases:
         return None
-    if not all(rows):  # a new key has the age 0
+    # A new key counts as last changed at its own put's revision, so that its age comes out as 0.
+    if not all(rows):
         changed += _column([0 if row else now for row, now in zip(rows, revisions, strict=True)])
 
     now = _column(revisions)
@@ -148,7 +152,10 @@ def _column(numbers: list[int]) -> int:
 
 @attrs.define
 class State:
-    """The bookkeeping of a state: one row, changed together with the data."""
+    """The store's log position, times, revisions, counts and limits.
+
+    They are stored as the one row `STATE`, which every chunk writes together with its data.
+    """
 
     term: int = 0
     index: int = 0
