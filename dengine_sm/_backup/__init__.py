@@ -19,9 +19,9 @@ stays quick, because the node uploads a snapshot after 32 takeovers, or when ear
 more than 90 log objects after the newest snapshot.
 
 The check that lists the backup also looks for every object that the newest state needs, without
-reading it. If such an object has vanished, the node sets `error`, reports a `shipped_index` of 0,
-and uploads a new snapshot. If only older objects have vanished, it logs a warning. It also takes a
-snapshot if the newest snapshot is five days old.
+reading it. If such an object has vanished, the node sets `error` and a `shipped_index` of 0 in its
+`BackupStatus`, and uploads a new snapshot. If only older objects have vanished, it logs a warning.
+The node also takes a snapshot if the newest snapshot is five days old.
 
 A directory with data starts and serves while its target is out of reach or has been emptied. A
 failed request is repeated for 3 s before it counts as an outage, which is logged once. Clock ticks

@@ -1,6 +1,10 @@
 """What one listing of a backup shows: its branches, their ancestry, and their snapshots.
 
 The writer checks its backup with the same rules by which a reader restores it.
+
+The record of a branch is the object that describes it. A snapshot is stored as several objects, its
+parts, and a manifest that names them. A snapshot is whole if none of these objects is missing, and
+the manifest is undamaged.
 """
 
 from __future__ import annotations
@@ -47,9 +51,9 @@ class Span:
 
     @property
     def least_end(self) -> int:
-        """The log index that this part of the branch is known to reach.
+        """The log index that the span is known to reach.
 
-        If a reader finds no entries up to this index, the backup has lost objects.
+        If a reader cannot find all entries up to this index, the backup has lost objects.
         """
         if self.fork is not None:
             return self.fork
@@ -138,10 +142,11 @@ class Catalog:
     def lineage(self, number: int, *, omits_old_branches: bool = False) -> list[Span]:
         """Return a branch and the earlier branches whose log it continues, oldest first.
 
-        The list reaches back until there is a gap in the log, or a parent branch has been deleted.
+        The list reaches back until there is a gap in the log, or a parent branch is deleted or
+        unreadable.
 
-        With `omits_old_branches`, the list begins with the branch that has the newest complete
-        snapshot.
+        With `omits_old_branches`, the list reaches back no further than the branch that has the
+        newest whole snapshot.
         """
         spans = [Span(branch := self.branch(number), self.listings[number], None)]
         with suppress(*LOST):

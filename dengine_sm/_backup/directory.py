@@ -24,8 +24,8 @@ class DirectoryTarget:
 
     Objects are written in the folder `.incoming`, and then linked to their names. That folder also
     shows that the backup exists: once this instance has seen the folder, its absence is an outage.
-    A new instance cannot tell an empty mount point from a new backup, so a writer must remember
-    what it has shipped.
+    A new instance cannot tell an empty mount point from a new backup, so a node must itself
+    remember whether it has uploaded anything here.
     """
 
     def __init__(self, root: Path) -> None:
@@ -42,7 +42,8 @@ class DirectoryTarget:
                 _make_folders(self._root, self._incoming)
                 self._has_existed = True
             with tempfile.NamedTemporaryFile(dir=self._incoming) as temporary:
-                lock(temporary.fileno(), is_shared=False)  # see `_remove_leftovers`
+                # The lock keeps `_remove_leftovers` from deleting the file.
+                lock(temporary.fileno(), is_shared=False)
                 write_at(temporary.fileno(), data, 0)
                 sync(temporary.fileno())
                 _make_folders(self._root, path.parent)
@@ -50,7 +51,7 @@ class DirectoryTarget:
 
     def _link(self, source: str, path: Path) -> None:
         try:
-            os.link(source, path)  # unlike a rename, this replaces nothing
+            os.link(source, path)  # unlike a rename, a link never replaces an existing file
         except FileExistsError:
             sync_path(path.parent)  # the file's writer may have died before it synced the folder
             raise ObjectExistsError(f"{path}: exists already", path=path) from None
@@ -90,12 +91,17 @@ class DirectoryTarget:
         """Do nothing: no file stays open between calls."""
 
     def _remove_leftovers(self) -> None:
-        """Delete the temporary files of killed writers, which may hold data that is purged."""
+        """Delete the temporary files that killed processes have left in `.incoming`.
+
+        Those files may hold data that a purge is meant to erase.
+        """
         # This uses `listdir`, because a glob would hide errors.
         for name in os.listdir(self._incoming) if self._has_existed else ():
             path = self._incoming / name
             with suppress(BlockingIOError, FileNotFoundError), path.open("r+b") as file:
-                if file.read(1):  # a live writer locks its file before it writes
+                # A live writer locks its file before it writes. So a file that has content and is
+                # not locked is abandoned, whereas an empty file may be about to be locked.
+                if file.read(1):
                     lock(file.fileno(), is_shared=False)
                     path.unlink()
 

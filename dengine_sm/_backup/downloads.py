@@ -1,4 +1,7 @@
-"""Downloads the objects of a backup for a reader: several at a time, and each range once."""
+"""Downloads the objects of a backup for a reader: several at a time, and each range once.
+
+A range is an object with consecutive log entries. A part is an object with a piece of a snapshot.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ passes over them. The cache also takes at most a quarter of the free space.
 class Downloads:
     """Downloads objects of a backup ahead of their use, and caches the log ranges on disk.
 
-    One thread uses it, and calls `join` before it closes the target.
+    Only one thread uses an instance. That thread calls `join` before it closes the target.
 
     Args:
         target: the backup.

@@ -1,4 +1,8 @@
-"""Decides which objects of a backup are older than its retained history."""
+"""Decides which objects of a backup are older than its retained history.
+
+A range is an object with consecutive log entries. A snapshot, or a very large range, is stored as
+several objects, its parts. A snapshot also has a manifest, which names its parts.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +41,9 @@ def oldest_retained(
 
 
 def _snapshots_behind(catalog: Catalog, newest: int) -> Iterator[tuple[int, int]]:
-    """Yield the branch and the index of each complete snapshot up to a branch, newest first.
+    """Yield `(branch, log index)` for each complete snapshot up to the branch `newest`.
+
+    The newest snapshot comes first.
 
     Snapshots of a history that was abandoned by a restore to an earlier point are left out.
     """
@@ -134,8 +140,8 @@ def orphans(
     for index, group in groupby(listing.parts, itemgetter(0)):
         parts = {name for _, name in group}
         copies = listing.copies.get(index, [])
-        # Parts after `end` are kept, because the request that creates their range may have seemed
-        # to fail, and still arrive.
+        # Parts after the branch's last uploaded index, `end`, are kept. The request that creates
+        # their range may have seemed to fail, and yet take effect later.
         if index <= end and len({name.rpartition("/")[0] for name in parts}) > len(copies):
             with suppress(*LOST):  # with a lost manifest or range, any part may be needed
                 for copy in copies:

@@ -1,5 +1,9 @@
 """The names and encodings of the format `backup/2`, for its writer and its readers.
 
+The table lists the names of the objects. BRANCH is the number of a branch, N is the number of a
+part, and UPLOAD is a random id. FIRST, LAST and INDEX are log indexes. A range is an object with
+consecutive log entries.
+
     branches/BRANCH                 a `Branch`; each backup mark and each manifest repeats it
     log/BRANCH/FIRST                a range of the log as it was shipped, named by its first index
     log/BRANCH/FIRST-LAST           a range that was merged from others, and replaces them
@@ -19,9 +23,13 @@ from each of its snapshots, and from the empty state if it starts at index 0. Th
 can be restored is the current one. Expiry deletes the oldest snapshots first, then their ranges.
 
 Numbers in names are decimal with leading zeros. Branches, backup marks and manifests are CBOR maps
-of their fields. A range is CBOR, or above 12 MiB a map with the `prefix` and `count` of its parts:
+of their fields. Above 12 MiB, a range is a CBOR map with the `prefix` and `count` of its parts.
+Otherwise it is a CBOR list, with one item for each block of entries:
 
     [[term, [[time, elapsed, count], ...], [command, ...], [position of an envelope, ...]], ...]
+
+Here, `count` consecutive entries share the same two times, in milliseconds. The last list says
+which of the block's commands are envelopes.
 
 A merged range has up to 4 MiB. Its sources are deleted after it was read back, so ranges may
 overlap. COPY counts the earlier uploads of the same snapshot, and the highest copy is read. The
@@ -33,13 +41,13 @@ uploaded them. `auto_restore` first creates a fence: a branch without a parent o
 tells the previous writer to stop, and which readers skip. A writer with `auto_restore` creates a
 closing object, under `closed/`, in answer to a fence and at a clean stop. It deletes that object
 when it starts again. Release 0.5.0 ignores closing objects, and writes none. Release 0.6.0 takes a
-`-saving` object for a closing object, which is correct: the log is shipped before either is
-created.
+`-saving` object for a closing object. That is harmless, because the log is shipped before either
+object is created.
 
 A writer reads its backup mark before each upload, and replaces the backup mark before it deletes
-ranges. So a second writer notices the first even after a merge. A backup mark is written about once
-a minute and at a stop, so a reader cannot tell that the newest ranges after it are missing; the
-writer's check notices that. Release 0.4.0 writes `backup/1`.
+ranges. So a second writer notices the first even after a merge. A backup mark is written only about
+once a minute and at a stop. So if ranges after the backup mark are lost, a reader cannot tell, but
+the writer notices the loss when it checks the backup. Release 0.4.0 writes `backup/1`.
 """
 
 from __future__ import annotations
@@ -118,7 +126,7 @@ class Branch:
 
 @attrs.frozen
 class Parts:
-    """Content that is stored in several objects."""
+    """Names the objects that hold a snapshot or a large range of log entries, piece by piece."""
 
     prefix: str
     count: int
@@ -199,7 +207,11 @@ class Listing:
         return max([0, *self.ranges[-1:], *(merged.last for merged in self.merged), *self.copies])
 
     def holding(self, index: int) -> list[Range]:
-        """Return the ranges that may hold the entry at `index`; the farthest-reaching is first."""
+        """Return the ranges of log entries that may hold the entry at `index`.
+
+        Merged ranges come first, beginning with the one that reaches farthest. The last unmerged
+        range that begins at or before `index` follows, since its name does not show where it ends.
+        """
         merged = [
             candidate for candidate in self.merged if candidate.first <= index <= candidate.last
         ]
@@ -219,7 +231,7 @@ class Listing:
 
 
 def branch_name(branch: int) -> str:
-    """Return the name of a branch's record."""
+    """Return the name of the object that stores the `Branch` record of a branch."""
     return f"branches/{branch:08}"
 
 
@@ -234,7 +246,10 @@ def end_name(branch: int, last_index: int) -> str:
 
 
 def closing_name(branch: int, last_index: int) -> str:
-    """Return the name of the object that says that a writer accepts nothing after an index."""
+    """Return the name of a closing object, which marks the end of a branch.
+
+    The object says that the branch's writer acknowledges no command after `last_index`.
+    """
     return f"closed/{branch:08}/{last_index:020}"
 
 
@@ -262,7 +277,7 @@ def new_parts_prefix(branch: int, index: int) -> str:
 
 
 def part_name(prefix: str, number: int) -> str:
-    """Return the name of a part."""
+    """Return the name of the object that holds one piece of a snapshot or of a large range."""
     return f"{prefix}/{number:08}"
 
 
@@ -308,10 +323,12 @@ def _checksum(name: str, content: bytes) -> bytes:
 
 
 def write_object(target: BackupTarget, name: str, content: bytes) -> None:
-    """Create an object. It may exist with the same content, if an answer was lost and retried.
+    """Create an object with a checksum, unless it already exists with the same content.
+
+    The object may exist because an earlier request has succeeded, but its answer was lost.
 
     Raises:
-        ObjectExistsError: another writer has created it.
+        ObjectExistsError: the object exists with other content, so another writer has created it.
     """
     data = seal(name, content)
     try:
@@ -440,7 +457,10 @@ def join_ranges(contents: Iterable[bytes]) -> bytes:
 def write_range(
     target: BackupTarget, branch: int, blocks: list[EntryBlock]
 ) -> tuple[bytes, list[str]]:
-    """Upload log entries as one range; return its content, and its parts' names if it is large."""
+    """Upload log entries as one range, which is split into several parts if it is large.
+
+    The result is the encoded range, and the names of its parts, if any.
+    """
     first_index = blocks[0].first_index
     content = encode_range(blocks)
     names = []

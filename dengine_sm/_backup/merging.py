@@ -1,4 +1,7 @@
-"""Merges small log ranges, so that the number of objects depends only on the size of the log."""
+"""Merges small log ranges, so that the number of objects depends only on the size of the log.
+
+A log range is an object of a backup that holds consecutive log entries.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ class Merger:
     Args:
         target: the backup.
         branch: the number of the writer's own branch.
-        known: what the writer knows of the ranges in that branch.
+        known: the writer's cache of the sizes and contents of the ranges in that branch.
         delete: deletes objects.
         settled: the log index up to which the ranges are not merged again.
     """
@@ -61,7 +64,9 @@ class Merger:
                 continue
 
             if extent.last <= reach and self._is_covered(extent, group):
-                covered.append(log_range)  # an interrupted merge has copied it, but not deleted it
+                # An interrupted merge has copied this range into a merged range, but has not
+                # deleted it.
+                covered.append(log_range)
                 continue
 
             is_large = not log_range.last and extent.size_bytes >= LARGE_BYTES
@@ -109,9 +114,9 @@ class Merger:
 def _youngest(group: dict[Range, Extent]) -> dict[Range, Extent]:
     """Choose which of some consecutive log ranges to merge now, although they fill no object.
 
-    The result has the ranges that were never merged. It also has the ranges before them, going back
-    until one is larger than all chosen ranges together. It is empty if fewer than `LEAST_SHIPMENTS`
-    ranges were never merged.
+    The result has all ranges from the first one that was never merged. It also has the ranges
+    before that, going back until one is larger than all chosen ranges together. It is empty if
+    fewer than `LEAST_SHIPMENTS` ranges were never merged.
     """
     if len(shipped := [log_range for log_range in group if not log_range.last]) < LEAST_SHIPMENTS:
         return {}

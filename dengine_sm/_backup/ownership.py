@@ -8,15 +8,15 @@ At a start, `decide` gives these results:
 - An empty directory does not start if the target has a backup or is out of reach. If the target is
   empty too, a new service starts, with a warning.
 - A directory with data begins a backup in a new target, with a snapshot.
-- A directory from `restore --take-over` takes the backup over, unless that has grown since the
-  restore. After `--until` or `--branch`, it does so even then.
+- A directory from `restore --take-over` takes the backup over, unless the backup has grown since
+  the restore. After `--until` or `--branch`, it does so even then.
 - Another directory, or a copy, does not start. If the target does not answer within 3 s, or the
   copy has no backup setting, it starts and reports an error. A copy has other inode numbers.
-- A clone of the volume counts as the writer, even without the setting. The first of the two to
-  upload a commit keeps the backup.
+- A clone of the volume counts as the writer, even without the backup setting. Of the clone and the
+  original, the first to upload a commit keeps the backup.
 - A writer that was rolled back, as by `recover` or a volume snapshot, starts and reports an error.
-  So does a writer that was replaced, which notices the takeover at its next upload, or within about
-  a minute. With `auto_restore`, it notices that within an interval, and hands the backup over.
+  So does a writer that was replaced. That writer notices the takeover at its next upload, or within
+  about a minute. With `auto_restore`, it does so within `interval_s`, and hands the backup over.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Note:
     """What a data directory remembers about its backup, in the file `.backup`."""
 
     target: str = ""
-    """Where the directory is shipped to, without secrets; empty if it is not shipped."""
+    """The path or URL of the directory's backup, without secrets; empty if it has no backup."""
     token: str = ""
     """A random id of the data directory, which together with `place` makes up `Branch.owner`."""
     place: str = ""
@@ -86,7 +86,7 @@ class Note:
         return f"{self.token}-{self.place}"
 
     def with_target(self, target: str) -> Note:
-        """Return this note with a new target, and without the facts about the present target."""
+        """Return a copy of this note with a new target, without the facts about the old target."""
         return attrs.evolve(self, target=target, has_branch=False, refusal="", behind_since_ms=0)
 
 
@@ -124,9 +124,9 @@ def takeover_note(source: Branch | None, index: int, *, goes_back: bool, is_bump
     Args:
         source: the branch that the directory was restored from; None for any other source.
         index: the log index that the directory was restored to.
-        goes_back: whether the operator has chosen to abandon the commits after that position.
+        goes_back: whether the operator has chosen to abandon the commits after `index`.
         is_bumped: whether the restored state differs from the state in the source, as after
-            `--bump-revision`, and so continues no history.
+            `--bump-revision`. The directory's new branch then has no parent branch.
     """
     if source is None:
         return Note(may_take_over=True)
@@ -139,7 +139,7 @@ def takeover_note(source: Branch | None, index: int, *, goes_back: bool, is_bump
 class Seen:
     """The facts about a backup target from which `decide` tells whether a directory may write.
 
-    A fact that was not looked up keeps its default value, and no default forbids writing.
+    A fact that was not looked up keeps its default value. The defaults never forbid writing.
     """
 
     outage: str = ""

@@ -31,7 +31,7 @@ class ShippedNode(Protocol):
 
     @property
     def gate(self) -> Gate | None:
-        """The gate that stops the node's writes for a handover; None without `auto_restore`."""
+        """Stops the node's writes when another node takes over; None without `auto_restore`."""
 
     @property
     def data_dir(self) -> Path: ...
@@ -45,7 +45,7 @@ class ShippedNode(Protocol):
 
     @property
     def heartbeats(self) -> range:
-        """The indexes of the latest consecutive entries that only note the time."""
+        """The log indexes of the latest consecutive heartbeats: entries with only a time."""
 
     @property
     def newest_snapshot(self) -> PublishedSnapshot | None: ...
@@ -59,7 +59,10 @@ class ShippedNode(Protocol):
         """Return the settings that a node needs when it restores itself from this backup."""
 
     def kept_count(self, starts: Iterable[tuple[float, int]], *, is_extra: bool = False) -> int:
-        """Return how many snapshots the backup retains, given the age and the size of each.
+        """Return how many snapshots the backup retains.
+
+        `starts` has the age in seconds and the cumulative size of each snapshot, newest first; see
+        `expiry.KeptCount`.
 
         `is_extra` says that the newest snapshot was taken only because a node stopped. The default
         retention then keeps more snapshots, so that frequent restarts do not shorten the history.

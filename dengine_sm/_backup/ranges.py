@@ -1,4 +1,8 @@
-"""Caches what a writer knows of the log ranges in its backup, so that it seldom downloads any."""
+"""Caches what a writer knows of the log ranges in its backup, so that it seldom downloads any.
+
+A log range is an object that holds consecutive log entries. Its extent is its first and last log
+index and its size. Small ranges are later merged into larger ones.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +69,10 @@ class KnownRanges:
             self.forget(name)
 
     def extent(self, target: BackupTarget, branch: int, one: layout.Range) -> Extent | None:
-        """Return a range's extent, from the cache or the target; None if missing or damaged."""
+        """Return the log indexes and the size of the range `one`; None if it is missing or damaged.
+
+        The range is downloaded unless the result is cached.
+        """
         if (name := layout.range_name(branch, *one)) not in self.extents:
             try:
                 content, parts = layout.read_content(target, name)
@@ -91,8 +98,8 @@ class KnownRanges:
         """
         name = layout.range_name(branch, *one)
         try:
-            # An existing object of this name has the same entries, or the read below finds it
-            # damaged.
+            # If an object of this name exists, it has the same entries, unless it is damaged. The
+            # read below detects damage.
             with suppress(ObjectExistsError):
                 layout.write_object(target, name, content)
             layout.read_object(target, name)

@@ -1,5 +1,9 @@
 """Reads the history in a continuous backup while its writer may be running. Nothing is changed.
 
+A range is an object with consecutive log entries. A snapshot is stored as several objects, its
+parts, and a manifest that names them. A span is the portion of one branch that belongs to the
+history. A start is a state from which the log can be replayed: a snapshot, or the empty state.
+
 A reader repeats its first request for 3 s, and each later one for 60 s. It then fails with the
 target's error, and never reports an outage as damage. A missing or damaged object has this effect
 on a restore:
@@ -68,7 +72,10 @@ def in_target(
 
 
 def despite_expiry(read: Callable[[], T]) -> T:
-    """Call a function that opens a backup; repeat it if the writer deletes what it reads."""
+    """Call `read`, which opens and reads a backup, and return its result.
+
+    The call is repeated a few times if the backup's writer deletes objects while they are read.
+    """
     for _ in range(_RETRIES):
         with suppress(ExpiredError):
             return read()
@@ -116,8 +123,8 @@ class InContinuousBackup:
         """Return the backup's object names, listed again if a branch or snapshot came or went.
 
         A listing is not atomic, so `names` may lack both a new snapshot and the objects that have
-        expired because of it. The result may still lack log ranges, which `_range_with` looks for
-        again.
+        expired because of that snapshot. The listing is repeated only a few times. The result may
+        still lack log ranges, which `_range_with` looks for again.
         """
         for _ in range(_RETRIES):
             listed = [name for name in names if name.startswith(_OUTLINE)]
@@ -223,7 +230,8 @@ class InContinuousBackup:
         These are the snapshots, and the empty state if the backup's log begins at index 1.
 
         The oldest states are left out if they have lost a part, or the log entries after them. That
-        happens in an object store that deletes objects by age (a lifecycle rule).
+        happens in an object store that deletes objects by age (a lifecycle rule). The newest state
+        is never left out.
         """
         first = self._spans[0]
         indexes = sorted(self._snapshots)
@@ -250,7 +258,11 @@ class InContinuousBackup:
         return [LogId(0, index) for index in indexes]
 
     def _has_expired(self, index: int) -> bool:
-        """Tell whether the start at `index` has lost a part, or the log range that follows it."""
+        """Tell whether a replay from `index` is impossible, because objects have been deleted.
+
+        That is so if the snapshot at `index` lacks a part in every branch that has the snapshot, or
+        if no listed range can hold the next log entry.
+        """
         if spans := self._snapshots.get(index):
             with suppress(*LOST):
                 if all(self.catalog.missing_parts(span.branch.number, index) for span in spans):
@@ -372,7 +384,7 @@ class InContinuousBackup:
         """Return the entries of a range that holds the entry at `index`.
 
         The listing may be outdated or incomplete, so the branch is listed again if no listed range
-        has it.
+        has the entry.
         """
         number = span.branch.number
         errors = dict[layout.Range, Exception | None]()
@@ -411,6 +423,9 @@ class InContinuousBackup:
 
     def _require_retained(self, start: LogId) -> None:
         """Raise `ExpiredError` if the writer has deleted the snapshot at `start` since the listing.
+
+        If `start` is no snapshot, the nearest earlier snapshot is checked instead. For the empty
+        state, the first log range is checked.
 
         The writer deletes a manifest before the objects that its snapshot needs. So while the
         manifest exists, a missing object is damage and not expiry.

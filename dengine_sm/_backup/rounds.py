@@ -1,4 +1,9 @@
-"""Ships the log in rounds, and records how far the backup has come."""
+"""Uploads the log to the backup in rounds, and records how far the backup has come.
+
+A round is one call of `Rounds.run`, which uploads the log entries that the backup lacks. A log
+range is an object with consecutive entries. A successor is a node that takes the backup over from
+this node.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +48,7 @@ logger = logging.getLogger("dengine_sm.backup")
 
 
 class Abandoned(BaseException):
-    """Ends the backup's thread for this run of the node.
+    """Is raised to end the backup's thread, until the node is started again.
 
     It does not derive from `Exception`, so that no retry loop catches it.
     """
@@ -141,7 +146,7 @@ class Rounds:
 
     @property
     def error(self) -> str | None:
-        """Why the backup makes no progress."""
+        """Why the backup makes no progress; None if nothing is wrong."""
         silence = f"{self.note.target} does not answer" if self.is_silent else None
         return self.refusal or next(iter(self._errors.copy().values()), silence)
 
@@ -151,7 +156,7 @@ class Rounds:
         return self.is_silent or self.has_failed("log") or self.has_failed("upkeep")
 
     def has_failed(self, subject: str) -> bool:
-        """Tell whether the last `report` on a subject was an error."""
+        """Tell whether the last `report` on `subject` ("log", "upkeep" or "loss") was an error."""
         return subject in self._errors
 
     def waiting(self, index: int) -> int:
@@ -168,10 +173,11 @@ class Rounds:
 
         Args:
             now: the present time of the backup's clock.
-            is_urgent: whether to upload at once, also entries that only note the time, and to write
-                a backup mark.
-            is_check: whether a check of the backup follows. Even an idle node then confirms that
-                the branch is its own, and a backup mark is written if there are new commands.
+            is_urgent: whether to upload at once, even if the new entries have no commands, and to
+                write a backup mark.
+            is_check: whether the caller checks the backup's objects next. Even an idle node then
+                confirms that the branch is its own, and a backup mark is written if there are new
+                commands.
 
         Raises:
             Abandoned: the backup belongs to another directory, or the node has stopped.
@@ -195,7 +201,8 @@ class Rounds:
                 try:
                     writer = ship()
                 except (ObjectExistsError, ObjectMissingError):
-                    # The cause is a request that seemed to fail, another writer, or a loss.
+                    # Either a request that seemed to fail has taken effect, or there is another
+                    # writer, or objects were lost. A new writer asks the target, and finds out.
                     self.writer = None
                     writer = ship()
         except OtherWriterError as exc:
@@ -281,7 +288,8 @@ class Rounds:
 
     def _hand_over(self, writer: BranchWriter, gate: Gate) -> None:
         if not gate.is_closed:
-            # The successor repeats each task whose outcome is not in the log.
+            # Running tasks get time to finish, because the successor repeats each task whose
+            # outcome is not in the log.
             grace_s = _TASKS_SHARE * handover_s(self._interval_s)
             wait([asyncio.run_coroutine_threadsafe(gate.end_jobs(grace_s), self._loop)], grace_s)
 
@@ -299,7 +307,8 @@ class Rounds:
     def _close(self, writer: BranchWriter, gate: Gate) -> None:
         """Make the node refuse further commands, and upload the rest of its log.
 
-        Then mark the branch as closed, so that a node that takes the backup over can stop waiting.
+        If the branch can be restored, it is then marked as closed, so that a node that takes the
+        backup over can stop waiting.
         """
         gate.is_closed = True
         while gate.appends:  # these commands will be acknowledged, so the backup needs them
@@ -307,8 +316,8 @@ class Rounds:
         if not writer.is_closed:
             self._copy_log(writer)
             if writer.is_restorable:  # otherwise a successor restores an earlier branch
-                # A stopping node has taken its snapshot by now, or has left that to the next
-                # primary worker.
+                # A stopping node takes no further snapshot. It has either taken one by now, or has
+                # left that to the next primary worker. So it can only offer a stored snapshot.
                 can_offer = not self.is_stopping or self._stored_snapshot(writer.end) is not None
                 writer.close(offers_snapshot=self.hands_over_state and can_offer)
 
@@ -351,7 +360,12 @@ class Rounds:
         return writer
 
     def _new_start(self) -> LogId:
-        """Return the log entry after which a new branch begins; see `Source.new_start`."""
+        """Return the id of the log entry after which a new branch of the backup begins.
+
+        That is `LogId.ZERO` if nothing was purged from the log, and the data directory is new or
+        its log has no commands. Otherwise this takes a snapshot, and returns the id of its last
+        entry.
+        """
         if self._node.log.first_index == 1 and (self._node.is_new or not self.waiting(0)):
             return LogId.ZERO
         self._busy_since_s = math.inf
@@ -360,7 +374,7 @@ class Rounds:
         return last
 
     def take_snapshot(self) -> Future[PublishedSnapshot]:
-        """Have the node take a snapshot."""
+        """Ask the node, in its event loop, to take a snapshot; return a future of that snapshot."""
         return asyncio.run_coroutine_threadsafe(self._node.take_snapshot(), self._loop)
 
     @contextmanager

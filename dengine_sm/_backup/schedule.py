@@ -1,4 +1,10 @@
-"""Decides when the log and the snapshots are shipped, and when the backup is checked."""
+"""Decides when the log and the snapshots are shipped, and when the backup is checked.
+
+A round uploads the new log entries, as objects that are called log ranges. A check lists the
+backup, to find out whether it can be restored. A merge joins small log ranges into larger ones.
+Upkeep is all work between the rounds: uploads of snapshots, checks, merges and deletions. A
+successor is a node that takes the backup over from this node.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +41,7 @@ ranges were never merged is likely to have that many.
 RETRY_UPKEEP_S = 30.0
 CLOSE_S, BRIEF_CLOSE_S = 10.0, 1.0
 """How long a stopping node waits for its backup. The brief time applies during an outage, and to
-work that the next run of the node can do as well.
+work that can be left to the node's next start.
 """
 _POLL_S = 0.05
 
@@ -82,7 +88,7 @@ class Schedule:
         self._is_renewing = False
         """Whether the backup is getting a new snapshot because a check found that it needs one.
         This stays True until the history that the snapshot makes obsolete is deleted. A stopping
-        node waits for that deletion, because its next run would not catch up on it.
+        node waits for that deletion, because the node would not make up for it after a restart.
         """
         self._has_shipped_rest = self._has_tried_expiry = False
 
@@ -103,7 +109,10 @@ class Schedule:
         self.wake.set()
 
     def step(self, now: float) -> float | None:
-        """Do the work that is due; return the time of the next step, or None at the end."""
+        """Do the backup's work that is due; return when to call this again.
+
+        The result is None when the backup's thread has to end.
+        """
         due_s = self._step(now)
         if due_s is None and (writer := self._rounds.writer) and writer.is_saving:
             with suppress(Abandoned):
@@ -136,7 +145,8 @@ class Schedule:
 
         def while_awaited(request: Callable[[], T]) -> T:
             rounds.require_wanted()
-            # A late snapshot could contradict the state from which the successor has answered.
+            # A successor that has opened its branch has stopped waiting, and has replayed the log.
+            # A late snapshot could contradict the state from which that node has answered.
             if writer.successor():
                 raise TimeoutError("the next instance has not waited for it")
             return request()
@@ -188,7 +198,8 @@ class Schedule:
         except OtherWriterError as exc:
             if self._node.gate:
                 with suppress(Exception):  # the round has reported its error
-                    rounds.fence(0)  # this hands the backup over
+                    # This extra round notices the other writer too, and hands the backup over.
+                    rounds.fence(0)
             rounds.give_up(exc)
         except Exception as exc:
             self._merging, self._check_due_s = None, -math.inf
@@ -222,7 +233,9 @@ class Schedule:
             self._merging, is_check = None, is_check or self._closing_s == math.inf
 
         if snapshot and not self.is_checked and writer.is_restorable:
-            self._heal(keeper)  # the check tells whether a stop has to wait for the upload
+            # The check comes first, because it tells whether a stopping node has to wait for the
+            # snapshot's upload.
+            self._heal(keeper)
         if snapshot and snapshot.metadata.last_included.index > writer.snapshot:
             self._upload(keeper, snapshot)
 
@@ -246,9 +259,10 @@ class Schedule:
             rounds.report("upkeep", None)
 
     def _expire(self, keeper: Keeper) -> bool:
-        """Delete the backup's history that is no longer retained; return whether there was any.
+        """Delete the backup's history that is no longer retained, if a deletion is due.
 
-        This normally acts only after a new snapshot has been uploaded.
+        A deletion is normally due only after a new snapshot has been uploaded. The result is True
+        if objects may have been deleted.
         """
         is_first = not self._has_tried_expiry
         self._has_tried_expiry = True
@@ -276,7 +290,8 @@ class Schedule:
         finally:
             self._is_uploading = False
 
-        # A copy of the same snapshot is no reason to shorten the history.
+        # Old history is deleted only after a new snapshot. Uploading the same snapshot again is no
+        # reason to shorten the history.
         self._owes_expiry = (
             self._owes_expiry or index > previous or not self._writer(keeper).snapshot
         )
@@ -360,7 +375,7 @@ class Schedule:
         and resumed, so the log would otherwise have to wait for all of it.
 
         While a snapshot is uploaded, a request is repeated through an outage, so that the upload
-        need not start over.
+        need not start over. That does not apply if the node is stopping, or a `flush` is waiting.
         """
         while True:
             self._between_requests()

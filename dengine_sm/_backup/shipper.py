@@ -55,17 +55,19 @@ class BackupStatus:
     target: str
     """The directory or URL, without secrets."""
     shipped_index: int
-    """A restore reaches at least this position; 0 until the target has confirmed one."""
+    """A restore reaches at least this log index; 0 until the target has confirmed one."""
     lag_s: float
     """An upper bound on the age of the oldest commit that the backup lacks; 0 if it lacks none."""
     lag_entries: int
     """How many entries would be lost with the disk, at most: those after `shipped_index`."""
     error: str | None
-    """Why the backup makes no progress."""
+    """Why the backup makes no progress; None if nothing is wrong."""
 
 
 def checked_target(config: NodeConfig, has_own_log: bool) -> str:
-    """Return the name of the configured target, if any; this touches no network.
+    """Validate the backup's settings, and return the name of its target; empty without a backup.
+
+    This touches no network.
 
     Raises:
         ConfigError, PluginError: the node cannot have this backup.
@@ -103,7 +105,7 @@ def shown_target(where: str, name: str) -> str:
 
 
 class Shipper:
-    """The node's side of the backup: starts and ends the thread, and reports how far it has come.
+    """Starts and ends the thread that uploads a node's backup, and reports the backup's progress.
 
     The shipper does nothing unless `open` finds a target, in the configuration or in the data
     directory's file `.backup`.
@@ -118,7 +120,7 @@ class Shipper:
         self._log_dir = node.data_dir / "log"
         self._target: BackupTarget | None = None
         self._rounds: Rounds | None = None
-        """The rounds that upload the log; None if the node has no backup."""
+        """Uploads the new log entries periodically; None if the node has no backup."""
         self._thread: asyncio.Future[None] | None = None
         self._is_first = False
         """Whether this is the first start of the data directory with its present backup target."""
@@ -176,7 +178,7 @@ class Shipper:
             self._node, note, lambda: self._opened(note), self._clock, self._section.interval_s
         )
         rounds.refusal = decide(note, None, place=place).reason
-        # With `auto_restore`, the node refuses to start instead.
+        # With `auto_restore`, no error is logged here, because the node refuses to start.
         if rounds.refusal and self._node.gate is None:
             logger.error("%s: no backup is made: %s", path, rounds.refusal)
 
@@ -191,7 +193,7 @@ class Shipper:
             if self._node.is_new:
                 make_directory(self._log_dir)
             if not self._log_dir.exists():
-                return ""  # the log reports that loss, and how to recover
+                return ""  # opening the log reports this loss, and says how to recover
             return place_of(self._node.data_dir)
 
     def _opened(self, note: Note) -> BackupTarget:
@@ -236,10 +238,10 @@ class Shipper:
         )
 
     async def start(self, format: str) -> None:
-        """Start the backup's thread.
+        """Start the backup's thread, unless the node has no backup or may not write to it.
 
-        With a new target or `auto_restore`, this waits briefly until the thread has opened its
-        branch.
+        With a new target or `auto_restore`, this waits up to `START_S` for the thread's first
+        attempt to open its branch and upload the log.
         """
         if (rounds := self._rounds) and not rounds.refusal:
             rounds.format = format
@@ -307,7 +309,8 @@ class Shipper:
     def purgeable(self, index: int) -> int:
         """Return the index up to which the log may be purged, which is at most `index`.
 
-        Entries that the backup lacks are kept, unless they take too much room.
+        Entries that the backup lacks are kept, unless they take more room than `max_pending_bytes`
+        or than is free on the disk.
         """
         rounds = self._rounds
         log = self._node.log

@@ -1,4 +1,9 @@
-"""Keeps a branch restorable: uploads its snapshots, checks it, and deletes obsolete objects."""
+"""Keeps a branch restorable: uploads its snapshots, checks it, and deletes obsolete objects.
+
+A check lists the backup, and looks for the objects that a restore of the newest state needs. These
+are a snapshot, which consists of parts and a manifest that names them, and the log ranges after it.
+A log range is an object with consecutive log entries.
+"""
 
 from __future__ import annotations
 
@@ -57,11 +62,11 @@ class Health:
 class Keeper:
     """Uploads the snapshots of one branch, checks the backup, and deletes obsolete objects.
 
-    It runs in the backup's thread, between the rounds that upload the log.
+    It runs in the backup's thread, between the periodic uploads of the log.
 
     Args:
         target: the backup. It may upload new log entries before it makes a request.
-        rounds: the rounds that upload the log to the branch.
+        rounds: uploads the log to the branch.
         writer: the branch's present writer.
         wall: returns seconds since 1970.
     """
@@ -167,7 +172,11 @@ class Keeper:
             del self._records[name]
 
     def _health(self, spans: list[Span], is_hurried: Callable[[], bool]) -> Health:
-        """Tell whether the newest state of `spans` can be restored, and if a snapshot is due."""
+        """Find out whether the newest state can be restored, and whether a snapshot is overdue.
+
+        `spans` has the branches that a restore would read, oldest first. If a restore would be too
+        slow, this asks for a snapshot without checking the log ranges.
+        """
         first = spans[0].branch
         fork = spans[0].fork
         self._follows = () if fork is None else (first.number, fork)
@@ -200,7 +209,9 @@ class Keeper:
     def _is_slow_to_read(self, spans: list[Span], index: int) -> bool:
         """Tell whether a restore from the snapshot at `index` would download too many objects.
 
-        This counts the branches and the log ranges after that snapshot, by their names alone.
+        This counts the branches and the log ranges after that snapshot, by their names alone. Of
+        this node's own branch, it counts only the unmerged ranges that are not in the cache of
+        known ranges.
         """
         inherited = sum(
             index < first <= (span.fork or 0)
@@ -219,7 +230,11 @@ class Keeper:
         )
 
     def _reach(self, span: Span, index: int) -> int:
-        """Find an intact log range with the entry at `index`; return its last index, or 0."""
+        """Find a log range with the entry at `index`; return its last index, or 0 if there is none.
+
+        Ranges that are damaged or lack a part are skipped. A merged range that is not cached is
+        assumed to be intact, and is not downloaded.
+        """
         known = self._rounds.known
         number = span.branch.number
         for log_range in span.listing.holding(index):
@@ -231,7 +246,10 @@ class Keeper:
         return 0
 
     def delete_leftovers(self) -> None:
-        """Delete the objects of abandoned or superseded uploads that the last check has listed."""
+        """Delete the objects that abandoned or superseded uploads have left in the backup.
+
+        This goes by the listing of the last `check`.
+        """
         self._delete(expiry.orphans(self._catalog, self._number, self._end, self._parts_of_range))
         self._delete_groups(expiry.replaced_copies(self._catalog, self._number))
 
@@ -244,11 +262,18 @@ class Keeper:
         return parts
 
     def merge(self) -> Iterator[None]:
-        """Return an iterator that merges the ranges of the last check's listing, in small steps."""
+        """Return an iterator that merges small log ranges into larger ones, a step for each `next`.
+
+        It merges the ranges that the last `check` has listed.
+        """
         return self._merger.merge(self._catalog.listings[self._number], self._end)
 
     def expire(self, kept_count: expiry.KeptCount) -> bool:
-        """Delete the objects that are older than the retained snapshots; tell if there were any."""
+        """Delete the objects that are older than the oldest snapshot to retain.
+
+        The result is False if all history is retained. True does not mean that any object was left
+        to delete.
+        """
         start = expiry.oldest_retained(self._catalog, self._number, kept_count, self._wall())
         if start:
             self._delete_groups(expiry.before(self._target, self._catalog, *start))
@@ -307,7 +332,7 @@ class Keeper:
 
 
 class OutdatedError(StorageError):
-    """The listing of the last check is outdated, so nothing may be deleted because of it.
+    """The last listing of the backup is outdated, so no deletion may rely on it.
 
     The writer was reopened since, and may have uploaded ranges again or opened a new branch.
     """

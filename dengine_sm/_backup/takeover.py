@@ -1,4 +1,9 @@
-"""Makes a data directory the writer of a backup in the place of another directory."""
+"""Makes a data directory the writer of a backup in the place of another directory.
+
+The node that takes the backup over is the successor. It creates a fence, an empty branch that asks
+the previous writer to stop. That writer hands the backup over: it uploads its last commits, and
+then creates a closing object, which says that no more commits follow.
+"""
 
 from __future__ import annotations
 
@@ -97,9 +102,9 @@ class Takeover:
         target: a target that has a backup.
         scratch: a directory for downloads.
         progress: is called between requests, and may raise to end the restore.
-        silent: the branches whose writers have not answered earlier attempts; this attempt adds to
-            the set. If each attempt waited for those writers again, two successors would overtake
-            each other forever.
+        silent: the numbers of the branches whose writers have not handed over in time during
+            earlier attempts; this attempt adds to the set. If each attempt waited for those writers
+            again, two successors would overtake each other forever.
     """
 
     def __init__(
@@ -124,7 +129,11 @@ class Takeover:
         """
 
     def check_format(self, formats: Sequence[str]) -> None:
-        """Refuse another application's backup, given the formats that the state machine reads."""
+        """Raise `ConfigError` if the backup belongs to another application.
+
+        That is so if the backup's format, apart from its version, is none of the `formats` that the
+        state machine reads.
+        """
         if without_version(stored := self._backup.format) not in map(without_version, formats):
             text = f"{self._target.name}: has the format {stored!r}, expected {formats[0]!r}"
             raise ConfigError(text + rename_advice(stored, formats[0]))
@@ -155,7 +164,8 @@ class Takeover:
         return not self._is_closed(self._backup.branch.number)
 
     def _is_closed(self, number: int) -> bool:
-        # A writer without `auto_restore` may have continued the branch after a closing object.
+        # A closing object below the branch's last listed index does not count, because a writer
+        # without `auto_restore` may have continued the branch after that object was created.
         least_name = layout.closing_name(number, self._backup.catalog.listings[number].reach)
         return any(name >= least_name for name in layout.list_closings(self._target, number))
 
@@ -184,9 +194,10 @@ class Takeover:
         Args:
             data_dir: an empty directory that the caller has locked, and empties again after an
                 error.
-            accept: is given the format at the log's first entry, and raises if the node cannot
-                start on that.
-            rehearse: is given a copy of the restored directory, and raises if no node starts there.
+            accept: is given the state machine's format at the restored log's first entry, and
+                raises if the node cannot start on that format.
+            rehearse: is given a copy of the restored directory, and raises if a node fails to start
+                on that copy.
 
         Raises:
             ExpiredError: the backup has changed so that the restore has to begin again.
@@ -226,7 +237,7 @@ class Takeover:
         logger.warning(text, data_dir, index, name)
 
     def _news(self) -> Iterator[EntryBlock]:
-        """Yield the entries that were shipped since the last listing."""
+        """List the backup again, and yield the log entries that have not been restored yet."""
         self._refresh()
         yield from self._blocks()
 
@@ -270,8 +281,8 @@ class Takeover:
         """Download the previous writer's last snapshot, so that a custom machine replays nothing.
 
         New code could give replayed commands other results. `start` is the last entry of the
-        snapshot that was downloaded before. A warning is logged if entries have to be replayed even
-        so.
+        snapshot that was downloaded before. A warning is logged if there is no usable snapshot of
+        the final state, so that entries have to be replayed.
         """
         self._wait_for_snapshot()
         self._refresh()
@@ -359,7 +370,7 @@ def keep_backup(data_dir: Path, where: str, reached: int) -> tuple[str, int]:
         reached: a log index that the directory's log has.
 
     Returns:
-        The target's name, and the position at which the backup ends.
+        The target's name, and the log index at which the backup ends.
 
     Raises:
         ConfigError: the backup is not this directory's, or has commits that are missing here.

@@ -73,7 +73,7 @@ def _directory(text: str) -> Path:
 
 
 def plugin_name(where: str) -> str:
-    """Return the name of the plugin that takes a URL; `directory` for a path."""
+    """Return the name of the plugin that handles a backup's URL; `directory` for a path."""
     scheme = inputs.scheme(where).partition("+")[0]
     return "directory" if scheme in ("", "file") else find_by_scheme(BackupBackend, scheme).name
 
@@ -104,14 +104,17 @@ def optional(target: BackupTarget, protocol: Callable[..., T]) -> T | None:
 
 
 def list_from(target: BackupTarget, prefix: str, after: str) -> Sequence[str]:
-    """Return the names with a prefix that are greater than `after`, from any target."""
+    """Return the object names that start with `prefix` and sort after `after`.
+
+    If the target has no `list_from` of its own, this filters the result of its `list`.
+    """
     if (seeking := optional(target, SupportsListFrom)) is not None:
         return seeking.list_from(prefix, after)
     return [name for name in target.list(prefix) if name > after]
 
 
 def delete_many(target: BackupTarget, names: Sequence[str]) -> None:
-    """Delete objects in any order, from any target."""
+    """Delete objects in any order: in bulk if the target supports that, and else one by one."""
     if (bulk := optional(target, SupportsBulkDelete)) is not None:
         for offset in range(0, len(names), MAX_DELETED_NAMES):
             bulk.delete_many(names[offset : offset + MAX_DELETED_NAMES])

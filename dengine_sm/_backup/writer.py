@@ -3,6 +3,10 @@
 All calls here block, and run in one thread. Nothing is remembered across a failure: a new writer
 asks the target where the branch ends, and compares the last entry there with the local entry. That
 shows whether a `create` whose answer was lost has succeeded, and whether another writer exists.
+
+A log range is an object with consecutive log entries. A successor is a node that takes the backup
+over. It first creates a fence, an empty branch that asks this writer to stop. The writer answers
+with a closing object, which says that all of its commits are uploaded.
 """
 
 from __future__ import annotations
@@ -50,7 +54,10 @@ def taken_over(target: BackupTarget, branch: int) -> OtherWriterError:
 
 
 def survey(target: BackupTarget, note: Note) -> Seen:
-    """Return the facts about a target that `decide` needs, apart from those about the local log."""
+    """Read the facts about a target from which `decide` tells whether a directory may write to it.
+
+    The facts that need a comparison with the local log are left at their defaults.
+    """
     # The branch records are tried first, because a backup that was never merged is slow to list in
     # full.
     with suppress(*LOST):
@@ -100,8 +107,8 @@ class Source:
     last_index: int
     new_start: Callable[[], LogId]
     """A function that returns the id of the log entry after which a new branch begins. It takes a
-    snapshot, and returns the id of that snapshot's last entry. For a new data directory, it takes
-    none and returns `LogId.ZERO`.
+    snapshot, and returns the id of that snapshot's last entry. If nothing was purged, and the data
+    directory is new or has no commands, it takes none and returns `LogId.ZERO`.
     """
     settings: Callable[[], dict[str, Any]] = dict
     """Returns the node's settings, which the writer stores in each backup mark."""
@@ -231,7 +238,10 @@ class BranchWriter:
         return self._ends[-1]
 
     def ship(self, known: KnownRanges) -> Iterator[int]:
-        """Copy the new entries of the synced log; yield the last index of each range."""
+        """Upload the synced log entries that the branch lacks, as one or more log ranges.
+
+        After each upload, this adds the range to `known`, and yields the range's last log index.
+        """
         blocks: list[EntryBlock] = []
         size_bytes = 0
         for block in self._tail.read():
@@ -289,7 +299,7 @@ class BranchWriter:
         A restore would then have to replay entries.
         """
         branch = self.branch
-        # An idle writer's parent may have that snapshot.
+        # If this branch has no entries yet, its parent branch may have that snapshot.
         if self.snapshot < self.end == branch.fork:
             return not self._target.list(layout.manifest_name(branch.parent, self.end))
         return self.snapshot < self.end
@@ -338,8 +348,8 @@ class BranchWriter:
             branch = self._read_mark().branch
             owner = (branch or layout.read_branch(self._target, self.branch.number)).owner
         except CorruptionError:
-            # Damage is no sign of another directory, whose objects would be intact. The next backup
-            # mark replaces a damaged one.
+            # A damaged object is no sign of another directory, because that directory would have
+            # written an intact object. The next backup mark replaces a damaged backup mark.
             return
         except ObjectMissingError:
             # If there is a newer branch, the backup mark is gone because of a takeover.
@@ -368,7 +378,8 @@ def _fenced_branch(target: BackupTarget, source: Source, newest: Branch | None) 
     """Return this directory's branch if another node has begun a takeover but not completed it.
 
     In that case, all later branches are fences: empty branches that ask the writer to stop. This
-    directory can then still upload its last commits. In any other case, the result is None.
+    directory can then still upload its last commits. In any other case, and always without
+    `auto_restore`, the result is None.
     """
     if not (source.interval_s and newest and newest.is_fence):
         return None
@@ -390,7 +401,11 @@ def _has_vanished(target: BackupTarget, branch: Branch, newest: Branch | None) -
 
 
 def _listing_near(target: RetryingTarget, number: int, index: int) -> Listing:
-    """List a branch's backup marks and snapshots, and its ranges from shortly before `index`."""
+    """List a branch's backup marks and snapshots, and its log ranges from before `index` on.
+
+    If the target can begin a listing at a name, the ranges long before `index` are left out.
+    Otherwise all ranges are listed.
+    """
     prefix = f"log/{number:08}/"
     names = list[str]()
     for back in (64, 64**2, 64**3, index) if target.can_seek else (index,):
