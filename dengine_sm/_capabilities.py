@@ -46,9 +46,10 @@ _OPERATIONS = ("open_evaluator", *methods_of(SupportsOperations))
 
 
 class _SupportsRevisions(Protocol):
-    """A machine with etcd's model; `KeyValueStateMachine` documents each method.
+    """A key-value machine with revisions and leases, as in etcd.
 
-    The requests and answers are classes of `dengine_sm.kv`, which the kernel only passes on.
+    `KeyValueStateMachine` documents each method. The requests and answers are classes of
+    `dengine_sm.kv`, which the node only passes on.
     """
 
     def range(self, request: Any, max_bytes: int | None) -> Any: ...
@@ -64,7 +65,10 @@ class _SupportsRevisions(Protocol):
 
 
 class Renewals(Protocol):
-    """Answers requests to renew a lease early, while a slow chunk before them is being applied."""
+    """Answers requests to renew a lease early, while a slow chunk before them is being applied.
+
+    The leases are those of the key-value store.
+    """
 
     def answers(self, block: EntryBlock) -> Iterator[tuple[int, bytes]]:
         """Yield the offset in `block` and the answer of each lease renewal that is sure to succeed.
@@ -84,7 +88,10 @@ class _SupportsLogHooks(Protocol):
 
 
 class SupportsReadSets(Protocol):
-    """A `SupportsOperations` that records what a query reads, so that a watch can skip reruns."""
+    """A `SupportsOperations` that records which data a query reads.
+
+    For a client that watches a query, the node then reruns the query only if that data has changed.
+    """
 
     def run_query(self, call: Any, args: Any, kwargs: Any, read: dict[Any, Any]) -> Any:
         """Run a query, and record in `read` what it has read."""
@@ -102,7 +109,7 @@ class _ScansWithoutMaxBytes(Protocol):
 _STRICT = (SupportsPreparing, SupportsDeadlines, SupportsSettings, SupportsEvaluation)
 """The optional protocols that a node cannot ignore.
 
-It refuses a machine that has one of their methods with a wrong signature.
+The node refuses a machine that has one of their methods with a wrong signature.
 """
 _LENIENT = (
     SupportsScan,
@@ -127,7 +134,8 @@ def check_capabilities(machine: object) -> tuple[list[str], list[str]]:
 
     Returns:
         The mismatches that break the contract, and the mismatches of methods that the node ignores.
-        If a class inherits from a protocol, every mismatch with it breaks the contract.
+        If the machine's class inherits from a protocol, every mismatch with that protocol breaks
+        the contract.
     """
     broken: list[str] = []
     ignored: list[str] = []
@@ -139,8 +147,9 @@ def check_capabilities(machine: object) -> tuple[list[str], list[str]]:
                     mismatches(OPTIONAL_METHODS[name], method)
                 )
 
-        # A stub of `SupportsEvaluation` breaks the contract: without the machine's evaluator, the
-        # bytes of clients would become log entries.
+        # A stub is a method that the machine only inherits from the protocol. A stub of
+        # `SupportsEvaluation` breaks the contract: without the machine's evaluator, the bytes that
+        # clients send would become log entries.
         for name in stubs_in(machine, protocol):
             (broken if protocol is SupportsEvaluation else ignored).append(f"{name}: {ONLY_A_STUB}")
 
@@ -148,10 +157,11 @@ def check_capabilities(machine: object) -> tuple[list[str], list[str]]:
 
 
 class Capabilities(_SupportsRevisions):
-    """The optional methods of one machine.
+    """Holds a state machine and its optional methods, which are looked up once.
 
-    If the machine lacks a read method, the attribute is a function that raises `UnsupportedError`.
-    For any other missing method, it is None.
+    If the machine lacks one of the `_PUBLIC_READS` or a method of `_SupportsRevisions`, the
+    attribute is a function that raises `UnsupportedError`, unless `of` supplies a fallback. For any
+    other missing method, the attribute is None.
     """
 
     machine: StateMachine
@@ -192,7 +202,7 @@ class Capabilities(_SupportsRevisions):
         stubs = stubs_in(machine, StateMachine, *_STRICT, *_LENIENT)
 
         def optional(method: str) -> Any:
-            """Return the machine's method; None if it is missing, a stub, or does not fit."""
+            """Return a method; None if it is missing or a stub, or has a wrong signature."""
             candidate = attribute(machine, method)
             fits = method not in OPTIONAL_METHODS or not mismatches(
                 OPTIONAL_METHODS[method], candidate
@@ -205,14 +215,16 @@ class Capabilities(_SupportsRevisions):
             members[read] = optional(read) or partial(_raise_missing, name, missing)
 
         if "get" not in stubs:
-            members["get"] = lambda key: machine.get(key)  # a machine may rebind it while it runs
+            # The method is looked up at each call, because a running machine may rebind it.
+            members["get"] = lambda key: machine.get(key)
 
         events, scan = members["events"], optional("scan_prefix")
         if scan and mismatches(SupportsScan.scan_prefix, scan):
             members["scan_prefix"] = lambda prefix, max_bytes, **options: scan(prefix, **options)
 
         declares_fast = attribute(machine, "has_fast_get") is True
-        # A state that is stored outside its directory is on a server, which can be slow.
+        # Only a machine that stores its state outside its directory has `destroy_state`. Such a
+        # state is on a server, which can be slow.
         is_on_server = destroy_method(machine) is not None
         is_fast = declares_fast and not is_on_server
         members.update(

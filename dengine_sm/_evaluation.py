@@ -16,7 +16,7 @@ from dengine_sm.errors import CorruptionError
 if TYPE_CHECKING:
     from dengine_sm import contract
 else:
-    contract = LazyModule("dengine_sm.contract")  # which imports this module
+    contract = LazyModule("dengine_sm.contract")  # lazy, because `contract` imports this module
 
 
 class EvaluationContext(Protocol):
@@ -42,7 +42,7 @@ class EvaluationContext(Protocol):
         ...
 
     def is_rebuilding(self) -> bool:
-        """Tell whether `machine` is about to be replaced."""
+        """Tell whether the state is being rebuilt, so that `machine()` is about to be replaced."""
         ...
 
     async def wait_applied(self, index: int) -> None:
@@ -50,7 +50,7 @@ class EvaluationContext(Protocol):
         ...
 
     async def repair(self, damage: CorruptionError, machine: Any) -> None:
-        """Wait until the node has replaced a damaged machine."""
+        """Wait until the node has replaced `machine`, whose stored state has the given `damage`."""
         ...
 
 
@@ -74,7 +74,7 @@ class Evaluator(Protocol):
         ...
 
     async def commit(self, requests: Sequence[Any]) -> Sequence[Any]:
-        """Commit a prefix of the waiting requests. The node never calls this twice at a time.
+        """Commit some of the waiting requests, from the first on. Two calls never overlap.
 
         After a wait, the method may commit no request. The node then calls it again, with all the
         requests that are waiting by then.
@@ -98,7 +98,7 @@ class Evaluator(Protocol):
 
 
 class TaskRunner(Protocol):
-    """Does the work that committed commands have left, such as sending e-mail."""
+    """Runs the tasks that committed commands have scheduled, such as sending e-mail."""
 
     async def run(self) -> None:
         """Run tasks until this call is cancelled."""
@@ -111,10 +111,13 @@ class TaskRunner(Protocol):
 
 @runtime_checkable
 class SupportsTasks(Protocol):
-    """An `Evaluator` whose commands may leave tasks."""
+    """An `Evaluator` whose commands may schedule tasks, which run after the commit."""
 
     def open_tasks(self, commit: Callable[[Any], Awaitable[object]]) -> TaskRunner:
-        """Return the runner for one run of a node; `commit` hands a request to the evaluator."""
+        """Return the object that runs tasks until the node stops.
+
+        `commit` hands a request to the evaluator.
+        """
         ...
 
 
@@ -123,7 +126,7 @@ class SupportsEvaluation(Protocol):
     """A machine that logs the effects of commands, so a client's bytes never become an entry."""
 
     def open_evaluator(self, host: EvaluationContext) -> Evaluator:
-        """Return the evaluator for one run of a node."""
+        """Return the object that turns commands into log entries, until the node stops."""
         ...
 
 
@@ -132,11 +135,14 @@ class SupportsOperations(SupportsEvaluation, Protocol):
     """A machine with typed commands and queries, for `Node.execute` and `Node.query`."""
 
     def machine_class(self) -> Any:
-        """Return the `Machine` class in force."""
+        """Return the `Machine` class of the active version, which was deployed last."""
         ...
 
     def request_for(self, call: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Return a request for the evaluator, whose outcome is the command's result."""
+        """Turn a call of a command into a request for `Evaluator.commit`.
+
+        The outcome of that request is the command's result.
+        """
         ...
 
     def run_query(self, call: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:

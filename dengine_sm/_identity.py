@@ -72,7 +72,7 @@ def state_id(directory: Path) -> str:
 
 
 def create_identity(directory: Path, backend: str = "") -> Identity:
-    """Give a directory a new identity."""
+    """Write a `STATE_ID` file with a new random id into a directory, which is created if needed."""
     with storage_errors(directory, "create"):
         make_directory(directory)
         status = directory.stat()

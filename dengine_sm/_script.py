@@ -10,9 +10,14 @@ from dengine_sm._base import probes
 
 
 def main() -> None:
-    """Print a running process's answer to this command line if it has one; else run the command."""
+    """Run the command line of `dengine-sm`.
+
+    If a running process can answer this command line, its answer is printed instead. That saves the
+    time of importing the commands.
+    """
     if answer := probes.ask(sys.argv[1:]):
-        with suppress(OSError):  # the command knows how to report an output that is closed
+        # If the output is closed, the command runs after all, and reports that error.
+        with suppress(OSError):
             os.write(1, answer.output.encode(errors="surrogateescape"))
             sys.exit(answer.exit_code)
 

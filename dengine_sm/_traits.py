@@ -1,4 +1,7 @@
-"""Finds a state machine's kind: from its declaration, or by the guess of earlier releases."""
+"""Finds out whether a state machine is a key-value store, a `Machine` or a custom state machine.
+
+A machine that does not declare its kind is classified by the rules of earlier releases.
+"""
 
 from __future__ import annotations
 

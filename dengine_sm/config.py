@@ -254,7 +254,8 @@ def _init_history(self: HistorySection, /, *args: Any, **kwargs: Any) -> None:
     _init_limits(self, *args, **kwargs)
     given = [*map(is_given, (*args, *kwargs.values()))]
     if given == [True] and not self.max_age_s:
-        # A lone `max_bytes=0` may be the default of another section, and must delete no history.
+        # A lone `max_bytes=0` may have been copied from another `HistorySection`, as its default.
+        # So it must not end a stored retention, which would delete history.
         is_doubtful = kwargs.get("max_bytes") == 0
         object.__setattr__(self, "max_age_s", 0.0 if is_doubtful else defaults.ONE_LIMIT)
 
@@ -635,7 +636,11 @@ def unused_variables(config: NodeConfig) -> Iterator[str]:
 
 
 def hidden_in(table: Mapping[str, Any], *above: str) -> Iterator[tuple[str, str]]:
-    """Yield the dotted name and the variable of each value that `config show` has hidden."""
+    """Yield each setting whose secret `config show` has replaced by a placeholder.
+
+    Each item is the setting's dotted name, and the environment variable that can set it. `above` is
+    the path of `table` in the configuration.
+    """
     for name, value in table.items():
         place = (*above, name)
         if isinstance(value, Mapping):

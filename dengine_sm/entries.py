@@ -1,7 +1,8 @@
 """Stores entries and results as columns, and builds the object for an item only on access.
 
-A log delivers thousands of entries of which a key-value machine reads only the commands, and most
-results of a catch-up are never read. An object for each item would double the cost of applying.
+A log delivers thousands of entries, of which a key-value machine reads only the commands. While a
+node catches up with its log, most results are never read. An object for each item would double the
+cost of applying.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ _set_index, _set_term, _set_time, _set_elapsed, _set_data, _set_format = (
 
 
 class _Columns(Sequence[T], Generic[T]):
-    """A sequence that is stored as columns; a slice without a step copies no item."""
+    """A sequence that is stored as columns, and builds an item only when it is accessed.
+
+    A slice without a step is stored as columns too, and builds no items.
+    """
 
     __slots__ = ()
     __hash__ = None  # type: ignore[assignment]  # compares by content
@@ -85,7 +89,7 @@ class EntryBlock(_Columns[Entry]):
         self.last_id = LogId(term, first_index + len(payloads) - 1)
 
     def extend(self, following: EntryBlock) -> None:
-        """Add the entries that come next."""
+        """Append the entries of `following`, the block that comes next in the log."""
         self.times += following.times
         self.payloads += following.payloads
         self.last_id = following.last_id
@@ -124,7 +128,7 @@ class EntryBlock(_Columns[Entry]):
     def of(cls, entries: Sequence[Entry]) -> EntryBlock:
         """Return entries as a block; an `EntryBlock` is returned unchanged.
 
-        Only the last entry's term is kept, which is all that a machine stores.
+        Only the last entry's term is kept, because a machine stores no other term.
         """
         if type(entries) is EntryBlock:
             return entries
@@ -146,7 +150,7 @@ class Values(Protocol):
 
 
 class Results(_Columns[ApplyResult]):
-    """The results of consecutive entries; each is `APPLIED` and has no value, unless listed.
+    """The results of consecutive entries; by default, each is `APPLIED` and has no value.
 
     Args:
         first_index: index of the first entry.

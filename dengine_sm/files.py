@@ -148,7 +148,11 @@ def is_elsewhere(path: Path) -> bool:
 
 
 def is_clutter(name: str) -> bool:
-    """Tell whether a name is typical of file systems, file browsers or deployment tools."""
+    """Tell whether a file's name looks like that of a file which other software has left.
+
+    File systems, file browsers and deployment tools create such files. Any name that begins with a
+    dot counts.
+    """
     return name.startswith(".") or name in ("lost+found", "Thumbs.db", "desktop.ini", "@eaDir")
 
 
@@ -234,7 +238,10 @@ class DirectoryLock:
         self._locked: os.stat_result | None = None
 
     def is_replaced(self) -> bool:
-        """Tell whether the locked directory is gone, so that another node may use its path."""
+        """Tell whether the locked directory was deleted or replaced since it was locked.
+
+        Another node may then use its path.
+        """
         with suppress(OSError):
             return self._locked is not None and not os.path.samestat(
                 self._locked, self._path.parent.stat()
@@ -263,7 +270,7 @@ class DirectoryLock:
             self._held, self._locked = stack.pop_all(), self._path.parent.stat()
 
         if not is_reader:
-            # The process id only serves the error message of other processes.
+            # The process id is written only so that other processes can name it in their errors.
             with suppress(OSError):
                 os.ftruncate(fd, 0)
                 os.pwrite(fd, str(os.getpid()).encode(), 0)

@@ -120,7 +120,8 @@ class Users:
             permissions = {
                 name: tuple(Permission(*fields) for fields in held) for name, held in roles
             }
-        except (TypeError, ValueError):  # then only the `root_token` can log in
+        except (TypeError, ValueError):
+            # Unreadable data turns logins on, without users, so only the `root_token` can log in.
             is_enabled, users, permissions = True, {}, {}
 
         return cls(is_enabled, users, permissions, command.revision)
@@ -192,7 +193,8 @@ async def change_users(
     Raises:
         UnsupportedError: the state machine keeps no users.
     """
-    result = await propose(encode_command(SetUsers()))  # always refused, with the present users
+    # An empty `SetUsers` is always refused, and the refusal carries the present users.
+    result = await propose(encode_command(SetUsers()))
     while True:
         try:
             users = Users.from_command(result.value or b"")
@@ -233,7 +235,7 @@ class Login:
 
     @functools.cached_property
     def _granted(self) -> Mapping[str, list[tuple[bytes, bytes | None]]]:
-        """The granted key ranges for each kind of right, sorted; an end of None is unbounded."""
+        """The granted key ranges for each kind of right, sorted, as `_span` returns them."""
         granted = {
             "user": [_span(self.user.name.encode())],
             "role": [_span(role.encode()) for role in sorted(self.user.roles)],
@@ -244,7 +246,7 @@ class Login:
         return granted
 
     def may(self, right: Right) -> bool:
-        """Tell whether the permissions together cover a right."""
+        """Tell whether the user has a right; several permissions may together cover its keys."""
         if ROOT in self.user.roles:
             return True
         if right.kind == "session":
@@ -323,7 +325,7 @@ def hash_token(token: str) -> str:
     return digest(f"Bearer {token}")
 
 
-@functools.lru_cache(256)  # every call to the server has this header
+@functools.lru_cache(256)  # cached, because every call to the server has this header
 def digest(authorization: str) -> str:
-    """Return the hash of a header `authorization`."""
+    """Return the SHA-256 hash of the value of a request's header `authorization`."""
     return hashlib.sha256(authorization.encode()).hexdigest()

@@ -282,7 +282,8 @@ def _plain_object(
 def _has_strict_mixin(cls: type) -> bool:
     """Tell whether a base class after `SimpleStateMachine` takes the class keyword `strict`.
 
-    Release 0.6.0 passed the keyword on to such a class, so that class still gets it.
+    "After" refers to the method resolution order. Release 0.6.0 passed the keyword on to that base
+    class, so the base class still gets it.
     """
     later = cls.__mro__[cls.__mro__.index(SimpleStateMachine) + 1 :]
     hooks = [attribute(base.__init_subclass__, "__func__") for base in later]

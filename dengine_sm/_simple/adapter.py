@@ -1,6 +1,7 @@
 """Implements the whole `StateMachine` contract around an author's object with four methods.
 
-A node holds the adapter, and never the author's object.
+Those methods are `apply`, `query`, `save` and `load`, and one thread, the machine's thread, runs
+them. A node holds the adapter, and never the author's object.
 """
 
 from __future__ import annotations
@@ -97,7 +98,7 @@ class Adapter(BaseStateMachine):
         return results
 
     def handle_query(self, query: bytes) -> bytes:
-        """Call `query` between two chunks."""
+        """Call the author's `query` in the machine's thread, between two chunks."""
         return self.runner.thread.call(partial(self.runner.answer, query))
 
     def get(self, key: bytes) -> bytes | None:
@@ -111,7 +112,10 @@ class Adapter(BaseStateMachine):
         return 0
 
     async def generate_snapshot_data(self, new_snapshot_dir: Path, last_included: LogId) -> bytes:
-        """Call `save`, which the machine's thread runs before any later chunk (SNAP-1)."""
+        """Have the author's `save` write a snapshot, and return the snapshot's checksum.
+
+        The machine's thread runs `save` before any later chunk (SNAP-1).
+        """
         await self.runner.thread.run(partial(self.runner.save, new_snapshot_dir / "state"))
         return await in_thread(checksum_of, new_snapshot_dir)
 
@@ -150,7 +154,8 @@ def begin_query(
 ) -> None:
     """Queue a query for a machine's thread, which passes the outcome to `reply`.
 
-    `has_thread(handle_query)` must be true. The query is skipped if `is_wanted()` is false by then.
+    `handle_query` is the bound method of the machine's `Adapter`; see `has_thread`. The query is
+    skipped if `is_wanted()` is false when its turn comes.
     """
     runner = handle_query.__self__.runner
     runner.thread.begin(lambda: runner.answer(query) if is_wanted() else None, reply)
@@ -159,8 +164,8 @@ def begin_query(
 def loads_verified_copy(machine: object) -> bool:
     """Tell whether a machine verifies a snapshot's checksum itself when it loads the snapshot.
 
-    An `Adapter` does: it copies the saved file, verifies the copy, and passes that to `load`. The
-    node then need not verify the snapshot first.
+    An `Adapter` does: it copies the saved file, verifies the copy, and passes the copy to `load`.
+    The node then need not verify the snapshot first.
     """
     install = getattr(attribute(machine, "apply_snapshot_from_file"), "__func__", None)
     return install is Adapter.apply_snapshot_from_file

@@ -1,4 +1,8 @@
-"""Lists the attributes of an author's object, and compares them across `save` and `load`."""
+"""Lists the attributes of an author's object, and compares them across `save` and `load`.
+
+The comparison uses an outline of the saved object. For each public attribute, that has a scalar's
+value or a container's length, and a `_Shape`: the types of a few nested containers and their keys.
+"""
 
 from __future__ import annotations
 
@@ -42,19 +46,26 @@ class _Length(NamedTuple):
 
 
 class _Shape(NamedTuple):
-    """The kind of a container or a record, and a sample of its items."""
+    """The type of a container or a record, such as a dataclass, and a sample of its items."""
 
     kind: str
     items: list[tuple[Any, _Shape | None]]
-    """Some keys, positions or field names, each with the shape of its value if that was read."""
+    """Some keys, positions or field names, each with the `_Shape` of its value.
+
+    That is None if the value is no container or record.
+    """
 
 
 Outline = dict[str, tuple[object, _Shape | None]]
-"""For each attribute, its value or length, and its shape."""
+"""Maps the name of each attribute to its value or length, and to its `_Shape`, if it has one."""
 
 
 def outline_of(machine: object, directory: Path) -> Outline:
-    """Return the public attributes that are scalars, and the lengths and shapes of containers."""
+    """Summarize a machine's public attributes, so that `differences` can check them after `load`.
+
+    The result has the values of scalars, the lengths of containers, and the `_Shape` of containers
+    and records. Cached properties are left out, and so are texts that contain the path `directory`.
+    """
     cls = type(machine)
     return {
         name: (_outline(value), _shape(value))
@@ -149,7 +160,10 @@ def _is_plain(key: Any) -> bool:
 
 
 def _change_of_kind(saved: _Shape | None, value: Any) -> str:
-    """Describe the first container or key whose type has changed; quote no stored value."""
+    """Describe the first container or key in `value` whose type differs from that in `saved`.
+
+    The result is empty if there is none. It names only types, and quotes no stored value.
+    """
     if saved is None or (not _kind(value) and _outline(value) is _OTHER):
         return ""
     if saved.kind != _kind(value):

@@ -21,7 +21,7 @@ from dengine_sm.errors import ContractViolationError
 
 
 def construct(factory: Any, directory: Path, *options: object) -> StateMachine:
-    """Return the `StateMachine` that a class or a function makes for a directory.
+    """Call a class or a function with a directory, and return the resulting `StateMachine`.
 
     A class with only the four methods of `PlainStateMachine` gets an adapter, which creates the
     object at each start.

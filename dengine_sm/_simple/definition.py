@@ -1,4 +1,4 @@
-"""What the body of a four-method class has to define, and what it may declare."""
+"""Checks what a class with `apply`, `query`, `save` and `load` has to define, and may declare."""
 
 from __future__ import annotations
 
@@ -39,9 +39,10 @@ def method_findings(cls: type, stubs: type) -> list[str]:
 
 
 def containers_in(members: Mapping[str, object]) -> dict[str, object]:
-    """Return the mutable containers among a class's members.
+    """Return the mutable containers among a class's members, by name.
 
-    All instances would share such a container, and it would keep its content after a stop.
+    All instances would share such a container, and it would keep its content after a stop. Names
+    that begin with `__` are left out, and so are declarations such as `readable_formats`.
     """
     return {
         name: value
@@ -52,6 +53,6 @@ def containers_in(members: Mapping[str, object]) -> dict[str, object]:
 
 
 def violation(cls: type, *findings: str) -> ContractViolationError:
-    """Return the error for mistakes in a class."""
+    """Return the error that lists `findings`, the mistakes in an author's class `cls`."""
     text = "; ".join(f"{cls.__name__}.{finding}" for finding in findings)
     return ContractViolationError(text, name=cls.__name__, findings=findings)

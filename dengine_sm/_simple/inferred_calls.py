@@ -1,6 +1,8 @@
-"""Reads from bytecode what a method of a `SimpleStateMachine` uses.
+"""Reads from bytecode which names a method of a `SimpleStateMachine` subclass uses.
 
-Released programs rely on this inference, so it is frozen. It is never applied to a plain class.
+A method that calls `super()` counts as an override of the contract's method; see `names`. Released
+programs rely on this inference, so it must not change. It is never applied to a
+`PlainStateMachine`.
 """
 
 from __future__ import annotations

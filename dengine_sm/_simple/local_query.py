@@ -22,21 +22,22 @@ class LocalQueries:
     """Answers the queries of one machine in their callers' threads.
 
     Args:
-        handle_query: the machine's method, for which `has_thread` must be true.
+        handle_query: the bound method `handle_query` of the machine's `Adapter`.
     """
 
     def __init__(self, handle_query: Any) -> None:
         self._runner: Runner = handle_query.__self__.runner
         self.answer: Callable[[bytes, float], bytes | None]
         self.answer = partial(self._runner.thread.call_as_guest, self._answer)
-        """Takes a query and a monotonic time, and returns the answer; None if the machine is busy
-        until then. It raises `ConfigError` if the machine has a bound connection.
+        """Takes a query and a deadline in `time.monotonic` seconds, and returns the answer. The
+        result is None if the machine is busy until the deadline. It raises `ConfigError` if the
+        machine has a connection that works only in one thread.
         """
 
     def refuse_bound(self) -> None:
-        """Raise `ConfigError` if the machine has a bound connection.
+        """Raise `ConfigError` if the machine has a `sqlite3` connection that needs its own thread.
 
-        The caller must not be the machine's own thread.
+        This tries each connection, so the caller must not be the machine's own thread.
         """
         if names := _bound_among(_connections_among(self._runner.attributes())):
             raise _refusal(self._runner, names[0])
@@ -64,11 +65,12 @@ class LocalQueries:
 
 
 def _undo_bound(runner: Runner, connections: dict[str, Any], before: dict[str, Any]) -> None:
-    """Undo the opening of any bound connection by a query, and then raise `ConfigError`.
+    """Close the thread-bound `sqlite3` connections that a query has opened, and raise if any exist.
 
     A machine may open its connection at the first use. If that connection stayed bound to the
-    thread of the query's caller, the next `apply` would raise, and stop the node. `before` has the
-    attributes before the query.
+    thread of the query's caller, the next `apply` would raise, and stop the node. So each such
+    attribute is reset to its value in `before`, or deleted if it is new. The error is
+    `ConfigError`.
     """
     names: list[str] = []
     other_thread = threading.Thread(target=lambda: names.extend(_bound_among(connections)))
@@ -103,7 +105,8 @@ def _bound_among(connections: dict[str, Any]) -> list[str]:
     names = []
     for name, db in connections.items():
         try:
-            db.getlimit(0)  # no attribute tells `check_same_thread`, but every method checks it
+            # No attribute shows `check_same_thread`, so this calls a method, which checks it.
+            db.getlimit(0)
         except db.ProgrammingError as exc:
             if _SQLITE_SAYS in str(exc):  # otherwise the connection is closed
                 names.append(name)

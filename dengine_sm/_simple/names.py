@@ -1,8 +1,9 @@
 """Keeps the author's names apart from the contract's, such as a cache's own `flush`.
 
-This module handles only subclasses of `SimpleStateMachine`. Looked up on the adapter, a name has
+This module handles only subclasses of `SimpleStateMachine`. The node calls such a machine through
+an adapter, which implements the whole `StateMachine` contract. Looked up on the adapter, a name has
 the contract's meaning; looked up on the machine, it has the author's meaning. Released programs
-rely on the rule that tells an override from an author's own method, so that rule is frozen.
+rely on the rule that tells an override from an author's own method, so that rule must not change.
 """
 
 from __future__ import annotations
@@ -117,7 +118,8 @@ class _SharedName:
     def __get__(self, machine: Any, owner: type | None = None) -> Any:
         runner = RUNNERS.get(id(machine))
         name = self._name
-        if machine is None or (runner and type(machine) is not self._cls):  # as through `super()`
+        # The descriptor was reached through the class, or through `super()` in a subclass.
+        if machine is None or (runner and type(machine) is not self._cls):
             return self._of_class(machine, owner)
         if runner and not runner.thread.is_current:
             value = self._of_author(machine, owner, runner)
@@ -174,7 +176,7 @@ class _SharedName:
 
     def __set__(self, machine: Any, value: object) -> None:
         runner = RUNNERS.get(id(machine))
-        # A function from another thread is a test's patch, which is meant for the node too.
+        # A function that another thread assigns is a test's patch, which the node has to call too.
         if runner and not runner.thread.is_current and callable(value):
             runner.patches[self._name] = value
         elif self._storage is not None:
@@ -209,7 +211,8 @@ class SubclassAdapter(Adapter):
         if type(shared) is _SharedName:
             return shared.of_node(self)
         value = getattr(self.author, name)
-        if name in _DECLARED and not callable(value):  # such as a list of `events`
+        # The author's data, such as a list named `events`, must not pass for an optional method.
+        if name in _DECLARED and not callable(value):
             raise AttributeError(name)
         return value
 
@@ -256,7 +259,10 @@ def share_names(machine: object, names: Iterable[str] = ()) -> None:
 
 
 def class_attributes(cls: type) -> dict[str, object]:
-    """Return what a class and its bases define."""
+    """Return the attributes that a class and its bases define, by name.
+
+    For a name that has a `_SharedName` descriptor, the result has the original attribute.
+    """
     return dict(_members(reversed(cls.__mro__)))
 
 
@@ -279,16 +285,18 @@ def _is_for_node(machine: object, owner: type, name: str) -> bool:
         return True
     if name in VALUES:
         return False
-    # A read method with a wrong signature is passed on, so that the loader warns of it, unless the
-    # base class has that method and can answer instead.
+    # A method whose signature differs from the contract's is the author's own. An optional read
+    # method is still passed on, so that the loader warns of it. `get` and `len` are not, because
+    # the base class has them and can answer instead.
     if name in _DECLARED and mismatches(_DECLARED[name], _bound(method, machine, cls)):
         return name in _READS - _REQUIRED.keys()
     if name in _READS | _UNMISTAKABLE:
         return True
 
     used = _names_used(cls, name)
-    # Released programs rely on the node calling an unmarked optional method. So the method counts
-    # as an override, unless the machine's own code may call it.
+    # Released programs rely on the node calling an optional method that lacks `@override`. So the
+    # method counts as an override if the author evidently knows the contract, or if the machine's
+    # own code cannot be calling it, by its name or through `getattr`.
     if name not in _DISPENSABLE and (
         _knows_contract(cls, owner, used) or not used & {name, "getattr"}
     ):
@@ -343,8 +351,8 @@ def _answer_if_fitting(runner: Runner, name: str, method: Callable[[], Any]) -> 
     else:
         match name, answer:
             case "next_deadline", int() | float():
-                # A deadline that has passed is hidden. The node would append entries without data
-                # for it, which `apply` never gets, so the deadline might never end.
+                # A deadline that has passed is not reported. The node would append empty entries to
+                # trigger it. But `apply` never gets those, so the deadline might stay due forever.
                 return answer if answer > runner.elapsed_ms else None
             case "next_deadline", None:
                 return None
@@ -365,7 +373,10 @@ def _in_thread(runner: Runner, read: Callable[..., object]) -> Callable[..., obj
 
 
 def _defined_in(cls: type, name: str) -> Any:
-    """Return what a class's own body defines as `name`, behind any `_SharedName`; or `_MISSING`."""
+    """Return the attribute `name` as the body of `cls` itself defines it, or `_MISSING`.
+
+    If a `_SharedName` has replaced the attribute, the result is the original.
+    """
     value = vars(cls).get(name, _MISSING)
     return value.own if isinstance(value, _SharedName) else value
 

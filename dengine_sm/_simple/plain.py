@@ -30,7 +30,12 @@ _DECLARATIONS = "snapshot_format", *_FORMAT_LISTS, *_FLAGS
 
 
 def is_plain(cls: object) -> bool:
-    """Tell whether a class is meant as a `PlainStateMachine`, even if it has mistakes."""
+    """Tell whether a class is meant as a `PlainStateMachine`, even if it has mistakes.
+
+    Two of the methods `apply`, `query`, `save` and `load` are enough. A class that might be a whole
+    `StateMachine` needs all four and `snapshot_format` to count. A class that is evidently a
+    whole `StateMachine` or a `Machine` never counts.
+    """
     if not isinstance(cls, type) or issubclass(cls, BaseStateMachine):
         return False
     has = partial(hasattr, cls)
@@ -50,7 +55,8 @@ def plain_class_of(factory: object) -> type | None:
 def with_keywords(cls: type, factory: Any, *options: object) -> Callable[[Path], object]:
     """Return a function that takes a directory, and creates an object of a four-method class.
 
-    The class gets the keyword `directory` if it requires that, and `options` if there are any.
+    The class gets the keyword `directory` if it has that parameter without a default, and the
+    keyword `options` if there are any. `factory` is the class itself, or a `partial` of it.
 
     Raises:
         PluginError: the class cannot be called with these keywords.
@@ -87,10 +93,12 @@ def _instantiate(cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> obj
         return cls(*args, **kwargs)
 
     machine = cls.__new__(cls, *args, **kwargs)
-    # A container may refer to another one, or to a sentinel, whose identity matters.
+    # All copies share one memo, because a container may refer to another container. A bare
+    # `object()` of the class is a sentinel whose identity matters, so it is not copied.
     members = [member for base in cls.__mro__ for member in vars(base).values()]
     memo = {id(member): member for member in members if type(member) is object}
-    with suppress(TypeError):  # the runner refuses what is still shared
+    # If a copy fails, `_PlainRunner._initialize` refuses the class for its shared container.
+    with suppress(TypeError):
         for name, value in containers.items():
             vars(machine)[name] = deepcopy(value, memo)
 
@@ -100,7 +108,8 @@ def _instantiate(cls: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> obj
 
 def _containers_of(cls: type) -> dict[str, object]:
     members = {name: member for base in cls.__mro__[::-1] for name, member in vars(base).items()}
-    members.pop("model_config", None)  # pydantic's settings are not state, nor are constants
+    # Neither pydantic's `model_config` nor a constant, whose name is in capitals, is state.
+    members.pop("model_config", None)
     return {
         name: container for name, container in containers_in(members).items() if not name.isupper()
     }
@@ -130,7 +139,7 @@ class PlainAdapter(Adapter):
         vars(self).update(_declared_by(cls))
 
     def get(self, key: bytes) -> bytes | None:
-        """Raise `QueryError`, also if the class has a method of this name."""
+        """Raise `QueryError`, even if the author's class has its own method `get`."""
         self.runner.thread.require_running()
         name = self.runner.cls.__name__
         raise QueryError(f"{name} is no SimpleStateMachine, so it has no keys: expected a query")

@@ -46,9 +46,10 @@ _APPLIED = Outcome.APPLIED  # looking up a member is slow before Python 3.12
 
 
 class Runner(ABC):
-    """Holds the author's object, and calls its four methods.
+    """Holds the author's object, and calls its `apply`, `query`, `save` and `load`.
 
-    Only the machine's thread calls these methods, or its guest: a thread that runs a local query.
+    Only the machine's thread calls these methods. The exception is a local query, which runs in its
+    caller's thread while the machine's thread waits.
 
     Args:
         cls: the author's class.
@@ -103,10 +104,10 @@ class Runner(ABC):
 
     @abstractmethod
     def _release(self) -> None:
-        """Close and drop what the object holds, also if `_initialize` has failed."""
+        """Close and drop what the author's object holds, even if `_initialize` has failed."""
 
     def create_state(self) -> None:
-        """Run `__init__` in an empty directory."""
+        """Create the empty state: clear the directory, and run the author's `__init__`."""
         self._not_state = {*getattr(self.machine(), "__dict__", ())}
         with storage_errors(self._root, "create"):
             with suppress(FileNotFoundError):
@@ -145,7 +146,7 @@ class Runner(ABC):
             sqlite.end_transactions(connections.values(), verb)
 
     def _adopt_connections(self) -> None:
-        """Refuse `sqlite3` connections to files outside `_root`; otherwise commit them all."""
+        """Commit the machine's `sqlite3` connections; raise if one has a file outside `_root`."""
         for name, db in self._connections().items():
             for file in sqlite.files_of(db):
                 if not file.resolve().is_relative_to(self._root.resolve()):
@@ -158,8 +159,8 @@ class Runner(ABC):
 
     def present_entry(self) -> Entry:
         """Return the entry that is being applied, with its format."""
-        # Outside `apply` there is no entry. No snapshot holds the last applied entry, so replicas
-        # would differ if they could read it.
+        # Outside `apply`, the last applied entry is not offered. Snapshots do not hold that entry,
+        # so a replica that has loaded a snapshot would differ from the others.
         if (entry := self.entry) is None:
             raise AttributeError("self.entry exists only in apply; keep what you need in the state")
         own_format = self.machine().snapshot_format
@@ -209,7 +210,11 @@ class Runner(ABC):
         return ApplyResult(entry.index, _APPLIED, bytes(answer))
 
     def answer(self, query: bytes) -> bytes:
-        """Call `query`."""
+        """Call the author's `query`, and check that it returns bytes.
+
+        Its exceptions become `QueryError`, apart from `StorageError` and `NotRunningError`. Open
+        `sqlite3` transactions are rolled back afterwards.
+        """
         try:
             answer: object = self.machine().query(query)
         except (QueryError, StorageError, NotRunningError):
@@ -227,7 +232,7 @@ class Runner(ABC):
         return bytes(answer)
 
     def save(self, path: Path) -> None:
-        """Call `save`, and check what it has written."""
+        """Call the author's `save`, and check that it has written the file `path` and no other."""
         sqlite.checkpoint(self._connections().values())
         try:
             with storage_errors(path, "save"):
@@ -247,7 +252,8 @@ class Runner(ABC):
     def differences_from(self, original: Runner) -> dict[str, str]:
         """Return the attributes that differ between this loaded object and the one that was saved.
 
-        `original` is the runner whose `save` wrote the snapshot that this runner has loaded.
+        `original` is the runner whose `save` wrote the snapshot that this runner has loaded. The
+        result is empty if its latest `save` was at another log entry than this runner has reached.
         """
         last, outline = original.saved
         changes = differences(outline, self.machine()) if last == self.last else {}
@@ -264,9 +270,13 @@ class Runner(ABC):
             warn_once("dengine_sm.snapshots", _NOT_KEPT, *arguments, source=self.cls)
 
     def load(self, metadata: SnapshotMetadata, snapshot: Path) -> None:
-        """Call `load`; if that fails, the state is empty again."""
+        """Call the author's `load` on a verified copy of a snapshot's file.
+
+        If `load` fails, the state is empty again.
+        """
         machine = self.machine()
-        # With a copy, `sqlite3.connect(path)` cannot change the snapshot or come to depend on it.
+        # `load` gets a copy, because it may open the file with `sqlite3.connect(path)`. That could
+        # otherwise change the snapshot, or make the state depend on the snapshot's file.
         copy = self._root / "loaded"
         with storage_errors(snapshot, "copy"):
             _copy_saved_file(snapshot, metadata.checksum, copy)

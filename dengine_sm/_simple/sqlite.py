@@ -1,4 +1,4 @@
-"""What a node does with a four-method machine's attributes that are `sqlite3` connections."""
+"""Finds, commits and closes the `sqlite3` connections among a custom machine's attributes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ if TYPE_CHECKING:
 def connections_of(
     machine: object, slots: Iterable[str], ignored: Container[str] = ()
 ) -> dict[str, Connection]:
-    """Return the connections of an object by the names of their attributes."""
+    """Return an object's attributes that are `sqlite3` connections, by name.
+
+    This looks at the attributes in `__dict__` that are not `ignored`, and at the named `slots`.
+    """
     connections = {}
     if kind := getattr(sys.modules.get("sqlite3"), "Connection", None):
         # Loops are faster than comprehensions, and this runs for each entry.
@@ -58,7 +61,7 @@ def end_transactions(connections: Iterable[Connection], verb: str) -> None:
 
 
 def checkpoint(connections: Iterable[Connection]) -> None:
-    """Empty the write-ahead logs, because `save` may copy a database's main file."""
+    """Move each database's write-ahead log into its main file, since `save` may copy only that."""
     for db in connections:
         with suppress(db.Error):  # it is closed, or an authorizer forbids this
             db.execute("PRAGMA wal_checkpoint(TRUNCATE)").close()
@@ -71,9 +74,9 @@ def files_of(db: Connection) -> list[Path]:
         cursor.row_factory = None
         files = [Path(os.fsdecode(row[2])) for row in cursor.execute("PRAGMA database_list")]
     except db.Error:
-        # The connection is closed, or an authorizer forbids the query. The authorizer stays,
-        # because `sqlite3` offers no way to read it and put it back.
+        # The connection is closed, or an authorizer forbids the query. The authorizer is not lifted
+        # for the query, because `sqlite3` offers no way to read it and put it back.
         return []
 
-    # A database in memory can have a name too.
+    # A database in memory can have a name too, so only existing files count.
     return [file for file in files if file.is_absolute() and file.exists()]

@@ -1,4 +1,4 @@
-"""Runs a subclass of `SimpleStateMachine`, whose one object gets a new state at each start.
+"""Runs a subclass of `SimpleStateMachine`; the same object gets a new state at each start.
 
 This package stores nothing in the machine: its attributes are the author's, whose `save` may write
 all of `vars(self)`. Two tables hold this package's data instead. They are keyed by `id(machine)`,
@@ -30,7 +30,7 @@ Such an object was built for a unit test, or is a copy of a machine.
 
 
 class SubclassRunner(Runner):
-    """The runner of one `SimpleStateMachine` object, which lives as long as that object.
+    """Calls the methods of one `SimpleStateMachine` object, and lives as long as that object.
 
     Args:
         machine: the author's object, which has no state yet.
@@ -51,7 +51,8 @@ class SubclassRunner(Runner):
 
     def _initialize(self) -> None:
         self._init(machine := self.machine())
-        # The node reads declarations before the start, so it would miss those that `__init__` sets.
+        # The node reads declarations such as `snapshot_format` before the start, so it would miss
+        # any that `__init__` sets.
         if late := sorted(DECLARATIONS & vars(machine).keys() - self._not_state):
             raise violation(self.cls, *(f"{name}: expected a class attribute" for name in late))
 
@@ -100,7 +101,8 @@ def copy_of(machine: T, inherited: Callable[[], T] | None) -> T:
         parts = reduce(machine) if reduce else machine.__reduce_ex__(4)
         if isinstance(parts, str):  # the name of a global
             return machine
-        duplicate = vars(copy)["_reconstruct"](machine, None, *parts)  # it has no public form
+        # `copy` has no public function that builds an object from the result of `__reduce_ex__`.
+        duplicate = vars(copy)["_reconstruct"](machine, None, *parts)
 
     supplied = supplied_to(duplicate)
     supplied.update(supplied_to(machine))

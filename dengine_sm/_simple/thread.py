@@ -28,7 +28,8 @@ Reply: TypeAlias = Callable[[Any], object]
 OWNER = ContextVar[object]("owner", default=None)
 """Identifies the primary worker that starts machines in this context; `connect` sets it.
 
-With it, `connect` refuses a machine's call to its own node, which would wait for itself.
+`connect` uses this to refuse a call that a machine's code makes to its own node, because that call
+would wait for itself.
 """
 
 _BRIEF_S = 0.001
@@ -65,7 +66,9 @@ def _stored_in(own: threading.local, name: str) -> property:
 
 
 class MachineThread:
-    """Runs functions in order in one thread, even while the process exits, unlike an executor.
+    """Runs a machine's functions in one thread, in the order in which they were queued.
+
+    Unlike an executor, it keeps working while the process exits.
 
     Args:
         name: the machine's name, for error messages.
@@ -146,8 +149,8 @@ class MachineThread:
     def call_as_guest(self, answer: Answer, query: bytes, end_s: float) -> bytes | None:
         """Answer a query in the caller's thread, while no other call of the machine runs.
 
-        The caller must not be a machine's own code. The result is None if the turn has not come by
-        the `time.monotonic` time `end_s`.
+        The caller must not be a machine's own code. The result is None if the machine is still busy
+        at `end_s`, a deadline in `time.monotonic` seconds.
         """
         if self._calls.empty() and (result := self._in_turn(answer, query, 0.0)) is not None:
             return result
@@ -163,8 +166,10 @@ class MachineThread:
         return self._in_turn(answer, query, end_s)
 
     def _in_turn(self, answer: Answer, query: bytes, end_s: float) -> bytes | None:
-        # Ctrl-C may come just after `acquire` has returned, or on entering any Python function,
-        # such as `suppress`. So both locks are always released, which fails if they are not held.
+        # Ctrl-C may come just after `acquire` has returned, so this code cannot know whether it
+        # holds a lock. It therefore always releases both locks, and ignores the error for a lock
+        # that it does not hold. It avoids `suppress`, since Ctrl-C may also come on entering any
+        # Python function.
         try:
             current.owner = self._owner
             current.guest_of = self
@@ -213,8 +218,8 @@ class MachineThread:
             with self._next:
                 self._turn.acquire()
 
-            # The pid is read only under gevent, where a forked child has a copy of this thread.
-            # Otherwise the kit would blame `apply` for reading the pid (DET-2).
+            # Under gevent, a forked child has a copy of this thread, so the pid is checked. It is
+            # not read without gevent, because the kit would blame that read on `apply` (DET-2).
             if is_patched():
                 stay_in(pid)
 
@@ -223,7 +228,9 @@ class MachineThread:
             except BaseException as exc:
                 outcome = exc
 
-            self._context = copy_context()  # a guest has to round decimals as this thread does
+            # Guests run in a copy of this thread's context, so that they get the same settings,
+            # such as the rounding of `decimal`.
+            self._context = copy_context()
             self._turn.release()
             call[1](outcome)
             del call, outcome  # an idle thread must not keep a large chunk alive
