@@ -1,8 +1,8 @@
 """The warnings about a user's code that can run, but may not do what its author means.
 
-Where the right result is known, the node gives it, and where data would be lost, the node refuses
-the call. Everything else goes through `warn`, which warns, or raises if the machine is strict. The
-warning goes to the log, so that `-W error` stops no program.
+If the right result of such code is known, the node gives that result. If data would be lost, the
+node refuses the call. Every other case goes through `warn`, which warns, or raises if the machine
+is strict. A warning goes to `logging` and not to `warnings`, so that `-W error` stops no program.
 
 The value of a `WarningKind` is its message, which ends with the remedy. The manual's list of
 warnings is generated from the docstrings of the members.
@@ -280,7 +280,10 @@ class Code(Protocol):
 
     @property
     def function(self) -> Any:
-        """The command or query, or the machine's class if its definition is meant; or None."""
+        """The command or query that the warning is about, or None.
+
+        For a warning about the definition of a machine's class, this is that class.
+        """
 
 
 class Definition(NamedTuple):
@@ -300,6 +303,8 @@ _UNKNOWN = Definition(False, None)
 def warn(kind: WarningKind, *details: str, code: Code | None = None, line: str = "") -> None:
     """Log a warning once for each line of the user's code, or raise `StrictError` if strict.
 
+    The kinds `MAY_BE_MOVED` and `EQUALS_PAST` are only logged, in a strict machine too.
+
     Args:
         kind: which warning to give.
         *details: the names to fill into its message. They must hold no stored values, which would
@@ -311,8 +316,8 @@ def warn(kind: WarningKind, *details: str, code: Code | None = None, line: str =
     code = code or CALLED.get(None) or RUNNING.get(_UNKNOWN)
     function = code.function
     text = kind.text(*details, function=function)
-    # Two kinds never raise, because correct code causes them too: it evicts one record for another,
-    # or builds an equal record again.
+    # Two kinds never raise, because correct code causes them too. Such code may evict one record to
+    # make room for another, or build a new record that equals an earlier one.
     if code.is_strict and kind not in (WarningKind.MAY_BE_MOVED, WarningKind.EQUALS_PAST):
         raise StrictError(f"{line and f'{line}: '}{refusal(text)}")
     line = line or getattr(function, "defined_at", "") or user_line() or first_line(function)
@@ -325,7 +330,7 @@ def is_strict() -> bool:
 
 
 def running_name() -> str:
-    """Return the name of the outermost command or query, for a warning."""
+    """Return the name of the outermost running command or query, to show in a warning."""
     return getattr(RUNNING.get(_UNKNOWN).function, "__qualname__", "code outside of a command")
 
 
@@ -337,7 +342,8 @@ def refusal(text: str) -> str:
 def user_line() -> str:
     """Return the file and line of the user's innermost frame in the running command or query.
 
-    The result is empty if the user's method has already returned.
+    A frame counts as the user's if it is neither in this package nor in the standard library. The
+    result is empty if the user's method has already returned.
     """
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:

@@ -1,9 +1,11 @@
 """A stand-in for a `Machine` class whose code is not available, on an operator's temporary node.
 
-Applying effects runs no user code, and neither do snapshots, a purge, or changes of tasks. The node
-must be a temporary node or run on a copy of the data, so that it deploys nothing. The stand-in
-converts no values and lets no idempotency key expire, because only the real class knows how and
-when.
+A node runs no user code when it applies effects, takes a snapshot, purges, or retries or cancels
+tasks. So a class without fields or methods is enough for that work.
+
+The node must be a temporary node or run on a copy of the data, so that it does not deploy the
+stand-in. The stand-in converts no values to a new version, and lets no idempotency key expire,
+because only the real class has the converters and the retention of the keys.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ _OLD_DATA = f"the data is in the format of release 6286cdb, which {_ADVICE}"
 
 
 def stand_in(data_name: str) -> Any:
-    """Return a class without fields or methods, which a node can run on any data of this name."""
+    """Return an empty `Machine` class with which a node can open any data named `data_name`."""
 
     def backends(cls: Any) -> list[Backend]:
         create = partial(_Application, cls)

@@ -82,7 +82,10 @@ def read_arguments(
 
 
 def _refuse_unknown_name(word: str, parameter: Parameter, names: Sequence[str]) -> None:
-    """Refuse `name=value` if the name resembles that of a parameter; other words are text."""
+    """Refuse a positional word of the form `name=value` if `name` resembles one of `names`.
+
+    Such a word is probably a named argument with a typing error.
+    """
     match = re.match(r"([^\W\d][\w-]*)=", word)
     if match and get_close_matches(match[1].lower(), names, cutoff=0.66):
         raise TypeError(
@@ -130,9 +133,10 @@ def _key_text(key: Any) -> str:
 
 
 def message_of(error: Rejected) -> str:
-    """Return the text of a rejection, with JSON for each field that hides some of its data.
+    """Return the text of a rejection, without the data that its fields leave out of their JSON.
 
-    The usual text has the `repr` of each field, which would show what a model's JSON leaves out.
+    The usual text has the `repr` of each field, which would reveal that data. So a field that
+    leaves something out is shown as its JSON. A class with its own `__str__` keeps its own text.
     """
     if type(error).__str__ is not Rejected.__str__:
         return str(error)
@@ -144,7 +148,7 @@ def message_of(error: Rejected) -> str:
 
 
 def shown_fields(error: Rejected) -> dict[str, Any]:
-    """Return the fields of a rejection without their excluded parts, ready for `json_of`."""
+    """Return the fields of a rejection for `json_of`, without what pydantic's `exclude` hides."""
     types = field_types(type(error))
     return {
         name: without_excluded(types[name][1], value) for name, value in fields_of(error).items()
@@ -152,7 +156,7 @@ def shown_fields(error: Rejected) -> dict[str, Any]:
 
 
 def shown_result(call: Operation[Any, Any, Any], result: Any) -> Any:
-    """Return a call's result without its excluded fields, ready for `json_of` or `to_json`."""
+    """Return a call's result for `json_of` or `to_json`, without what `exclude` hides in it."""
     return without_excluded(call.result_type, result)
 
 
@@ -175,22 +179,28 @@ def parse_request(text: str) -> Any:
 
 
 def from_request(type_: Type, value: Any) -> Any:
-    """Read a value as `from_json` does, with the limits of a request on numbers in quotes."""
+    """Read a value of an HTTP request as `from_json` does.
+
+    A number that is sent as a string has the same size limits as any other number in a request.
+    """
     return from_sent_json(type_, value, HTTP)
 
 
 def from_url_text(type_: Type, text: str) -> Any:
-    """Read a URL's parameter like a word of a command line, but with the limits of a request."""
+    """Read a URL's parameter like a word of a command line, with a request's limits on numbers."""
     return from_text(type_, text, HTTP)
 
 
 def is_json_in_url(type_: Type) -> bool:
-    """Tell whether a parameter stands in a URL as JSON, because it may be an array or object."""
+    """Tell whether a URL has a parameter of this type as JSON, and not as plain text.
+
+    That is the case if the value may be an array or an object.
+    """
     return not is_word(type_)
 
 
 def is_shown_as_stored(value: Any) -> bool:
-    """Tell whether the rules of pydantic classes leave the JSON of a value as it is."""
+    """Tell whether a value has the same JSON with and without pydantic's rules for output."""
     return bool(json_of(value) == stored_json_of(value))
 
 

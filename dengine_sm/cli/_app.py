@@ -52,7 +52,7 @@ class CommandGroup(click.Group):
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Run the command; print an error as one message."""
+        """Run the command, and end with a message and an exit code if it raises a known error."""
         if isinstance(getattr(sys.stdout, "buffer", None), io.RawIOBase):
             # PYTHONUNBUFFERED is set: a write to a pipe may be partial, which click ignores.
             encoding = sys.stdout.encoding
@@ -81,7 +81,11 @@ class CommandGroup(click.Group):
 
     @property
     def commands(self) -> MutableMapping[str, click.Command]:
-        """All commands. This imports every command's module, so `get_command` does not use it."""
+        """All built-in and added commands, by name.
+
+        Reading this property imports the module of every built-in command, so `get_command` does
+        not use it.
+        """
         for module in _index.MODULES.values():
             importlib.import_module(f"dengine_sm.cli.{module}")
         return self.loaded
@@ -101,8 +105,8 @@ class CommandGroup(click.Group):
             importlib.import_module(f"dengine_sm.cli.{module}")
         cmd = self.loaded.get(cmd_name)
         # In earlier releases, a plugin provided the command `cluster`. If such a plugin is
-        # installed, its command wins, because its log has no `local_servers` for the built-in
-        # command.
+        # installed, its command wins. The built-in `cluster` needs a log's `local_servers`, which
+        # that plugin's log does not have.
         if cmd is not None and cmd_name != "cluster":
             return cmd
         from dengine_sm._base.installation import installed_entry_points
@@ -137,7 +141,8 @@ class CommandGroup(click.Group):
 def _errors_of_the_host() -> Iterator[None]:
     """Turn an error that says what the host lacks or forbids into one of this package's errors.
 
-    Any other error is left as it is, because it may be a bug whose traceback is needed.
+    Examples are a full disk, a denied permission and a lack of memory. Any other error is left as
+    it is, because it may be a bug whose traceback is needed.
     """
     try:
         yield
@@ -166,7 +171,8 @@ def _sections(group: CommandGroup) -> dict[str, list[tuple[str, str]]]:
         if name not in _index.MODULES and not cmd.hidden
     ]
 
-    # The project's own plugins are not asked, because their libraries take long to import.
+    # The project's own plugins take long to import. So unless a third party's plugin is installed,
+    # no plugin is loaded, and the summaries come from `_index`.
     own_packages = {"dengine_sm", *(f"dengine_sm_{name}" for name in bundled_plugins())}
     entry_points = installed_entry_points("dengine_sm")
     if third_party := {
@@ -242,7 +248,7 @@ def main() -> None:
 def command(
     *examples: str, group: click.Group = main, **settings: Any
 ) -> Callable[[Callable[..., Any]], click.Command]:
-    """Add a command to a group; its help ends with the examples."""
+    """Return a decorator that adds a command to `group`, with `examples` at the end of its help."""
     return group.command(epilog=example(*examples), **settings)
 
 

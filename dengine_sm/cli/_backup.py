@@ -81,8 +81,8 @@ def backup(file: Path, machine: str | None, ask: Ask, as_json: bool) -> None:
 def fetch_backup(file: Path, machine: str | None, ask: Ask) -> None:
     """Write a backup of the target into `file`.
 
-    A running or temporary node makes it, because only a node can read the log of every plugin and
-    release.
+    A running or temporary node makes the backup, because only a node can read the log of every
+    plugin and release.
     """
     from dengine_sm.cli._node_or_offline import running_node
 
@@ -199,7 +199,8 @@ def verify(
 
     data = target.data() if target.kind is Kind.CONFIG else target.location
     if data.kind is Kind.LOG and target.kind is Kind.CONFIG and not target.config().log.url:
-        data = parse(target.config().node.data_dir)  # a node of a cluster has snapshots
+        # A node of a cluster has its log elsewhere, but its directory has snapshots to verify.
+        data = parse(target.config().node.data_dir)
 
     if data.kind in (Kind.LOG, Kind.SERVERS):
         advice = "verify a backup of it: dengine-sm backup FILE --target {0}"

@@ -78,8 +78,8 @@ def call(name: str, arguments: tuple[str, ...], ask: Ask) -> None:
 async def _is_custom(client: Client) -> bool:
     """Ask the node whether it runs a custom state machine.
 
-    `call` asks before it sends raw bytes, which a key-value store would take for one of its own
-    commands.
+    `call` checks this before it sends its argument as raw bytes, because a key-value store would
+    take those bytes for one of its own commands. If the request fails, the result is False.
     """
     from dengine_sm.api import node_pb2 as pb
 

@@ -256,7 +256,11 @@ def seed(
 
 
 def _pending_in(snapshot: PublishedSnapshot) -> tuple[dict[str, Any], list[str]]:
-    """Return the pending tasks and timers of an application, for `--json` and as lines of text."""
+    """Return the tasks and timers that are pending in a snapshot, for `--json` and as text lines.
+
+    Both results are empty if the snapshot is not a `Machine`'s. If the snapshot cannot be read,
+    there is only a line that says so.
+    """
     if data_name_in(format := snapshot.metadata.format) is None:
         return {}, []
     from dengine_sm._history.source import LogPosition, LogRange

@@ -76,7 +76,10 @@ def _check(file: Path | None, part: str) -> None:
 
 
 def _problems_of_start(file: Path | None) -> Iterator[str]:
-    """Yield why a node would not start, although each part of its configuration is right."""
+    """Yield the reasons why a node would not start with the whole configuration.
+
+    The caller has already checked each part of the configuration by itself.
+    """
     from dengine_sm.config import load_config
     from dengine_sm.node import NodeBuilder
     from dengine_sm.node._dry_run import problems_of_start
@@ -136,7 +139,10 @@ def _without_secrets(document: dict[str, Any]) -> dict[str, Any]:
 
 
 def _engine_of(log: dict[str, Any]) -> str:
-    """Return the name of the log that takes the options; a URL replaces `engine`."""
+    """Return the name of the log plugin to which the options of the section `[log]` belong.
+
+    That is the plugin for the scheme of `url`, if there is one, and otherwise the setting `engine`.
+    """
     from dengine_sm.plugins import LogBackend, find_by_scheme
 
     with suppress(ConfigError, PluginError):

@@ -1,6 +1,9 @@
 """What `conformance` prints in place of pytest's progress, and its last line.
 
 Only the command registers this pytest plugin, so an author's own test run keeps pytest's output.
+
+A *search* is a step that the kit runs before its checks, in which it tries sequences of commands to
+find a plugin's first mistake. A search runs within a test, but gets a line of progress of its own.
 """
 
 from __future__ import annotations
@@ -23,7 +26,9 @@ _WIDTH = 10
 
 
 class Output:
-    """Prints a line for each search and each check when it begins, and the verdict at the end.
+    """A pytest plugin that prints the progress of the kit, and the verdict at the end.
+
+    Each check and each search gets a line when it begins. Its outcome is added when it ends.
 
     With `-q` there is no progress, and with `-v` pytest lists the names of its tests instead.
     """
@@ -50,7 +55,11 @@ class Output:
         self._terminal.flush()
 
     def pytest_runtest_call(self, item: pytest.Function) -> None:
-        """Show the check of a test when it begins, which may be after the searches."""
+        """Arrange that a test's line of progress is printed when its check begins.
+
+        A test may run the kit's searches before its own check, and their lines have to come first.
+        So if the test has a `trial`, the line is printed only when the trial calls the check.
+        """
 
         def announce(name: str, text: str) -> None:
             item.stash[ACTIVITY] = name
@@ -81,9 +90,10 @@ class Output:
         return clause, re.sub(r"^test_([a-z]+_\d+_)?", "", name).replace("_", " ")
 
     def _begin(self, name: str, text: str, search_outcome: str = "done") -> None:
-        """Start a line of progress, unless that line is open already.
+        """Print the start of a line of progress, unless that line already waits for its outcome.
 
-        Any other open line is that of a search, and is ended with `search_outcome`.
+        If another line still waits for its outcome, that line belongs to a search, because a
+        check's line is ended when its test reports. It is first ended with `search_outcome`.
         """
         if (line := f"{name:<{_WIDTH}}  {text} ... ") != self._open:
             self._end(search_outcome)
@@ -104,18 +114,19 @@ class Output:
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         """End the line of a check with its outcome."""
         reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else ""
-        # The summary has one line for all checks that are skipped because of a failure.
+        # Print no line for a setup or teardown that has passed. Nor print one for a check that was
+        # skipped because of an earlier failure: the summary has one line for all such checks.
         if (report.passed and report.when != "call") or IS_BROKEN + TO_TEST in reason:
             return
 
         clause, text = self._title(report.nodeid, report.user_properties)
         outcome = OUTCOMES.get("not bound" if NOT_BOUND in reason else report.outcome, "")
-        broken = str(dict(report.user_properties).get("broken"))
-        broken = broken if broken in self._reporter.promises else clause
-        if broken != clause:
-            outcome = f"found that {broken} is broken"
+        broken_clause = str(dict(report.user_properties).get("broken"))
+        broken_clause = broken_clause if broken_clause in self._reporter.promises else clause
+        if broken_clause != clause:
+            outcome = f"found that {broken_clause} is broken"
         if self._verbosity <= 0:  # pytest takes the heading of a failure from here
-            report.location = (*report.location[:2], broken or text)
+            report.location = (*report.location[:2], broken_clause or text)
 
         self._begin(clause, text, "found a mistake" if report.failed else "done")
         self._end(outcome)
@@ -127,7 +138,7 @@ class Output:
         return category, "", word
 
     def pytest_keyboard_interrupt(self, excinfo: pytest.ExceptionInfo[BaseException]) -> None:
-        """Say that Ctrl-C has ended the run, without the line of the kit that was running."""
+        """Say that Ctrl-C has ended the run, and omit pytest's note of where it was interrupted."""
         if excinfo.type is KeyboardInterrupt and not self._config.option.fulltrace:
             self._end("stopped")
             click.echo("interrupted", err=True)
@@ -136,7 +147,8 @@ class Output:
     @pytest.hookimpl(wrapper=True, tryfirst=True)
     def pytest_sessionfinish(self, exitstatus: int) -> Generator[None]:
         """Print the verdict after pytest's line of counts, also if a call hangs."""
-        self._config.option.verbose = self._verbosity + 1  # the line of counts keeps its frame
+        # Raise the verbosity again, or pytest would print its line of counts without the `===`.
+        self._config.option.verbose = self._verbosity + 1
         yield
         if exitstatus != pytest.ExitCode.USAGE_ERROR:
             self._terminal.write_line(self._verdict())

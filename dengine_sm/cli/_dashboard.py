@@ -85,7 +85,8 @@ def dashboard(target: Target, listen: str, machine: str | None, as_json: bool) -
     own_page = "a server shows the page at its own address"
     data = target.require(Kind.DIRECTORY, Kind.LOG, advice={Kind.SERVERS: own_page}).data()
     if data.kind is Kind.LOG:
-        # The page suggests commands. A URL may have a password, but a variable's name has none.
+        # The page suggests commands with this target. Show the name of a variable as it was typed,
+        # but not a URL, which may contain a password.
         typed = click.get_current_context().params["target"]
         pages = _Pages("URL" if inputs.scheme(typed) else typed, None)
     elif machine is not None:
@@ -106,7 +107,7 @@ class _Pages:
 
     Args:
         target: the value of `--target` in the commands that the page suggests.
-        socket: where the node listens; None while a shared log has no node here.
+        socket: the node's private socket; None while no node of a shared log is reached.
     """
 
     def __init__(self, target: str, socket: Path | None) -> None:
@@ -114,7 +115,8 @@ class _Pages:
         self.obstacle = ""
         self.about = {"target": shlex.quote(target), "is_directory": bool(socket), "visitor": False}
         """Facts about this dashboard, which the page receives in the status's field `dashboard`."""
-        # The token is in the path, because browsers send a cookie to every port of a computer.
+        # The token is in the URL's path and not in a cookie, because browsers send a cookie to
+        # every port of a computer.
         self.token = secrets.token_urlsafe(24)
         self._missed = asyncio.Event()
         """Set by a status request that finds no working node; `follow` then connects again.
@@ -208,7 +210,8 @@ async def _serve(
     except (OSError, ValueError, OverflowError) as exc:
         raise ServerError(f"cannot listen on {listen!r}: {exc}", address=listen) from exc
 
-    # A temporary node must get to delete its copy of the data, also when the terminal closes.
+    # SIGHUP cancels the work like the other signals, so that a temporary node still deletes its
+    # copy of the data when the terminal closes.
     work = asyncio.create_task(
         pages.follow(log, machine, announce) if log else asyncio.Event().wait()
     )

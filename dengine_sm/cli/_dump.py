@@ -73,7 +73,10 @@ def _refusal(response: http.client.HTTPResponse) -> str:
 
 
 def _complete_lines(response: http.client.HTTPResponse) -> Iterator[bytes]:
-    """Yield the lines of a response; `readline` would take a broken connection for the end."""
+    """Yield the complete, non-empty lines of a dump; raise ValueError at a line with an error.
+
+    It does not use `readline`, which would mistake a broken connection for the end of the dump.
+    """
     pending = bytearray()
     while piece := response.read1(1 << 16):
         pending += piece

@@ -72,7 +72,10 @@ def export(file: Path, at: Moment | None, reveal_secrets: bool, ask: Ask, as_jso
 
 
 def _remove_side_files(file: Path) -> None:
-    """Remove the empty `-wal` and the `-shm` that a stopped mirror has left, if `file` is gone."""
+    """Remove the `-wal` and `-shm` files that a stopped mirror has left beside a deleted `file`.
+
+    They are removed only if `file` does not exist and the `-wal` file is empty.
+    """
     file = file.resolve()
     wal = Path(f"{file}-wal")
     with suppress(OSError):  # `_check_replaceable` reports a `-wal` that stays

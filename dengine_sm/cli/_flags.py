@@ -15,7 +15,7 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 def old_option(*names: str, advice: str, **settings: Any) -> Callable[[Function], Function]:
-    """Add an option that the help leaves out, and that warns when it is used."""
+    """Add a deprecated option, which the help leaves out, and which warns when it is used."""
 
     def warn(ctx: click.Context, option: click.Parameter, value: Any) -> Any:
         if ctx.get_parameter_source(option.name or "") is ParameterSource.COMMANDLINE:
@@ -26,7 +26,10 @@ def old_option(*names: str, advice: str, **settings: Any) -> Callable[[Function]
 
 
 def without(removed: Mapping[str, str]) -> type[click.Command]:
-    """Return a click command class that answers each flag in `removed` with its advice."""
+    """Return a click command class that refuses removed flags with advice on what to use instead.
+
+    `removed` maps each such flag to its advice.
+    """
 
     class Command(click.Command):
         def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:

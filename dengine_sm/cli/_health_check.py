@@ -1,4 +1,8 @@
-"""Lets a node answer `status --json` for its own address, which is the image's health check."""
+"""Speeds up `dengine-sm status --json`, which is the health check of the container image.
+
+A new process spends most of its time on imports. So the running node's process makes the status
+request on the command's behalf, and sends it the output.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +22,17 @@ from dengine_sm.config import ServerSection
 
 
 def answering_health_checks(server: ServerSection) -> AbstractContextManager[None]:
-    """Answer health checks in the block, if `status` without `--target` uses the server's port."""
+    """Return a context manager within which this process answers `dengine-sm status --json`.
+
+    It does nothing unless the server is enabled, and listens on the port that `status` uses when it
+    is given no `--target`.
+    """
     target = os.environ.get("DENGINE_SM_TARGET") or DEFAULT_TARGET
     if not server.enabled or _port_of(target) != _port_of(server.listen):
         return nullcontext()
 
-    import_module("dengine_sm.client._client")  # now, or two threads would import at the same time
+    # Import the client now, or two threads would later import at the same time.
+    import_module("dengine_sm.client._client")
     return answering_probes(["status", "--json"], _status)
 
 
@@ -34,8 +43,8 @@ def _port_of(address: str) -> str:
 def _status() -> tuple[str, int]:
     """Return the output and the exit code of `status --json`.
 
-    The request goes through the port as the command's does, with the same environment variables for
-    the token and for TLS.
+    The request goes through the server's port, just as it would from the command. It uses the same
+    environment variables for the token and for TLS.
     """
     lines = []
 

@@ -145,7 +145,10 @@ def _note(text: str) -> None:
 
 
 def _before(since: Moment | None) -> Moment:
-    """Return the moment just before `since`, whose state the first listed commit has changed."""
+    """Return the moment just before `since`, or the oldest moment if `since` is None.
+
+    Reading has to begin there, because the first listed commit changes the state of that moment.
+    """
     if since is None:
         return OLDEST
     if since.time_ms is not None:
@@ -243,7 +246,10 @@ def _shown_command(data: bytes) -> Json:
 
 
 def _kv_calls(data: bytes, filters: _Filters) -> list[Json] | None:
-    """Describe a key-value command without its values; None if the filters exclude it."""
+    """Describe an encoded key-value command as a list of one call, without the values it writes.
+
+    Return None if the filters exclude the command. The list is empty if the data is no command.
+    """
     try:
         command: Any = kv.decode_command(data)
     except ValueError:

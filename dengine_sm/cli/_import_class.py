@@ -49,8 +49,9 @@ def import_machine(place: str) -> Any:
 def with_noted_backend(config: NodeConfig) -> NodeConfig:
     """Return the configuration with the backend that its data directory has recorded, if needed.
 
-    It is needed if the configuration has options of that backend, but names no backend. That
-    happens if environment variables set the options, and the node had its backend from `--backend`.
+    It is needed if the configuration sets options that the directory has recorded for its backend,
+    but names no backend. That happens if environment variables set the options, and the node was
+    started with `--backend`.
     """
     section = config.state_machine
     if is_given(section.backend) or section.storage:
@@ -65,8 +66,9 @@ def with_noted_backend(config: NodeConfig) -> NodeConfig:
 def machine_of_stopped(config: NodeConfig, machine: str | None) -> tuple[NodeConfig, Any]:
     """Return the configuration and the state machine with which a stopped node has run.
 
-    The machine is the class of `--machine`, or else the backend that stored the state. The
-    configured backend is only the last resort, because a different backend would replace the state.
+    The machine is the class of `--machine`, or else the backend that stored the state, if that
+    backend is installed. The configured backend is only the last resort, because a different
+    backend would replace the state.
     """
     config = with_noted_backend(config)
     section = config.state_machine

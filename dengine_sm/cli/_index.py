@@ -55,7 +55,7 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         "purge": ("_purge", "Erase the history and deleted values."),
     },
 }
-"""The module and the summary of each command, by task."""
+"""For each section of the help, its commands with their modules and summaries."""
 
 MODULES = {name: module for group in GROUPS.values() for name, (module, _) in group.items()}
 

@@ -148,12 +148,17 @@ def load(
 def _bookmark_of(file: LoadFile) -> bytes:
     with open(file.path, "rb") as stream:
         digest = hashlib.file_digest(stream, "sha256").hexdigest()
-    # Releases up to 0.8.0 read an array as lines, so their bookmark would skip items.
+    # A JSON array gets another key. Releases up to 0.8.0 read an array as lines, so their bookmark
+    # counts lines, and resuming from it would skip items.
     return _BOOKMARK + digest.encode() + (b"" if file.items is None else b"/items")
 
 
 async def _max_request_bytes(client: Client) -> float:
-    """Return the node's limit, or infinity if it reports none, as nodes up to release 0.10.0 do."""
+    """Return the node's size limit for a request.
+
+    The result is infinity if the status request fails, or if the node reports no limit, as nodes up
+    to release 0.10.0 do.
+    """
     from dengine_sm.api.node_pb2 import StatusRequest, StatusResponse
     from dengine_sm.client._client import call_service
 
@@ -224,7 +229,8 @@ class _Load:
                 [*self._batch.values(), encode_command(bookmark_command)]
             )
         except ClientError as exc:
-            # A full disk and a busy node have the same code, and must end the load.
+            # Split the batch only if the message says that it is too large. A full disk and a busy
+            # node give the same error code, and must end the load.
             if (
                 exc.code != "RESOURCE_EXHAUSTED"
                 or not _TOO_LARGE.search(str(exc))
@@ -362,9 +368,11 @@ def _print_state(ask: Ask, at: Moment | None, cls: Any, prefix: bytes) -> bool:
 
 
 def _is_served(target: Target) -> bool:
-    """Tell whether `dump` asks a running node, which has the application's code.
+    """Tell whether the target has a running node that `dump` can ask, and not only files.
 
-    A directory that is given with `--from` is always read from its files.
+    Such a node has the application's code. That holds for the address of a server, and for a
+    directory with a primary worker. A directory that is given with `--from` is always read from its
+    files.
     """
     if target.kind is Kind.DIRECTORY and target.spelling == "--target":
         return bool(primary_address(target.location.path))
@@ -377,7 +385,10 @@ async def _of_application(client: Client) -> Client | None:
 
 
 def keys_of(log_range: LogRange, scratch: Path) -> Iterator[tuple[bytes, bytes, int | None]]:
-    """Return the keys at the end of a log range, with their values and times to live."""
+    """Return the keys at the end of a log range, with their values and times to live in ms.
+
+    The keys in which `load` records its progress are left out.
+    """
     from dengine_sm._history.replay import keys_at
 
     items = read_snapshot(keys_at(log_range, scratch).directory)

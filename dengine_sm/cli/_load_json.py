@@ -14,22 +14,25 @@ from decimal import MAX_EMAX, MIN_EMIN, Context, Decimal
 WINDOW = 1 << 20
 """The length of the longest value that is parsed at once, in characters."""
 UNREAD = object()
-"""What `JsonReader.small_value` returns for a value that is malformed or exceeds the window."""
+"""What `JsonReader.small_value` returns for a value that is malformed or longer than `WINDOW`."""
 
 _DECODER = json.JSONDecoder()
 _SPACE = re.compile(r"[ \t\r\n]*")
 _STRING_PART = re.compile(
     r'(?:[^"\\\n]{1,256}|\\u[dD][89abAB]\w\w\\u[dD][c-fC-F]\w\w|\\u\w{4}|\\.){1,1024}'
 )
-"""Matches far less than a window, so it never splits an escape or a surrogate pair."""
+"""Matches the next part of a JSON string, without splitting an escape or a surrogate pair.
+
+A match is far shorter than `WINDOW`, so the end of the buffered text cannot cut an escape in two.
+"""
 _NUMBER_START = re.compile(r"-?(?:[1-9]|0(?![0-9]))")
 _DIGITS = re.compile(r"[0-9]{1,8192}")
 _ROUNDING = Context(prec=800, Emin=MIN_EMIN, Emax=MAX_EMAX, traps=[])
-"""Keeps as many digits of a number as any float has."""
+"""The decimal context for long numbers, which keeps as many digits as any float can have."""
 _SIMPLE_ITEMS = re.compile(
     r'(?: ?(?:-?(?:0|[1-9][0-9]{0,99})(?:\.[0-9]+)?|"[\w ]*"|null|true|false|{}|\[]),){1,256}'
 )
-"""Matches short items of an array, which would take many times longer to skip one by one."""
+"""Matches a run of short items of an array, to skip them many times faster than one by one."""
 
 
 class MalformedError(ValueError):
@@ -41,7 +44,10 @@ class MalformedError(ValueError):
 
 
 class JsonReader:
-    """A position in a JSON text that arrives in pieces. Its methods raise `MalformedError`."""
+    """Reads a JSON text that arrives in pieces, from front to back.
+
+    Its methods raise `MalformedError` if the text is not JSON.
+    """
 
     def __init__(self, pieces: Iterator[str]) -> None:
         self._pieces = pieces
@@ -51,7 +57,7 @@ class JsonReader:
 
     @property
     def offset(self) -> int:
-        """The number of characters before the position."""
+        """The number of characters that have been read, from the start of the whole text."""
         return self._dropped + self._index
 
     def peek(self, space: re.Pattern[str] = _SPACE) -> str:
@@ -105,7 +111,10 @@ class JsonReader:
         self._index += 1
 
     def long_number(self) -> float:
-        """Read the next value, which has to be a number with a fraction or an exponent."""
+        """Read a number of any length, which has to have a fraction or an exponent.
+
+        This is for the numbers that `small_value` cannot parse.
+        """
         start = self.offset
         if not _NUMBER_START.match(self._text, self._index):
             raise MalformedError("Expecting value", start)
@@ -127,7 +136,10 @@ class JsonReader:
         return -float(number) if is_negative else float(number)
 
     def items(self, brackets: str = "[]") -> Iterator[None]:
-        """Yield before each item of an array; the caller then has to read or skip that item."""
+        """Yield before each item of an array; the caller then has to read or skip that item.
+
+        With `brackets="{}"`, it does the same for the members of an object.
+        """
         self._expect(brackets[0], f"Expecting {brackets[0]!r}")
         if self.peek() != brackets[1]:
             yield
@@ -137,7 +149,10 @@ class JsonReader:
         self._expect(brackets[1], "Expecting ',' delimiter")
 
     def names(self) -> Iterator[str]:
-        """Yield each name of an object, shortened if long, and stop before its value."""
+        """Yield the name of each member of an object; the caller then reads or skips its value.
+
+        Of a long name, only the first part is yielded.
+        """
         for _ in self.items("{}"):
             name = ""
             for part in self.string_parts():
@@ -166,7 +181,7 @@ class JsonReader:
             self.long_number()
 
     def _append_digits(self, number: Decimal) -> Decimal:
-        """Read at least one digit, and return the number with these digits at its end."""
+        """Read one or more digits, and return `number` with these digits appended."""
         start = self.offset
         self._fill()
 
@@ -189,7 +204,11 @@ class JsonReader:
         return char
 
     def _whole_escapes(self) -> str:
-        """Return the next text of a string, cut outside any escape. It is empty at the end."""
+        """Return the next raw part of the string being read, without splitting an escape.
+
+        The position does not move. The part may extend past the closing quote, and is empty at the
+        end of the string.
+        """
         self._fill()
         size = WINDOW // 64
         text = self._text[self._index : self._index + size]
@@ -205,7 +224,8 @@ class JsonReader:
         self._index += 1
 
     def _fill(self) -> None:
-        # Three more characters tell whether a number goes on, as with `e+1`.
+        # Buffer three characters more than `WINDOW`, to see whether a number of that length goes
+        # on, as with `e+1`.
         while len(self._text) - self._index < WINDOW + 3:
             piece = next(self._pieces, None)
             if piece is None:

@@ -1,8 +1,8 @@
-"""Converts a line of `load` to its command.
+"""Converts a line of the file that `load` reads to an encoded put or delete.
 
-A long line is read field by field, and refused at the first name that no put or delete can have.
-Its length alone is no reason to refuse it, because white space and escapes do not reach the
-request.
+A long line is read field by field, and is refused at the first field name that no put or delete can
+have. A line's length alone is no reason to refuse it, because its white space and escapes do not
+become part of the request.
 """
 
 from __future__ import annotations
@@ -32,9 +32,12 @@ _MAX_STRING_BYTES = _MAX_COMMAND_BYTES * 4 // 3
 _ANY_SPACE = re.compile(r"\s*")
 """The white space that may surround a line, which is more than JSON allows within it."""
 _MAX_WORD = 2048
-"""No valid string other than a key or a value is this long, once its padding is shortened."""
+"""The length after which a string that is neither the key nor the value is cut off.
+
+No valid string of that kind is so long, once its long runs of white space are shortened.
+"""
 _LONG_SPACE = re.compile(r"(\s{256})\s+")
-"""Matches padding that can be shortened without making a word valid or invalid."""
+"""Matches a long run of white space, which can be shortened without changing a string's meaning."""
 _ONE_PER_LINE = (
     "Write one put or delete on each line; jq -c '.items[]' does that for {\"items\": [...]}"
 )
@@ -79,7 +82,8 @@ class _String:
 def command_of(text: LineText, max_request_bytes: float = 0) -> bytes:
     """Return the encoded command of a line, or empty bytes for a blank line.
 
-    A delete may be larger than any put if the node's `max_request_bytes` allows that.
+    `max_request_bytes` is the node's limit, and matters only for a line that comes in pieces. If it
+    is higher than the limit of a put, the key of a delete may use it up.
 
     Raises:
         ValueError, ConfigError, RecursionError: the line is not a valid put or delete.
@@ -121,7 +125,9 @@ def _parse_long(pieces: Iterator[bytes], max_request_bytes: float) -> _Line | No
     try:
         return _read_line(reader, max_request_bytes) if reader.peek(_ANY_SPACE) else None
     except (ValueError, RecursionError) as exc:
-        for _ in pieces:  # if the file is damaged within the line, the line must not count as done
+        # Read the rest of the line. If the file is damaged there, that error has to end the load,
+        # so that the line does not count as done.
+        for _ in pieces:
             pass
         if not isinstance(exc, MalformedError):
             raise
@@ -130,7 +136,8 @@ def _parse_long(pieces: Iterator[bytes], max_request_bytes: float) -> _Line | No
 
 
 def _read_line(reader: JsonReader, max_request_bytes: float) -> _Line:
-    # A key that is too long for a put waits in a file, since `op` may come after it.
+    # A key that is too long for a put is kept in a temporary file. It may be the key of a delete,
+    # and the field `op` may come after it.
     with SpooledTemporaryFile(_MAX_STRING_BYTES) as key_buffer:
         key = _String(key_buffer, max(_MAX_STRING_BYTES, max_request_bytes * 4 / 3))
         value = _String(io.BytesIO(), _MAX_STRING_BYTES)
@@ -170,7 +177,11 @@ def _read_fields(reader: JsonReader, strings: dict[str, _String]) -> _Line:
 
 
 def _read_shortened(reader: JsonReader) -> object:
-    """Read a value, and return a short one that has the same meaning or is invalid as well."""
+    """Read the next value in bounded memory, for a field that never needs a long value.
+
+    A long string is shortened, and an array or object becomes a placeholder. The result means the
+    same as a valid original, and is invalid if the original is.
+    """
     first = reader.peek()
     if first in ("[", "{"):
         reader.skip_value()

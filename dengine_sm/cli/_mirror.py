@@ -26,7 +26,9 @@ from dengine_sm.cli._target import Target, json_option, target_option
 from dengine_sm.errors import ClientError, ConfigError
 
 _PAUSE_S = 0.1
-"""The pause between two rounds, in which commits gather for one transaction."""
+"""The pause before the mirror reads the log again. The commits that arrive meanwhile are then
+written in one transaction.
+"""
 _RETRY_S = 0.5
 _LONGEST_RETRY_S = 600.0
 _ONCE_S = 30.0
@@ -77,7 +79,9 @@ def mirror(
                 print_result(as_json, {"position": index}, f"the mirror is at position {index}")
                 if once:
                     return
-            if signals:  # A finalizer has swallowed the interruption, or an error has replaced it.
+            # A signal has arrived, but its `KeyboardInterrupt` has not ended the loop. A finalizer
+            # has swallowed that exception, or another error has replaced it.
+            if signals:
                 raise KeyboardInterrupt
 
 
@@ -95,10 +99,11 @@ def _opener(destination: str, schema: str | None) -> Callable[[], Database]:
 
 
 def _paced(reports: Iterator[Report], limit_s: float) -> Iterator[Report]:
-    """Yield the reports, and pause after each.
+    """Pass on the mirror's progress reports, and sleep after each before the mirror tries again.
 
-    While writes keep failing, the pause grows to at most 16 times the duration of an attempt, which
-    counts as at least `_RETRY_S`.
+    While writes keep failing, the pause doubles, up to 16 times the duration of the last attempt.
+    An attempt counts as at least `_RETRY_S`. The doubled pause exceeds neither `limit_s` nor
+    `_LONGEST_RETRY_S`.
     """
     failures = 0
     began_s = time.monotonic()
@@ -116,7 +121,10 @@ def _paced(reports: Iterator[Report], limit_s: float) -> Iterator[Report]:
 
 
 def _logged(reports: Iterator[Report], limit_s: float) -> Iterator[Report]:
-    """Log what the mirror waits for, and fail if it waits too long."""
+    """Pass on the mirror's progress reports, and log when it begins or ceases to wait.
+
+    Raise `ClientError` if the mirror has been waiting for more than `limit_s` without a break.
+    """
     waits_for = ""
     since_s = 0.0
     for report in reports:
@@ -136,7 +144,10 @@ def _logged(reports: Iterator[Report], limit_s: float) -> Iterator[Report]:
 
 @contextmanager
 def _until_stopped(*, is_failure: bool) -> Iterator[list[int]]:
-    """End the block at SIGTERM or Ctrl-C, which rolls a transaction back.
+    """End the block with `KeyboardInterrupt` at SIGTERM or Ctrl-C.
+
+    The exception rolls back an open transaction. After a signal, whatever the block raises is
+    suppressed, unless `is_failure` is set.
 
     Yield a list that collects the numbers of the signals that have arrived.
     """

@@ -28,7 +28,10 @@ _CLASSES = {
     "log": {"SqliteStore": "Store"},
     "backup": {"SqliteTarget": "Target"},
 }
-"""The classes of each template that are named after the project, with their suffixes."""
+"""For each template, the classes that are renamed after the new project.
+
+Each class name maps to the suffix that its new name gets.
+"""
 _TAKEN = {
     *("Backend", "Machine", "MachineTests", "Path", "QueryError", "Rejected"),
     *("SimpleStateMachine", "Workload"),

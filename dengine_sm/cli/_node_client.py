@@ -38,7 +38,7 @@ _TARGETS = {
 
 @attrs.define
 class Ask:
-    """Lets a CLI command call the node of its `--target`, and waits for the answer.
+    """A callable with which a CLI command calls the node of its `--target` and gets the answer.
 
     If no node runs there, the answer comes from a temporary node, or is computed directly from a
     few rows of the stored state.
@@ -155,10 +155,12 @@ def node_options(
 
     Args:
         use: what the command does with the data.
-        earlier: see `target_option`.
-        may_override: see `target_option`.
-        timeout_help: for a command that treats the default of `--timeout` in its own way.
-        takes: the locations that the help names, if they are fewer than `use` allows.
+        earlier: the spellings of `--target` in earlier releases, which the help leaves out.
+        may_override: whether an earlier spelling may be given beside `--target`, and then wins.
+        timeout_help: replaces the help of `--timeout`, and hides its default. It is for a command
+            that does not use that default.
+        takes: the kinds of location that the help of `--target` lists, if the command takes fewer
+            than `use` allows.
     """
     takes = takes or _TARGETS[use]
 

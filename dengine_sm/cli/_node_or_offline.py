@@ -115,7 +115,7 @@ async def node_for(
 
     A node that already runs on this computer is preferred. Without it, `question` is answered from
     a few rows of the stored state if possible. Otherwise a temporary node runs until the block
-    ends.
+    ends. With `Use.FOLLOW`, a directory without a running node is refused instead.
 
     The target must not be the address of a server. The arguments are those of `Ask`.
     """
@@ -147,7 +147,8 @@ async def node_for(
             return
 
         node = await stack.enter_async_context(node_or_answer)
-        # If the service has other code, it would give the command another meaning.
+        # Run the command only with the deployed version of a custom machine. Another version could
+        # give the command another meaning than the service does.
         if runs_code and use is Use.WRITE:
             require_deployed(node)
 
@@ -162,7 +163,10 @@ async def node_for(
 
 
 async def _wait_for_lock(target: Target, timeout_s: float) -> None:
-    """Wait while a directory is held by another command, or by a node that does not serve yet."""
+    """Wait while a directory is locked by another command, or by a node that does not serve yet.
+
+    Raise `StorageLockedError` if that lasts for more than `timeout_s`.
+    """
     backoff = Backoff(0.05, 0.5, timeout_s=timeout_s)
     data = target.data()
     while data.kind is Kind.DIRECTORY and not running_node(target) and is_in_use(data.path):
@@ -175,7 +179,7 @@ async def _wait_for_lock(target: Target, timeout_s: float) -> None:
 
 
 def running_node(target: Target) -> str | None:
-    """Return the address of a node on this computer that has the data of a target open."""
+    """Return the address of a node on this computer that has the target's data open, or None."""
     if target.kind in (Kind.BACKUP, Kind.ARCHIVE):
         return None
     if target.kind is Kind.DIRECTORY:
@@ -190,8 +194,8 @@ def _on_log(request: _Request, config: NodeConfig) -> _NodeOrAnswer:
     with on_servers(config, request.scratch) as log:
         chosen = _machine_of(request, config, log.name, log.format)
         if request.question is not None and data_name_in(log.format):
-            # After one of these errors, fall back to a temporary node. It explains why the log is
-            # unusable, and it starts again if the log is purged while it reads.
+            # After one of these errors, fall back to a temporary node. That node explains why the
+            # log is unusable, and it starts reading again if the log is purged meanwhile.
             with suppress(StorageError, SnapshotError, PurgedError):
                 present = range_of(log, None, None)
                 if (answer := _answer(request, config, present, chosen, log)) is not None:
@@ -226,7 +230,9 @@ def _machine_of(
 ) -> Any:
     """Choose the state machine that reads the data's `format`, or raise if none is known.
 
-    It never guesses, because a wrong machine would publish wrong snapshots, or misread the data.
+    `--machine` comes first, then a built-in machine if that suffices, then the configured backend
+    and the backend `stored`. It never guesses, because a wrong machine would publish wrong
+    snapshots, or misread the data.
     """
 
     def formats_of(chosen: Any) -> list[str]:
@@ -302,8 +308,9 @@ def _in_place(request: _Request, config: NodeConfig, use: Use, has_settings: boo
             f"{data}: has no log of its own; give its .toml file or its log's URL as --target"
         )
 
-    # Another user's node could not use the files that this process would create. A volume often
-    # belongs to root, but each start of a node writes the file STATE anew.
+    # Refuse to write as another user than the service, whose node could not use the new files. A
+    # mounted directory often belongs to root, so the owner of the file STATE counts too: each start
+    # of a node writes that file anew.
     owners = [file.stat().st_uid for file in (path, path / "STATE") if file.exists()]
     if os.geteuid() not in owners:
         raise ConfigError(
@@ -329,7 +336,7 @@ def _in_place(request: _Request, config: NodeConfig, use: Use, has_settings: boo
 
 
 def describe(target: Target, format: str) -> dict[str, Any]:
-    """Return the part of a status that needs no node."""
+    """Return the part of a status that can be read from the target's data without a node."""
     facts: dict[str, Any] = {"format": format or None, "machine": None}
     with temporary_directory() as scratch:
         if (data := target.data()).kind is Kind.LOG:
@@ -341,7 +348,10 @@ def describe(target: Target, format: str) -> dict[str, Any]:
 
 
 def of_copy(status: dict[str, Any], data: Location) -> dict[str, Any]:
-    """Reduce a temporary node's status to the facts about the data, without those of the node."""
+    """Reduce a status that was read from a copy of `data` to the facts about that data.
+
+    The facts about the temporary node that has read the copy are left out.
+    """
     is_directory = data.kind is Kind.DIRECTORY
     kept = ("format", "last_applied", "commit_index", "entries", "machine")
     return {
@@ -352,9 +362,9 @@ def of_copy(status: dict[str, Any], data: Location) -> dict[str, Any]:
 
 
 def with_starting_nodes(machine: dict[str, Any], target: Target) -> dict[str, Any]:
-    """Add to a machine's status the progress of local processes that still check their deploy.
+    """Add to a machine's status how far this host's processes are in checking rows for a deploy.
 
-    These processes do not serve yet, so they cannot be asked.
+    These processes do not serve yet, so their progress is read from the data directory.
     """
     if target.kind in (Kind.BACKUP, Kind.ARCHIVE):
         return machine

@@ -25,7 +25,7 @@ if this replaces a shared log, its hosts and mirrors keep serving the old data u
   1. stop them, and seal the old log if it is open: dengine-sm move OLD_URL --target retired/
   2. start the service on the new location
   3. move each mirror there: dengine-sm mirror DESTINATION --target NEW_LOCATION --replace"""
-"""The last steps of a restore, for each command that can be a part of one."""
+"""The advice on retiring an old shared log, which `restore`, `cluster seed` and `move` print."""
 
 
 def json_fields(**fields: bytes) -> dict[str, Any]:

@@ -45,13 +45,12 @@ def backends(as_json: bool) -> None:
     kinds: dict[str, Any] = {"log.engine": LogBackend, "backup": BackupBackend}
     plugins = [("state_machine.backend", plugin) for plugin in installed(Backend)]
     for setting, kind in kinds.items():
-        broken = {
-            plugin.name for _, plugin in plugins if plugin.error
-        }  # list a broken plugin only once
+        # List a plugin that fails to load only once, and not again for each kind of plugin.
+        broken_names = {plugin.name for _, plugin in plugins if plugin.error}
         plugins += [
             (setting, plugin)
             for plugin in installed(kind)
-            if plugin.plug or plugin.name not in broken
+            if plugin.plug or plugin.name not in broken_names
         ]
 
     rows = [
@@ -138,7 +137,7 @@ def check(
 
 
 def _check_class(place: str, options: tuple[str, ...]) -> None:
-    """Check what `conformance` takes as MODULE:CLASS, as thoroughly as an installed backend.
+    """Check the class that `place` names as MODULE:CLASS, as thoroughly as an installed backend.
 
     Raises:
         PluginError: the class cannot be imported, is no state machine, or breaks the contract.
@@ -162,7 +161,8 @@ def _source_of(found: object, place: str) -> MachineSource:
 
     name = getattr(found, "__qualname__", place)
 
-    # For a `Machine`, the kit would import pytest and Hypothesis, which may not be installed.
+    # Do not pass a `Machine` to the kit's `class_subject`. That would import pytest and Hypothesis,
+    # which may not be installed.
     if isinstance(found, type) and hasattr(found, "__backend__"):
         _, backend = found.__backend__()
         return MachineSource(name, backend.factory, backend.survives)

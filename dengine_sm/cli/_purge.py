@@ -100,7 +100,10 @@ def purge(ask: Ask, as_json: bool) -> None:
 
 
 def _of_the_log(name: object) -> list[str]:
-    """Return what the plugin of a log says about its servers' files, if it is installed here."""
+    """Return a log plugin's note on what a purge leaves on its servers, as a list of one line.
+
+    The list is empty if the plugin is not installed here, or has no such note.
+    """
     from dengine_sm.plugins import LogBackend, find
 
     with suppress(PluginError):

@@ -22,7 +22,8 @@ def verify_replay(
 ) -> None:
     """Replay the target's log with the code in `source`, and print how the answers compare.
 
-    Exit with an error code unless some answers were compared, and all of them agree.
+    Exit with an error code if an answer differs, if the replay fails, or if nothing was compared.
+    Comparing only rejections counts as nothing, unless every replayed command was compared.
     """
     if (data := target.data()).kind not in (Kind.DIRECTORY, Kind.LOG):
         raise ConfigError(

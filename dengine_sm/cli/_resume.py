@@ -21,7 +21,10 @@ class _Progress:
     target: str
     head_bytes: int
     head_sha256: str
-    """The SHA-256 of only the file's first `head_bytes`, so that the file may grow."""
+    """The SHA-256 of the loaded file's first `head_bytes` bytes.
+
+    It identifies the file, and still does so after lines were appended.
+    """
     lines: int
     sent: int
     refused: int

@@ -197,7 +197,8 @@ def run(
 def _node_to_run(target: Target, config: NodeConfig, machine: str | None) -> Node:
     cls = None if machine is None else import_machine(machine)
 
-    # A file without the key `backend` selects the default: people switch by deleting that line.
+    # Keep the stored engine only if there is no configuration file. A file without the key
+    # `backend` selects the default backend, because people switch to it by deleting that line.
     is_directory = target.kind is Kind.DIRECTORY or not config.log.url
     kept = kept_engine(config, cls) if is_directory and target.config_file is None else None
 
@@ -223,7 +224,8 @@ async def _serve(target: Target, config: NodeConfig, machine: str | None, as_jso
         raise
 
     async with node, _server(node) as address:
-        gc.freeze()  # modules and classes stay: collections need not look at them again
+        # Modules and classes live until the process ends, so the garbage collector can skip them.
+        gc.freeze()
         serving = asyncio.create_task(_until_told(node))
         await asyncio.sleep(0)  # let `_until_told` install its signal handlers before `ready`
         _announce(node, address, as_json)

@@ -24,7 +24,10 @@ _ANY_INTERFACE = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}  # noqa: S104 - nothi
 
 @contextmanager
 def noting_address(data_dir: Path, address: str, has_tls: bool) -> Iterator[None]:
-    """Record the address of a node's server, so that commands can name its directory instead."""
+    """Keep the address of a node's server in its data directory while the block runs.
+
+    CLI commands can then reach the server with the directory as their `--target`.
+    """
     host, _, port = address.rpartition(":")
     address = f"{'https://' * has_tls}{_ANY_INTERFACE.get(host, host)}:{port}"
     file = data_dir / _ADDRESS
@@ -38,7 +41,10 @@ def noting_address(data_dir: Path, address: str, has_tls: bool) -> Iterator[None
 
 
 def address_in(data_dir: Path) -> str | None:
-    """Return the address of the node that `connect` or `dengine-sm run` runs in a directory."""
+    """Return the address of the node that `connect` or `dengine-sm run` runs in a directory.
+
+    The result is None if no such node serves on this host.
+    """
     if hosted := primary_address(data_dir):
         return hosted
     with suppress(OSError, ValueError, TypeError):
@@ -60,7 +66,7 @@ def primary_address(data_dir: Path) -> str | None:
 
 
 def is_in_use(data_dir: Path) -> bool:
-    """Tell whether a node holds the lock of a directory."""
+    """Tell whether a node or a CLI command holds the lock of a data directory."""
     try:
         with DirectoryLock(data_dir).held(is_reader=True):
             return False

@@ -115,7 +115,8 @@ def _stage(
     """Write a table's rows into an untyped staging table, and note the classes of its values.
 
     Return the number of rows, and the classes in each column. The caller declares a column's type
-    only once its values are known, because INTEGER would round a number beyond 64 bits.
+    only once its values are known, because a column of type INTEGER would round a number that needs
+    more than 64 bits.
     """
     width, seen, size = len(table.columns), set[tuple[type, ...]](), 0
 

@@ -76,8 +76,11 @@ def _status(ask: Ask) -> dict[str, Any]:
         facts["machine"] = _node_or_offline.with_starting_nodes(facts["machine"], ask.target)
     if ask.has_read_copy:
         return _unasked(_node_or_offline.of_copy(facts, ask.target.data()))
-    if ask.has_started_node:  # A temporary node has read the log only from the newest snapshot on.
-        facts["plugins"] = None  # they are this command's, and not those of the service
+    if ask.has_started_node:
+        # The plugins in the status are those of this command, and not those of the service.
+        facts["plugins"] = None
+        # A temporary node has read the log only from the newest snapshot on, so ask the log's
+        # servers for the facts that the node lacks.
         facts["shared_log"] = (
             _node_or_offline.describe(ask.target, "")["shared_log"] | facts["shared_log"]
         )

@@ -28,7 +28,11 @@ logger = logging.getLogger("dengine_sm.node")
 
 @attrs.frozen
 class KeptEngine:
-    """A configuration that names the stored engine, and the machine that the loader has checked."""
+    """The result of `kept_engine`, with which `run` builds its node.
+
+    `config` names the engine that has stored the state. `source` is the state machine on that
+    engine, which the loader has already checked.
+    """
 
     config: NodeConfig
     source: MachineSource
@@ -63,7 +67,12 @@ def kept_engine(config: NodeConfig, machine: type | None) -> KeptEngine | None:
 
 
 def _with_stored_engine(config: NodeConfig, machine: type | None) -> StateMachineSection | None:
-    """Return the section with the stored engine; None if a backend is named, or none is stored."""
+    """Return the section `[state_machine]`, changed to name the engine that has stored the state.
+
+    Return None if `config` already names a backend or a storage, or if no engine is recorded.
+    Without `machine`, also return None unless the data is a key-value store on another backend than
+    the default. With `machine`, also return None unless that class is a `Machine`.
+    """
     section = config.state_machine
     if is_given(section.backend) or section.storage:
         return None
@@ -97,7 +106,11 @@ def _checked(config: NodeConfig, machine: type | None) -> KeptEngine:
 
 
 def _with_unknown_options(builder: NodeBuilder, config: NodeConfig) -> MachineSource:
-    """Load an engine whose options were not recorded, unless it would use another database."""
+    """Load the engine for a directory that has not recorded the engine's options.
+
+    The present options may then name another database than the last node used. So if the engine
+    keeps its state outside the directory, raise `ConfigError` unless that state is found there.
+    """
     try:
         source = builder.source()
         is_found = not source.destroys or _is_on_its_server(source, config)

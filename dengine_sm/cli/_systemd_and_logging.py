@@ -31,7 +31,8 @@ def set_up_logging(level: str, form: str) -> None:
     logging.basicConfig(handlers=[handler])
     logging.getLogger("dengine_sm").setLevel(level.upper())
 
-    # A plugin that sets its level when it is imported does so after this, so that level stays too.
+    # Plugins are imported after this loop. So a plugin that sets its logger's level at its import
+    # keeps that level too.
     for point in installed_entry_points("dengine_sm"):
         package = re.split(r"\W", point.value)[0]  # `point.module` raises for a malformed value
         logger = logging.getLogger(package)
@@ -86,11 +87,11 @@ async def feed_watchdog() -> None:
 
 @contextmanager
 def sharing_the_interpreter() -> Iterator[None]:
-    """Let other threads run while the main thread is stuck in C, as in a regular expression.
+    """Let other threads run while the main thread is stuck in C code, as in a regular expression.
 
-    Such C code keeps the interpreter lock, but it runs signal handlers, during which threads can
-    switch. So a timer sends a signal regularly. The thread that reports a hanging command needs the
-    lock.
+    Such code holds the GIL, which the thread that reports a hanging command needs. But the code
+    does run signal handlers, and Python can switch threads during a handler. So a timer sends a
+    signal at regular intervals.
     """
     signal.signal(signal.SIGVTALRM, lambda *_: None)
     signal.siginterrupt(signal.SIGVTALRM, False)

@@ -70,9 +70,12 @@ class Use(Enum):
     """What a CLI command does with the data, which decides how it is served if no node runs."""
 
     READ = auto()
-    """The command only reads. If no node runs, a temporary node answers from a copy of the data."""
+    """The command only reads. If no node runs, a temporary node may answer.
+
+    For a directory or a backup, that node runs on a copy of the data.
+    """
     WRITE = auto()
-    """The command writes. If no node runs, a temporary node serves it in the directory itself."""
+    """The command writes. If no node runs, a temporary node writes to the directory or the log."""
     FOLLOW = auto()
     """The command runs until it is stopped, so it refuses a directory without a running node.
 
@@ -125,7 +128,11 @@ class Target:
         raise ConfigError(f"{shown}: {what}, which '{name}' does not take; {remedy}")
 
     def data(self) -> Location:
-        """Return where the data is: for a configuration, in its directory or in its shared log."""
+        """Return where the data is.
+
+        That is the target's own location, except that a configuration stands for its shared log, or
+        for its data directory if it has no shared log.
+        """
         has_settings = self.config_file is not None or self.spelling == "--data-dir"
         if self.kind is Kind.CONFIG or (self.kind is Kind.DIRECTORY and has_settings):
             from dengine_sm._history.shared_log import unopened_log
@@ -137,7 +144,10 @@ class Target:
         return self.location
 
     def config(self, overrides: Mapping[str, Any] = {}) -> NodeConfig:
-        """Return the configuration of a node on this data, with overrides by dotted name."""
+        """Return the configuration of a node on this data.
+
+        `overrides` replaces settings, which it names as in `node.data_dir`.
+        """
         from dengine_sm._loader.load import with_installed_names
         from dengine_sm._locations.log_urls import located
         from dengine_sm.config import load_config
@@ -235,7 +245,10 @@ def _chosen(
     backend: str | None,
     may_override: bool,
 ) -> Target:
-    """Return the target that the command line names, or else the one in `DENGINE_SM_TARGET`."""
+    """Return the target that the command line names, or else `DENGINE_SM_TARGET` or the default.
+
+    `text` is the value of `--target`, and `earlier` has the value of each of its earlier spellings.
+    """
     source = click.get_current_context().get_parameter_source("target")
     is_typed = source is ParameterSource.COMMANDLINE
     given = {spelling: value for spelling, value in earlier.items() if value is not None}

@@ -23,7 +23,10 @@ _TASK_ID = "6f1c2a9e-54d7-4b0a-9c3e-8d27f0b1a645"
 _OF_A_FUNCTION = "--failed --function send_receipt"
 _IDS_PER_COMMIT = 500
 _MOST_PAGES = 100
-"""Limits the search for the functions of given IDs, so that a backlog does not delay a cancel."""
+"""How many pages of the task list `_functions_of` reads at most.
+
+The limit keeps a long list from delaying a `retry` or `cancel` of given IDs.
+"""
 _NOT_FAILED = {"failing": "which the node retries by itself", "parked": "which are quarantined"}
 
 
@@ -75,7 +78,10 @@ async def _read(client: Client, kind: str) -> list[dict[str, Any]]:
 
 
 async def _functions_of(client: Client, ids: set[str]) -> dict[str, str]:
-    """Return the function name of each task in `ids`, as far as the list's first pages have it."""
+    """Return the function name of each task in `ids`, by the task's ID.
+
+    A task that is not on the first `_MOST_PAGES` pages of the task list is left out.
+    """
     functions = dict[str, str]()
     pages = 0
     async for page in _pages(client, "tasks"):
@@ -86,7 +92,7 @@ async def _functions_of(client: Client, ids: set[str]) -> dict[str, str]:
 
 
 def _select(listed: list[dict[str, Any]], functions: tuple[str, ...]) -> list[dict[str, Any]]:
-    """Return the tasks of the given functions, and print which of these have no failed task.
+    """Return the tasks of the given functions, and name each function that has no failed task.
 
     The CLI does the filtering, because an older server would ignore a filter in a request.
     """
@@ -112,7 +118,8 @@ def _call(job: dict[str, Any]) -> str:
 def _tell_what_is_left(kind: str, action: str, states: Counter[str]) -> None:
     """Print which tasks or timers a `retry --failed` or `cancel --failed` has left alone.
 
-    `--failed` selects only the state `failed`, not those that are still retried or are quarantined.
+    `--failed` selects only the state `failed`. It leaves out the tasks or timers that the node
+    still retries by itself, and the quarantined ones.
     """
     for state, meaning in _NOT_FAILED.items():
         if states[state]:

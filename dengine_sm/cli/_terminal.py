@@ -1,8 +1,10 @@
 """Escapes what a command prints to a terminal, since any text may come from a state machine.
 
-That includes what a machine prints itself, but not line breaks and tabs. Tables, error messages and
-the log of `run` are escaped in a pipe too. A log record takes one line. Its traceback is indented,
-and so are the later lines of an error message.
+What a machine prints itself is escaped too. Line breaks and tabs stay as they are.
+
+Other modules escape tables, error messages and the log of `run`, even if they go to a pipe. There,
+a log record takes one line, with its traceback indented below it. The later lines of an error
+message are indented too.
 """
 
 from __future__ import annotations

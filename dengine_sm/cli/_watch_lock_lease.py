@@ -166,7 +166,7 @@ def _until_signal(ask: Ask, work: Callable[[Client], Any]) -> int:
 
 
 async def _hold(held: Lock, as_json: bool) -> int:
-    """Print the key of a held lock, wait until the lock is lost, and then raise."""
+    """Print the key of a held lock, wait until the lock is lost, and then raise `ClientError`."""
     print_result(as_json, json_fields(key=held.key) | {"token": held.token}, held.key)
     await held.wait_lost()
     raise _lost()
@@ -178,7 +178,10 @@ def _lost() -> ClientError:
 
 
 async def _run(command: tuple[str, ...], held: Lock) -> int:
-    """Run a command as long as a lock is held; return its exit code."""
+    """Run a command while a lock is held, and return the command's exit code.
+
+    If the lock is lost, end the command and its descendants, and raise `ClientError`.
+    """
     ending = asyncio.create_task(asyncio.to_thread(_reap_until, _start(command, held.token)))
     losing = asyncio.create_task(held.wait_lost())
     wait = partial(asyncio.wait, [ending, losing], return_when=asyncio.FIRST_COMPLETED)
@@ -187,7 +190,9 @@ async def _run(command: tuple[str, ...], held: Lock) -> int:
         await wait()
         has_finished = ending.done()
     except asyncio.CancelledError as exc:
-        if not exc.args:  # Ctrl-C, which reaches the command, too: let it clean up
+        # Only Ctrl-C cancels without a signal's name. The terminal sends Ctrl-C to the command too,
+        # so give the command time to clean up.
+        if not exc.args:
             await wait(timeout=_TERMINATE_S)
         raise
     finally:
@@ -226,9 +231,10 @@ def _reap_until(process: subprocess.Popen[bytes]) -> int:
 
 
 async def _end_children() -> None:
-    """Terminate the command with all that it has started, and kill what keeps running.
+    """Send SIGTERM to the command and its descendants, and SIGKILL if they do not end in time.
 
-    A separate process group would be simpler to end, but the command would lose the terminal.
+    It would be simpler to run the command in a process group of its own, and to signal that group.
+    But the command would then lose the terminal.
     """
     from dengine_sm._base.processes import Descendants
 
