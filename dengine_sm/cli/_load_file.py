@@ -22,7 +22,10 @@ from dengine_sm.cli._output import open_with_progress, progress_bar
 from dengine_sm.errors import StorageError
 
 LineText = bytes | Iterator[bytes]
-"""A line, or the pieces of a long line, which can be read until the next line is asked for."""
+"""The bytes of a line, or an iterator over the pieces of a long line.
+
+The iterator can be used only until the next line is read.
+"""
 
 _MAX_ARRAY_BYTES = 64 << 20
 """The size limit of a JSON array, whose text is kept in memory."""
@@ -35,9 +38,10 @@ _OF_APPLICATION = re.compile(rb'\s*{\s*"(machine|field)"\s*:')
 _OP = re.compile(rb'"op"\s*:')
 _OBJECT = re.compile(r"""{\s*(["']|$)""")
 _INNER_ARRAY = re.compile(r'\A(.*[^}\n]\n)*.*\[\n(?=.*"op"){.*},\n')
-"""Matches an array with an operation on each line, if no line of JSON comes before it.
+"""Matches the start of a JSON array that has one put or delete on each line.
 
-If such a file were read as lines, only the array's last item would load.
+It does not match if an earlier line ends with `}`, as a line of JSON does. If such a file were read
+as lines, only the array's last item would load, because all others end with a comma.
 """
 _IS_OF_APPLICATION = (
     "the file is the dump of an application, and load takes only keys and values. "
@@ -52,7 +56,7 @@ _IS_CSV = (
 
 @attrs.frozen
 class _Items:
-    """The items of a JSON array. They stay text, because parsed items can be far larger."""
+    """The items of a JSON array, which are kept as text because parsed items can be far larger."""
 
     text: str
     delimiters: Sequence[int]
@@ -79,11 +83,14 @@ class LoadFile:
 
     @property
     def unit(self) -> str:
-        """What the numbers of `read` count."""
+        """The word that messages use for one put or delete of the file: "line" or "item"."""
         return "line" if self.items is None else "item"
 
     def read(self, done: int, until: int | None) -> Iterator[tuple[int, LineText]]:
-        """Yield the lines or items after the first `done`, numbered, and show the progress."""
+        """Yield the lines or items with their numbers, and show the progress.
+
+        The first `done` are skipped, and the last has the number `until`, if that is given.
+        """
         if self.items is None:
             with closing(_lines(self.path)) as lines:
                 yield from islice(lines, done, until)
@@ -98,7 +105,8 @@ class LoadFile:
 def examine(path: Path) -> LoadFile:
     """Find out the format of a file; raise `click.UsageError` if `load` cannot take the file."""
     head: list[str] = []
-    # The load itself reports an unreadable file of lines, after the lines before the damage.
+    # Ignore a read error here. In a file of lines, the load itself reports the error, after it has
+    # loaded the lines before the damage.
     with suppress(StorageError), closing(_texts(path)) as texts:
         head.extend(islice(texts, _HEAD_LINES))
 
@@ -109,7 +117,9 @@ def examine(path: Path) -> LoadFile:
 
         if file.items is None and _INNER_ARRAY.search("\n".join(head)):
             lines = (text for text in _texts(path) if text[0] + text[-1] == "{}")
-            if len([*islice(lines, 2)]) < 2:  # otherwise lines of JSON follow the array's last item
+            # Of the array's items, only the last looks like a line of JSON. A second such line
+            # means that this is a file of lines after all.
+            if len([*islice(lines, 2)]) < 2:
                 raise click.UsageError(_HAS_TEXT_AROUND)
 
         may_be_csv = file.items is None and any(re.search("[,;\t|]", text) for text in head)
@@ -121,7 +131,7 @@ def examine(path: Path) -> LoadFile:
 
 
 def _is_of_application(text: LineText) -> bool:
-    """Tell whether a line begins like the dump of an application, and has no `op`."""
+    """Tell whether a line begins like a line of an application's dump, and has no field `op`."""
     pieces = iter([text]) if isinstance(text, bytes) else text
     first = next(pieces)
     if not _OF_APPLICATION.match(first):
@@ -192,7 +202,7 @@ def _read_array(path: Path) -> bytes:
 def _texts(path: Path) -> Generator[str, None, None]:
     """Yield the lines that are not blank, without the spaces around them.
 
-    The middle of a long line is left out, because its two ends tell the format.
+    The middle of a long line is left out, because its start and end suffice to detect the format.
     """
     start = end = ""
     for _, piece in _read_pieces(path):
@@ -210,7 +220,7 @@ def _texts(path: Path) -> Generator[str, None, None]:
 
 
 def _lines(path: Path) -> Generator[tuple[int, LineText], None, None]:
-    """Yield a file's lines with their numbers."""
+    """Yield a file's lines with their numbers; a long line is an iterator over its pieces."""
     with closing(_read_pieces(path)) as pieces:
         for number, first in pieces:
             if len(first) < _PIECE_SIZE or first.endswith(b"\n"):
@@ -231,7 +241,10 @@ def _rest_of_line(pieces: Iterator[tuple[int, bytes]]) -> Iterator[bytes]:
 
 
 def _read_pieces(file: Path) -> Generator[tuple[int, bytes], None, None]:
-    """Yield the pieces of a file's lines with the numbers of the lines, and show the progress."""
+    """Yield a file in pieces, each with the number of its line, and show the progress.
+
+    A piece is a whole line, or a part of a long line. A gzip file is decompressed.
+    """
     number = 0
     try:
         with open_with_progress(file) as raw:

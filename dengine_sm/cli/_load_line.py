@@ -82,8 +82,8 @@ class _String:
 def command_of(text: LineText, max_request_bytes: float = 0) -> bytes:
     """Return the encoded command of a line, or empty bytes for a blank line.
 
-    `max_request_bytes` is the node's limit, and matters only for a line that comes in pieces. If it
-    is higher than the limit of a put, the key of a delete may use it up.
+    `max_request_bytes` is the node's limit for a request, and matters only for a line that comes in
+    pieces. A delete may be larger than any put if that limit allows it.
 
     Raises:
         ValueError, ConfigError, RecursionError: the line is not a valid put or delete.

@@ -170,7 +170,9 @@ def _is_stream(name: str) -> bool:
 
 
 def _temporary(typed: str, ctx: click.Context, name: str) -> Path:
-    if ctx.parent is not None:  # click leaves a context open when a later argument is wrong
+    # click does not close a command's context if a later argument is wrong. So let the parent close
+    # it, which removes the temporary directory.
+    if ctx.parent is not None:
         ctx.parent.call_on_close(ctx.close)
     directory = ctx.with_resource(temporary_directory())
     path = directory / Path(name).name
@@ -213,7 +215,8 @@ class Seconds(click.FloatRange):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Return the seconds."""
         try:
-            # Each option is a timeout or the TTL of a lock; only a lease may last for months.
+            # In an option, `is_wait` reads `5M` as five minutes, without a warning. Only the TTL of
+            # `lease grant`, which is an argument, is expected to last for months.
             seconds = float(inputs.duration(str(value), is_wait=isinstance(param, click.Option)))
         except ValueError as exc:
             self.fail(str(exc), param, ctx)
