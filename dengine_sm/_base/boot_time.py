@@ -1,9 +1,12 @@
-"""The time since boot. Unlike `platform.py`, this imports on Windows, as the import hook needs."""
+"""Reads the time since the host booted.
+
+The package's import hook needs this, also on Windows, where importing `platform.py` fails.
+"""
 
 import time
 
 BOOT_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", -1))
-"""The id of the clock, or -1 if the system has none."""
+"""The id of the clock that counts from the boot, or -1 if the system has no such clock."""
 
 
 def boot_time_ns() -> int:

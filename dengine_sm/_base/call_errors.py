@@ -1,4 +1,7 @@
-"""The errors of calls that cannot succeed. A client can use them without `application/`."""
+"""Helpers for the errors of calls that a retry cannot help.
+
+They live here, so that a client can use them without importing `application/`.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +15,15 @@ E = TypeVar("E", bound=DEngineError)
 class InvalidCallError(ClientError, TypeError):
     """A server has refused a call as invalid.
 
-    It is also a `TypeError`, because a node in the caller's own process raises that for such a
-    call.
+    It is also a `TypeError`, because a node in the caller's own process raises `TypeError` for an
+    invalid call.
     """
 
 
 REFUSED_BY_VALIDATORS = "(the validators of an argument run again)"
-"""The end of the status message when a validator of an argument has refused a call. gRPC has no
-code for that, so clients look for this text, and it is part of the protocol.
+"""The text that ends a server's error message if a validator of an argument has refused a call.
+
+gRPC has no status code for this case. So clients look for the text, which is part of the protocol.
 """
 
 

@@ -22,7 +22,7 @@ JUMP_MS = 60_000
 or a correction of drift.
 """
 _CONFIRMED_MS = 50
-"""A clock that is at most this far ahead of a shared log's records counts as right."""
+"""A node's clock counts as right if it is at most this far ahead of a shared log's entries."""
 _STANDS_STILL = (
     "the wall clock is %s behind the time of an earlier entry: a clock was ahead, or this one is "
     "wrong. That time never decreases, so entry.time_ms stands still until this clock reaches it. "
@@ -100,12 +100,13 @@ class LogClock:
         self._has_warned = False
         """Whether a warning has been logged since the wall clock last fell behind the entries."""
         self._elapsed_at_boot_ms = -source.boot_ms()
+        """The log's elapsed time minus the host's boot clock. Setting this clock changes it."""
         self._shown_at_boot_ms = self._elapsed_at_boot_ms
-        """Like `_elapsed_at_boot_ms`, but for the time that the entries alone have shown."""
+        """Like `_elapsed_at_boot_ms`, but derived from the times of entries, not from `follow`."""
         self._reached_ms = 0
-        """An elapsed time that another node's commands may have seen already.
+        """The latest elapsed time that commands on another node may have seen already.
 
-        `margin_ms` is capped, so that subtracting the margin does not hide this time.
+        `margin_ms` is capped, so that `elapsed_ms` minus the margin is never before this time.
         """
         self._wall_at_boot_ms = source.wall_ms() - source.boot_ms()
 
@@ -113,7 +114,8 @@ class LogClock:
         """Note the times of an entry, so that no later entry gets earlier times.
 
         `has_paused` says that a shared log's elapsed time may have stood still before this entry,
-        as in an outage. Earlier entries then no longer show how late it is.
+        as in an outage. `margin_ms` then measures from this entry, even if an earlier entry
+        suggests a later time.
         """
         self._wall_ms = max(self._wall_ms, time_ms)
         at_boot_ms = elapsed_ms - self._source.boot_ms()
@@ -122,38 +124,49 @@ class LogClock:
         self._elapsed_at_boot_ms = max(self._elapsed_at_boot_ms, at_boot_ms)
 
     def follow(self, elapsed_ms: int) -> None:
-        """Catch up with another node's clock, which no entry has confirmed yet."""
+        """Advance the elapsed time to `elapsed_ms`, a reading of another node's clock, if behind.
+
+        Unlike a time from `observe`, no entry has confirmed this time yet.
+        """
         self._elapsed_at_boot_ms += max(0, elapsed_ms - self.elapsed_ms())
 
     def note_cut(self, stamped_ms: int, elapsed_ms: int) -> None:
-        """Note that an entry has got the time `elapsed_ms`, which is before its writer's stamp.
+        """Note that a shared log has given an entry an earlier time than its writer had proposed.
 
-        If the writer's clock counted as right, a timer that was due there has to be due here too.
+        The writing node had proposed `stamped_ms`, and the entry has got `elapsed_ms`. If the two
+        are close, the writer's clock counts as right. This clock then advances to at least
+        `stamped_ms`, because a timer that was due on the writer has to be due on this node too.
         """
-        # The clock does not follow a stamp that is further ahead, or the nodes' clocks would stay
-        # ahead of the log.
+        # A proposed time that is further ahead is ignored. If all nodes took it over, their clocks
+        # would stay ahead of the log.
         if stamped_ms - elapsed_ms <= _CONFIRMED_MS:
             self._reached_ms = max(self._reached_ms, stamped_ms)
         self.follow(self._reached_ms)
 
     def set_back(self, elapsed_ms: int) -> None:
-        """Make this clock's elapsed time continue from `elapsed_ms`, unless it is behind that.
+        """Set this clock's elapsed time back to `elapsed_ms`, if the clock is ahead of that.
 
         A shared log calls this when an entry gets an earlier time than this clock had proposed.
         """
         self._elapsed_at_boot_ms -= max(0, self.elapsed_ms() - elapsed_ms)
 
     def offset_ms(self) -> int:
-        """Return the elapsed time minus the boot time, which changes when this clock is set."""
+        """Return what to subtract from `elapsed_ms` to get a time that never jumps.
+
+        The elapsed time jumps when it is advanced or set back to match the log, and the result
+        changes by the same amount. The rate limits of tasks use this to ignore those jumps.
+        """
         return self._elapsed_at_boot_ms
 
     def margin_ms(self) -> int:
         """Return by how much `elapsed_ms` may be ahead of the other nodes' clocks; normally 0.
 
-        After a pause of the log's time, each node sets its clock back only when it next writes. So
-        a delay has to begin at `elapsed_ms`, and has passed only by `elapsed_ms` minus this margin.
-        Setting all clocks back at once would lose a round trip each time, which a distant log takes
-        for the next pause.
+        After the log's time has stood still, each node sets its clock back only when it next
+        writes, so the clocks differ for a while. A delay therefore has to begin at `elapsed_ms`.
+        It is over only once `elapsed_ms` minus this margin has reached the end of the delay.
+
+        The nodes do not all set their clocks back at once, because the clocks would lose the time
+        of a round trip each time. A distant log would mistake that loss for the next standstill.
         """
         margin_ms = self._elapsed_at_boot_ms - self._shown_at_boot_ms
         if margin_ms <= _CONFIRMED_MS:
@@ -185,5 +198,5 @@ class LogClock:
 
 
 def _duration(ms: int) -> timedelta:
-    # The time in another node's entry may be any number.
+    # The value is capped, because the time in another node's entry may overflow a `timedelta`.
     return timedelta(seconds=min(round(ms / 1000), timedelta.max.days * 86_400))

@@ -21,7 +21,7 @@ _DECODED_PER_BYTE = 100
 _MALFORMED = (cbor2.CBORError, ValueError, TypeError, OverflowError, RecursionError)
 
 encode = cbor2.dumps
-"""Encode arrays, integers, bytes, text and None."""
+"""Encode a value as CBOR. For arrays, integers, bytes, text and None, that is deterministic."""
 
 decode_prefix = cbor2.loads
 """Decode the first item of bytes that were verified before; what follows it is ignored."""
@@ -30,8 +30,9 @@ decode_prefix = cbor2.loads
 def encode_large(value: Any, size_bytes: int) -> bytes:
     """Encode a value of about `size_bytes`, or raise `MemoryError`.
 
-    When cbor2 runs out of memory, it aborts the process or panics. With `RUST_BACKTRACE` set, that
-    panic needs memory too, and then waits forever for a lock that it holds, with the GIL.
+    This checks for free memory first, because cbor2 aborts the process or panics when it runs out.
+    With `RUST_BACKTRACE` set, the panic needs memory too. It then waits forever for a lock that it
+    already holds, and keeps the GIL meanwhile.
     """
     if size_bytes >= _LARGE_BYTES:
         # The encoder's buffer grows by doubling, and is then copied.
@@ -68,10 +69,11 @@ def decode_any(data: bytes) -> Any:
 
 
 def _refuse(data: bytes, error: Exception) -> NoReturn:
-    """Raise `ValueError` for malformed bytes, or `MemoryError` if they may well be valid.
+    """Raise the right error for bytes that cbor2 has failed to decode.
 
-    cbor2 reports both cases alike. They have to be told apart, because a command that only one host
-    rejects makes that host's state diverge.
+    That is `MemoryError` if the bytes may be valid and memory is short, and otherwise `ValueError`.
+    cbor2 reports both cases alike. They have to be told apart: if one host rejected a valid command
+    for lack of memory, its state would diverge from that of the other hosts.
     """
     if isinstance(_first_cause(error), MemoryError):
         # This raises `MemoryError` only if memory is too short even for valid bytes of this length.

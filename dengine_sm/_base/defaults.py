@@ -1,8 +1,8 @@
 """Default values that can be told from an equal value that the user has given.
 
 Each default is a plain value that is recognized by its identity, which survives `attrs.evolve` and
-`attrs.asdict`. A pickle or a copy of a section loses identities. There, a marker class such as
-`DefaultText` stands for the default, as in release 0.5.0.
+`attrs.asdict`. Pickling or copying a section of the configuration loses identities. So in a pickle,
+an instance of a marker class such as `DefaultText` stands for the default, as in release 0.5.0.
 """
 
 from __future__ import annotations
@@ -88,7 +88,8 @@ def keeps_defaults(cls: type[T]) -> type[T]:
 
     An old pickle may also lack fields that were added later, which then get their defaults.
 
-    Put this decorator above that of attrs, whose `__setstate__` would leave a missing field unset.
+    Put this decorator above the attrs decorator. It replaces the `__setstate__` of attrs, which
+    would leave a missing field unset.
     """
 
     def get_state(self: Any) -> dict[str, object]:

@@ -32,17 +32,19 @@ ATTACHMENTS: dict[str, Callable[[Any], None]] = {}
 it. `_compat` registers these functions, and `loaded` calls each once its module is imported.
 """
 ADAPTERS: dict[str, str] = {}
-"""The import path of the reader of each old stored format, by the name of the reader's protocol;
-`_compat` fills this.
+"""Where to import the code that reads each stored format of an earlier release.
+
+Each key is the name of a protocol, and its value is the import path of the code that implements
+that protocol. `_compat` fills this dict, and `adapter` reads it.
 """
 
 
 def loaded(module: str) -> None:
     """Attach the deprecated API of earlier releases to a module that has just been imported.
 
-    A module that `import dengine_sm` does not load calls this in its last line.
-
-    An import hook could not do this: pytest's own hook takes over modules of its plugins.
+    Each module that `import dengine_sm` does not load calls this function in its last line. An
+    import hook could not make that call, because pytest's own hook takes over the import of the
+    modules of pytest plugins.
     """
     if attach := ATTACHMENTS.pop(module, None):
         attach(sys.modules[module])
@@ -60,10 +62,8 @@ def warn(what: str, advice: str) -> None:
     """Warn that `what` is deprecated, at the nearest caller outside this package."""
     frame = sys._getframe()
     level = 1
-    inner_packages = (
-        "dengine_sm",
-        "contextlib",
-    )  # contextlib calls this package's context managers
+    # `contextlib` is skipped too, because it calls this package's context managers.
+    inner_packages = ("dengine_sm", "contextlib")
     while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in inner_packages:
         frame = frame.f_back
         level = level + 1
@@ -85,9 +85,10 @@ def old_names(
 
     Args:
         module: the module's `__name__`.
-        deprecated: the target and the advice for each name that still works.
-        removed: the advice for each name that raises `ImportError`. `from x import y` would
-            discard the message of an `AttributeError`.
+        deprecated: maps each old name that still works to the import path of its replacement, and
+            to the advice for the warning.
+        removed: maps each name that no longer works to the advice for its error. The error is an
+            `ImportError`, because `from x import y` discards the message of an `AttributeError`.
     """
     earlier_getattr = vars(sys.modules[module]).get("__getattr__")
 
@@ -130,7 +131,8 @@ class _OldMember:
             member = pkgutil.resolve_name(member)
         elif isinstance(member, str):
             member = inspect.getattr_static(owner, member)
-        if instance is not None:  # help() and mocks read every attribute of a class
+        # Access through the class does not warn, since help() and mocks read all its attributes.
+        if instance is not None:
             warn(self._what, self._advice)
         return member.__get__(instance, owner) if hasattr(member, "__get__") else member
 
@@ -158,12 +160,13 @@ def old_parameters(
     dropped: Mapping[str, tuple[Any, str]] | None = None,
     convert: Callable[[dict[str, Any], dict[str, Any]], None] | None = None,
 ) -> Callable[[Decorated], Decorated]:
-    """Make a function accept old keywords.
+    """Return a decorator that makes a function accept its old keyword arguments, with a warning.
 
     Args:
         renamed: the new name of each old keyword.
         dropped: the old default and the advice for each keyword that is not passed on.
-        convert: gets the dropped keywords of a call, if any, and may change the other keywords.
+        convert: is called if a call has dropped keywords. It gets a dict of those and a dict of
+            the other keywords, and may change the second dict.
     """
     renamed, dropped = renamed or {}, dropped or {}
     old_keywords = {*renamed, *dropped}

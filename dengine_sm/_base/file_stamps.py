@@ -1,4 +1,4 @@
-"""Tells without reading them whether files have been written since they were verified."""
+"""Tells from the metadata of files whether they have been written since they were verified."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ def new_stamp(paths: list[Path]) -> Stamp | None:
     """
     with suppress(OSError):
         for path in paths:
-            # A file with another hard link may be written unnoticed, as a database that is still
-            # mapped into memory is.
+            # A file with a second hard link may be written unnoticed, for example by a database
+            # that still has the file mapped into memory.
             if (stat := path.lstat()).st_nlink != 1:
                 return None
-            # The time is set back, because a write in the same tick of the clock would not change
-            # it.
+            # The modification time is set back. Otherwise, a write in the same tick of the file
+            # system's clock would leave that time unchanged.
             os.utime(path, ns=(stat.st_atime_ns, stat.st_mtime_ns - _COARSEST_NS))
         return stamp_of(paths)
     return None

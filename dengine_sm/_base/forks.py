@@ -51,8 +51,9 @@ class _Uninherited:
         ]
         self.descriptors.clear()
         if numbers:
-            # The descriptors are redirected to /dev/null and not closed. Their Python objects close
-            # these numbers later, by when another file could have got one of them.
+            # The descriptors are redirected to /dev/null instead of closed. Their Python objects
+            # close these numbers later. If the numbers were free until then, another file could get
+            # one of them, and would be closed by mistake.
             null = os.open(os.devnull, os.O_RDONLY)
             for number in numbers:
                 with suppress(OSError):

@@ -4,6 +4,9 @@ Stored data records nothing else about its machine, so tools that run without th
 `kind_of`. If a custom machine's `snapshot_format` looks built-in, it is stored with a prefix, so
 that those tools cannot mistake it. Only this module knows the built-in names.
 
+Each row shows a format's name, the machines that write it, and the file in their snapshots. NAME is
+the `data_name` of a `Machine`.
+
     kv/3                every key-value backend: `rows.cbor`, blocks of rows in key order
     machine NAME/2      a `Machine` on any backend: `rows.cbor`; its log holds effects
     machine NAME/1      a `Machine` of the second 0.1 preview: `machine.cbor`; its log holds calls
@@ -58,12 +61,18 @@ def as_custom(declared: str) -> str:
 
 
 def as_declared(format: str) -> str:
-    """Return the `snapshot_format` that a stored format stands for."""
+    """Return the `snapshot_format` that a machine declares, given the format of its stored data.
+
+    This removes the prefix that `as_custom` may have added.
+    """
     return format.removeprefix(_CUSTOM)
 
 
 def application_format(data_name: str, version: int = 2) -> str:
-    """Return the format of a `Machine`; by default, the one that this release writes."""
+    """Return the format name for the `Machine` with a `data_name`, such as `machine Shop/2`.
+
+    The default version is the one that this release writes.
+    """
     return f"{_MACHINE}{data_name}/{version}"
 
 
@@ -79,7 +88,10 @@ def without_version(format: str) -> str:
 
 
 def newest_built_in(format: str) -> str | None:
-    """Return the version of a built-in format that this release writes; None if it is custom."""
+    """Return the format that this release writes for the same built-in machine as `format`.
+
+    For `kv/1`, that is `kv/3`. The result is None for the format of a custom machine.
+    """
     if (data_name := data_name_in(format)) is not None:
         return application_format(data_name)
     return (
@@ -92,7 +104,7 @@ def rename_advice(stored: str, own: str) -> str:
 
     The error is that the data's format, `stored`, is not the machine's format, `own`. The hint is
     empty if no rename can explain that, as when only one of the two belongs to a `Machine`. It is
-    also empty if `stored` is incomplete.
+    also empty if `stored` is empty or ends in a slash.
     """
     if (data_name := data_name_in(stored)) is not None and data_name_in(own) is not None:
         return f". A class that was renamed needs data_name={data_name!r}"
@@ -155,7 +167,10 @@ def is_older(name: str, other: str) -> bool:
 
 
 def check_known(name: str) -> None:
-    """Refuse a built-in format of a later release."""
+    """Raise `SnapshotFormatError` if a format is built-in, but this release does not know it.
+
+    That is the case for data from a later release. The formats of custom machines always pass.
+    """
     newest = newest_built_in(name)
     if newest and not (name == newest or is_older(name, newest)):
         raise SnapshotFormatError(_unknown(name, [newest]))

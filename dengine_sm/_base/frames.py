@@ -21,9 +21,9 @@ It keeps one thread from enabling the garbage collector while another still insp
 def current_frames() -> Iterator[dict[int, FrameType]]:
     """Yield the innermost frame of each thread; follow `f_back` only within the block.
 
-    Python 3.11 creates frame objects on demand, and that allocation may collect garbage. If a
-    finalizer then releases the GIL, the other thread leaves the frame, and the interpreter crashes.
-    So the collector pauses for the block.
+    The garbage collector is paused during the block. Python 3.11 creates frame objects on demand,
+    and that allocation may collect garbage. If a finalizer then released the GIL, the inspected
+    thread could leave its frame, and the interpreter would crash.
     """
     with _locks.setdefault(os.getpid(), threading.Lock()), reference_counting_only():
         yield sys._current_frames()

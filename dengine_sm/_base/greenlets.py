@@ -1,8 +1,8 @@
 """Lets event loops run where gevent has turned threads into greenlets.
 
-asyncio notes the running loop for each thread of the operating system, which all greenlets share.
-A request would seem to run inside the loop of a connection, and a second loop could not start.
-And unlike threads, greenlets live on in a forked child.
+asyncio notes the running loop for each thread of the operating system, and all greenlets share one
+such thread. So a web request would seem to run inside the event loop of a connection, and a second
+loop could not start. Also, unlike threads, greenlets live on in a forked child.
 """
 
 from __future__ import annotations
@@ -96,10 +96,9 @@ class _Raised:
 def stay_in(pid: int) -> None:
     """Return at once in the process `pid`, and block forever in a forked child.
 
-    Under gevent, a node's greenlets live on in a child, where they would write into the parent's
-    log.
-    Raising an exception would be no better, since `finally` blocks would remove the parent's
-    sockets.
+    Under gevent, a node's greenlets live on in a forked child, where they would write into the
+    parent's log. Ending them with an exception would be no better, because their `finally` blocks
+    would remove the parent's sockets.
     """
     while os.getpid() != pid:
         time.sleep(3600)

@@ -14,10 +14,11 @@ T = TypeVar("T")
 
 
 class Handoff(Generic[T]):
-    """Lets the running event loop block briefly for one outcome, before it awaits the outcome.
+    """Passes the result or the exception of one call from another thread to an event loop.
 
-    Waking an event loop from another thread costs more than most calls do. A program's own event
-    loop is never blocked.
+    Waking an event loop from another thread costs more than most calls do. So the loop may first
+    `block` briefly for the outcome, and otherwise awaits it with `wait`. Only the library's own
+    event loops are ever blocked, and never those of the program.
     """
 
     _outcome: T | BaseException
@@ -39,7 +40,10 @@ class Handoff(Generic[T]):
                 loop.call_soon_threadsafe(done.set)
 
     def block(self, most_s: float) -> bool:
-        """Block the event loop for the outcome if that is allowed; tell whether it has come."""
+        """Block for at most `most_s` until the outcome comes, and tell whether it has come.
+
+        Under gevent, or outside the library's own event loops, this returns False at once.
+        """
         # Under gevent the loop must not block. Another greenlet could fork during the wait, and the
         # child would then finish this turn of the event loop too.
         if not is_own_thread() or is_patched():

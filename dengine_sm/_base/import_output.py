@@ -19,7 +19,7 @@ _diverted: set[Hashable] | None = None
 
 @contextmanager
 def diverting_import_output(*, is_on: bool = True) -> Iterator[None]:
-    """Turn `importing` on for a block, or off if `is_on` is false."""
+    """Enable the redirection by `importing` during a block, or disable it if `is_on` is false."""
     global _diverted
 
     before = _diverted
@@ -32,10 +32,11 @@ def diverting_import_output(*, is_on: bool = True) -> Iterator[None]:
 
 @contextmanager
 def importing(what: Hashable) -> Iterator[None]:
-    """Send the standard output of a block to standard error, if it is the first to import `what`.
+    """Send what a block prints while it imports `what` to standard error, not standard output.
 
-    A later block for the same `what` is left alone, because it may run in a thread while the
-    command prints its result.
+    This has an effect only within `diverting_import_output`, and only the first time for each
+    `what`. A later block is left alone, because it may run in a thread while the command prints
+    its result.
     """
     if _diverted is None or what in _diverted or sys.stderr is None:
         yield
@@ -62,7 +63,10 @@ def _is_own_stdout() -> bool:
 
 @contextmanager
 def _diverted_descriptor() -> Iterator[None]:
-    """Divert the output of Python, of native code and of child processes."""
+    """Point the descriptor of standard output at standard error during the block.
+
+    This diverts the output of Python, of native code and of child processes alike.
+    """
     _flush_python_output()
     original = os.dup(_STDOUT)
     try:

@@ -3,20 +3,22 @@
 The configuration, the command line and the client all parse with these functions. Each returns the
 clean form, or raises a `ValueError` that names the cause.
 
-The manual teaches one spelling of each value. These are accepted too:
+The manual teaches one spelling of each value. The table shows what else is accepted for each kind:
 
     size        4096, 64MB (powers of 1000), 64MiB or 64Mi (powers of 1024); from k to T
     duration    500ms, 1h30m, 1.5h, 1,5h, 2 hrs, 1 hour and 30 minutes, an hour, 1:30:00, PT1H30M
     boolean     true, yes, on, 1; false, no, off, 0
-    address     HOST:PORT, also after http:// or https://; that of `listen` must match `tls_cert`
+    address     HOST:PORT, also after http:// or https://; in `listen`, the scheme has to agree with
+                whether `tls_cert` is set
     list        for `servers` and `monitoring`: a list, or one string with commas
     token       the node and `Client` ignore surrounding spaces, quotes and line ends
     password    `user add` and the login ignore a byte-order mark and a line end
     variable    quotes around its value and a line end after it are removed
     file        UTF-8, UTF-16 or UTF-32, with or without a byte-order mark
 
-Units other than `M`, booleans, schemes and choices such as `compression` ignore letter case. So do
-`backend`, `storage` and `engine`, unless two installed names differ only in case.
+Letter case is ignored in units other than `M`, in booleans, in schemes, and in choices such as
+`compression`. It is also ignored in `backend`, `storage` and `engine`, unless two installed names
+differ only in case.
 
 A duration with two meanings is refused: `1 month` and `1y` vary in length, `1:30` may be hours or
 minutes, and `1,500s` may be 1500 or 1.5 seconds.
@@ -94,9 +96,10 @@ def unquote(text: str) -> str:
 
 
 def token(text: str) -> str:
-    """Remove quotes and spaces around a token, unless nothing would be left of it.
+    """Remove the quotes and spaces around an authentication token.
 
-    An empty token would disable authentication.
+    If nothing would be left, the text is returned unchanged, because an empty token would disable
+    authentication.
     """
     return text and (unquote(text).strip() or text)
 
@@ -130,13 +133,13 @@ def duration(
 
     Args:
         text: what was typed.
-        unit: `s` or `ms`, in which a plain number counts. With None, a plain number is refused,
-            and the result is in seconds.
+        unit: `s` or `ms`, the unit of the result and of a number that has no unit. With None, a
+            number without a unit is refused, and the result is in seconds.
         is_wait: the duration is a timeout or the like. Nobody waits for months, so `5M` is five
             minutes.
         is_retention: the duration says how long data is kept. `5M` is then five months, because the
-            longer reading deletes nothing too early. With neither flag, `5M` is five minutes. Both
-            readings come with a warning.
+            longer reading deletes nothing too early. With neither flag, `5M` is five minutes.
+            Unless `is_wait` is set, such an `M` is also logged as a warning.
     """
     clean = " ".join(unquote(text).split()) if len(text) < 200 else ""
     sign = -1 if clean.startswith("-") else 1
@@ -169,8 +172,8 @@ def duration(
 def path(text: str) -> str:
     """Unquote a path, and expand `~` and `$NAME` in it.
 
-    A path that has data under its literal name is not expanded. Earlier releases created such
-    directories, and a node must not start empty elsewhere.
+    If there is data at the path exactly as it is written, the path is returned unchanged. Earlier
+    releases created directories with such literal names, and a node must not start empty elsewhere.
     """
     if "\0" in text:
         raise ValueError(f"expected a path, observed {text!r:.80}")
@@ -190,7 +193,10 @@ def path(text: str) -> str:
 
 
 def has_data(name: str) -> bool:
-    """Tell whether a path is a file, or a directory that is not empty."""
+    """Tell whether anything other than an empty directory exists at a path.
+
+    A directory that cannot be listed counts as having data.
+    """
     try:
         return bool(os.listdir(name))
     except OSError:

@@ -33,7 +33,7 @@ def bundled_plugins() -> tuple[str, ...]:
 
 
 def missing_binding(plugin: str) -> str:
-    """Say why a bundled plugin does not install on this Python; empty if it does."""
+    """Say why a bundled plugin cannot be installed on this Python; empty if it can."""
     is_free_threaded = "t" in sys.abiflags
     if plugin != "rocksdb" or not (is_free_threaded or sys.version_info[:2] > (3, 14)):
         return ""
@@ -77,7 +77,8 @@ def _by_precedence(group: str) -> list[tuple[Distribution, EntryPoints]]:
     """Return each distribution that has entry points in a group, together with those points.
 
     If a distribution is installed twice, the copy that Python imports comes first. That is the
-    first copy on `sys.path`, or within one directory the newer version, whose files are there.
+    first copy on `sys.path`. If one directory has the metadata of two versions, it is the newer
+    version, because the directory has that version's modules.
     """
     pairs = [
         (distribution, (entry_points_of(distribution) or EntryPoints()).select(group=group))
@@ -93,7 +94,7 @@ def _by_precedence(group: str) -> list[tuple[Distribution, EntryPoints]]:
 
 
 def _is_leftover(distribution: Distribution) -> bool:
-    """Tell whether an interrupted pip has left this metadata behind."""
+    """Tell whether a distribution's metadata is only a remnant of an interrupted run of pip."""
     return metadata_path(distribution).name.startswith("~")
 
 
@@ -105,7 +106,10 @@ def entry_points_of(distribution: Distribution) -> EntryPoints | None:
 
 
 def metadata_path(distribution: Distribution) -> Path:
-    """Return the `.dist-info` or `.egg-info` directory; `importlib` has no public name for it."""
+    """Return a distribution's `.dist-info` or `.egg-info` directory.
+
+    This reads a private attribute, because `importlib` offers no public one.
+    """
     return Path(str(getattr(distribution, "_path", "")))
 
 
@@ -175,7 +179,11 @@ def _origin() -> dict[str, Any]:
 
 
 def _arguments(origin: dict[str, Any], name: str, extras: str) -> list[str]:
-    """Return pip's arguments for one distribution; a placeholder if its source is unknown."""
+    """Return the arguments with which pip installs `name` from the same source as dengine-sm.
+
+    `origin` is the content of dengine-sm's `direct_url.json`. If that gives no usable source, the
+    result has the placeholder `/path/to/clone`.
+    """
     folder = "" if name == _CORE else f"plugins/{name}"
     url = origin.get("url", "")
     if vcs := origin.get("vcs_info"):

@@ -1,4 +1,7 @@
-"""Carries the exceptions of tasks and timers to a test, for `sandbox(raise_errors=True)`."""
+"""Carries the exceptions of tasks and timers to a test, for `sandbox(raise_errors=True)`.
+
+Here, a *job* is a task or a timer, and a *crash* is an exception that it did not raise on purpose.
+"""
 
 from __future__ import annotations
 

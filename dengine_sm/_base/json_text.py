@@ -63,7 +63,8 @@ def _constant(text: str) -> NoReturn:
 def dumps(data: Any, *, ensure_ascii: bool = False, default: Any = None) -> str:
     """Encode as `json.dumps` does, but escape every character that is not printable.
 
-    An integer may have any length. Without `default`, a `Decimal` is written as a number.
+    An integer may have any length. `default` is that of `json.dumps`. If it is not given, a
+    `Decimal` is written as a JSON number.
     """
     try:
         text = json.dumps(data, ensure_ascii=ensure_ascii, default=default)

@@ -9,13 +9,14 @@ from typing import Any
 
 
 def import_on_use(package: str, *sources: str) -> None:
-    """Resolve the attributes of a package on demand: those of its `__all__`, and its modules.
+    """Make a package import its submodules, and the names in its `__all__`, at their first use.
 
     The package imports the same names under `TYPE_CHECKING`, for type checkers and for the manual.
 
     Args:
         package: the package's `__name__`.
-        sources: the modules in `dengine_sm` that have the names of `__all__`, the cheapest first.
+        sources: the modules in `dengine_sm` that define the names in `__all__`. They are imported
+            in this order until one has the name, so put the quickest imports first.
     """
     members = vars(sys.modules[package])
 

@@ -1,4 +1,7 @@
-"""Errors that `except Exception` misses, such as those of libmdbx and the panics of PyO3."""
+"""Handles errors that derive only from `BaseException`, and that `except Exception` misses.
+
+Examples are the errors of the database libmdbx, and the panics of Rust extensions that use PyO3.
+"""
 
 from __future__ import annotations
 
@@ -34,8 +37,8 @@ def raise_catchable(raised: BaseException) -> NoReturn:
         try:
             raise raised
         finally:
-            # A reference cycle would keep the traceback alive, and with it any open views of a
-            # storage engine in its frames.
+            # The exception refers to this frame, so this variable would form a reference cycle.
+            # That would keep the traceback alive, and any open read view in the traceback's frames.
             del raised
     raise LibraryError(f"{type(raised).__name__}: {raised}") from raised
 

@@ -106,15 +106,16 @@ def _needs_encoding(login: str) -> bool:
 
 
 def is_url(text: str) -> bool:
-    """Tell whether a text names a log or a backup, rather than a path or a server."""
+    """Tell whether a text is the URL of a log or a backup, rather than a path or a server's URL."""
     scheme = inputs.scheme(text)
     return bool(re.fullmatch("[a-z][a-z0-9+._-]*", scheme)) and scheme not in _SERVER_SCHEMES
 
 
 def is_address(text: str, *, was_path: bool = False) -> bool:
-    """Tell whether a text names servers, rather than a path.
+    """Tell whether a text is the address of one or more servers, rather than a path.
 
-    `parse` in `_locations/parsing.py` explains `was_path`.
+    `was_path` says that earlier releases took any text in this place for a path. Only a plain
+    `HOST:PORT` then counts as an address, and only if there is no data at a path of that name.
     """
     if was_path:
         return bool(re.fullmatch(_HOST_AND_PORT, text)) and not inputs.has_data(text)
@@ -148,13 +149,19 @@ def directory_path(text: str) -> Path:
         )
         warn_once(inputs.logger.name, warning, form)
     elif _form_of(str(Path(text)), _DIRECTORY_FORMS):
-        return Path(text).absolute()  # `Path` drops the "./" that makes it a path
+        # `Path` drops a leading "./", and without that, this path would look like an address.
+        return Path(text).absolute()
 
     return Path(text)
 
 
 def file_path(text: str) -> str:
-    """Expand the path of a file to read or write; raise `ConfigError` for a database's address."""
+    """Return the path of a file to read or write, with its variables and `~` expanded.
+
+    Raises:
+        ConfigError: the text cannot be expanded, or it looks like the address of a database while
+            neither the file nor its directory exists.
+    """
     text = expanded(text)
     exists = os.path.lexists(text) or os.path.isdir(os.path.dirname(text))
     if (form := _form_of(text, _ADDRESS_FORMS)) and not exists:
@@ -176,7 +183,10 @@ def _refusal(text: str) -> str:
 
 
 def may_hold_password(text: str) -> bool:
-    """Tell whether a text looks like the address of a database, which no message may quote."""
+    """Tell whether a text looks like the address of a database, and so may contain a password.
+
+    No message may quote such a text.
+    """
     return bool(_form_of(text, _ADDRESS_FORMS))
 
 

@@ -65,7 +65,8 @@ class _Lookup:
             self.answer.set_exception(exc)
             return
 
-        # A slow answer has to last until the next attempt, and a quick one is hardly kept at all.
+        # The answer is kept for twice as long as the lookup took. So a slow answer lasts until the
+        # caller's next attempt, and a quick answer is hardly kept at all.
         now_s = time.monotonic()
         self._expires_s = now_s + min(2 * (now_s - began_s), _LONGEST_KEPT_S)
         self.answer.set_result([*dict.fromkeys(_written(info[4]) for info in infos)])
@@ -101,8 +102,9 @@ async def addresses_of(host: str) -> list[str]:
 async def connect(host: str, attempt: Callable[[str], Awaitable[T]]) -> T:
     """Call `attempt` with each IP address of a host in turn, and return its first result.
 
-    Plugins of 0.13.0 call this with attempts that must not overlap. An address that drops packets
-    therefore hides the later ones, which `race` avoids.
+    The next address is tried only after an attempt has failed, so an address that drops packets
+    keeps the later ones from being tried. `race` avoids that. This function remains for the plugins
+    of release 0.13.0, whose attempts must not overlap.
 
     Raises:
         OSError: the lookup, TLS or the last attempt has failed.
@@ -146,7 +148,8 @@ async def race(
         while untried or not all(task.done() for task in attempts):
             running = [task for task in attempts if not task.done()]
             if untried:
-                # An eager task may be done already, and then has to end the wait at once.
+                # The new task is awaited even if it is done already, as an eager task may be. The
+                # wait below then ends at once.
                 attempts.append(asyncio.create_task(attempt(untried.pop(0))))
                 running.append(attempts[-1])
 
@@ -165,7 +168,10 @@ async def race(
 
 
 def _interleaved(ips: list[str]) -> list[str]:
-    """Alternate between IPv6 and IPv4, so that a broken family costs only one head start."""
+    """Reorder IP addresses so that IPv6 and IPv4 alternate.
+
+    If one of the two protocols does not work, `race` then tries the other with its second attempt.
+    """
     families: dict[bool, list[str]] = {}
     for ip in ips:
         families.setdefault(":" in ip, []).append(ip)

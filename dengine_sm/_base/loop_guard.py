@@ -48,7 +48,8 @@ async def wait_shielded(task: asyncio.Future[Any], why_cancelled: str) -> None:
 
     If the task itself is cancelled, raise `NotRunningError` with the text `why_cancelled`.
     """
-    # Otherwise asyncio logs an error that no caller has waited for.
+    # The callback retrieves the task's error. Otherwise, asyncio would log that error as never
+    # retrieved if the caller is cancelled.
     task.add_done_callback(lambda done: done.cancelled() or done.exception())
     await asyncio.wait([task])
     if task.cancelled():

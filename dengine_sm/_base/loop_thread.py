@@ -33,21 +33,26 @@ _CLEANUP_S = 2.0
 
 
 class _BaseLoop(asyncio.SelectorEventLoop):
-    """An event loop with its own thread pool, since Python's refuses work while a process exits."""
+    """An event loop that runs blocking functions in a thread pool of its own.
+
+    Python's default executor would refuse work while the process exits.
+    """
 
     def __init__(self, *, skips_polls: bool) -> None:
         super().__init__(new_selector(skips_polls=skips_polls))
         self.pool = Worker("dengine_sm pool", most_threads=32)
 
     def __del__(self) -> None:
-        # Without free descriptors, the constructor fails, and asyncio cannot close what it leaves.
+        # If the process has no free descriptors, the constructor fails before it sets `pool`.
+        # asyncio's finalizer cannot close such a half-built loop.
         if hasattr(self, "pool"):
             super().__del__()
 
     def _write_to_self(self) -> None:
         """Wake the loop as asyncio does, but pass a signal handler's exception on to the caller.
 
-        asyncio ignores every `OSError` here, and a framework's `TimeoutError` is one.
+        asyncio ignores every `OSError` here. That would include the `TimeoutError` with which a
+        framework's signal handler interrupts a request.
         """
         try:
             self._csock.send(b"\0")  # type: ignore[attr-defined]  # asyncio's wake-up socket
@@ -72,8 +77,8 @@ class _UserLoop(_BaseLoop):
     def _serve(self) -> None:
         with asyncio.Runner(loop_factory=lambda: self):
             while not self._ended.is_set():
-                # asyncio lets these exceptions of a coroutine end the loop, which has to keep
-                # running.
+                # If a coroutine raises one of these exceptions, asyncio stops the loop. This loop
+                # has to keep running, so it is started again.
                 with suppress(SystemExit, KeyboardInterrupt):
                     self.run_until_complete(self._ended.wait())
         self.pool.close(wait=False)
@@ -92,7 +97,7 @@ class _EventLoop(_BaseLoop):
         self.user_loop: _UserLoop | None = None
 
     def time(self) -> float:
-        """Return the time for the loop's timers, which would never expire on a frozen clock."""
+        """Return the real monotonic time, so that timers expire even if a test has frozen time."""
         return unfrozen_s()
 
     def close(self) -> None:
@@ -115,7 +120,7 @@ def loop_for_user() -> asyncio.AbstractEventLoop:
 
 
 def run_in_new_loop(work: Coroutine[Any, Any, T]) -> T:
-    """Do what `asyncio.run` does, also while the process exits."""
+    """Run a coroutine in a new event loop, like `asyncio.run`, but also while the process exits."""
     try:
         loop = _EventLoop()
     except OSError:
@@ -193,7 +198,8 @@ class LoopThread:
     def start(self) -> None:
         """Start the thread."""
         separate_loops()
-        if self._thread.ident is None:  # otherwise `start` raises, and the loop must stay
+        # On a second call, starting the thread raises below. The existing loop must then be kept.
+        if self._thread.ident is None:
             self._loop = _EventLoop()
             self._last: asyncio.Future[Coroutine[Any, Any, object]] = self._loop.create_future()
         start_in_empty_context(self._thread)
@@ -208,7 +214,8 @@ class LoopThread:
     def stop_after(self, work: Coroutine[Any, Any, None], wait_s: float | None) -> None:
         """Run a coroutine, and then stop the thread; wait at most `wait_s` for both.
 
-        If the wait times out or is interrupted by Ctrl-C, both go on in the background.
+        If the wait times out or is interrupted by Ctrl-C, the coroutine and the stop go on in the
+        background.
         """
         call = _Call(work, lambda: self._begin_stop(asyncio.sleep(0)))
         if self.call_soon(call.start):
@@ -243,8 +250,8 @@ class LoopThread:
 
     def call_soon(self, *functions: Callable[[], object]) -> bool:
         """Have the background thread call functions; return False if the thread has stopped."""
-        # This check comes before the lock, which a forked child may have inherited while it was
-        # held.
+        # This check comes before the lock is taken. A forked child may have inherited the lock in
+        # the locked state, and would then wait forever.
         if self.is_alive():
             with self._lock:
                 if self._is_open:
@@ -277,17 +284,18 @@ class LoopThread:
     ) -> T:
         """Run a coroutine in the background thread, and block until it has returned its result.
 
-        The timeout counts from `began_s` if that is given, and otherwise from now.
+        The timeout counts from `began_s` if that is given, and otherwise from now. `writes` says
+        that the coroutine may change the state, so that its outcome is unknown after a timeout.
 
         Raises:
             ClientError: the thread does not run, was stopped meanwhile, or the time is over.
         """
-        running = threading.Lock()
-        running.acquire()
-        call = _Call(work, running.release)
+        done_lock = threading.Lock()
+        done_lock.acquire()
+        call = _Call(work, done_lock.release)
         try:
             limit_s = limit_of(timeout_s, began_s) if timeout_s else -1
-            if self.call_soon(call.start) and not running.acquire(timeout=limit_s):
+            if self.call_soon(call.start) and not done_lock.acquire(timeout=limit_s):
                 raise too_late(timeout_s, writes)
             return self._result(call)
         except BaseException as exc:  # also Ctrl-C
@@ -331,7 +339,7 @@ class LoopThread:
         self.note_failure(error)
 
     def note_failure(self, error: BaseException) -> None:
-        """Learn of an error that a caller is about to raise; a subclass may extend its message."""
+        """Do nothing; a subclass overrides this to extend an error before a caller raises it."""
 
     def _after_turn(self, send: Callable[..., None], callers: object, item: object) -> None:
         """Collect a call or an answer that has to go to another thread's event loop.

@@ -81,7 +81,7 @@ def note_earlier_imports() -> None:
 
 
 def note_definition(cls: type) -> None:
-    """Read the files of the modules that a new class of an application may use."""
+    """Record the digests of the modules that a newly defined class of an application may use."""
     if not cls.__module__.startswith("dengine_sm."):
         modules_of(cls)
 
@@ -89,7 +89,9 @@ def note_definition(cls: type) -> None:
 def modules_of(cls: type) -> dict[str, Loaded]:
     """Return the loaded modules that may affect a machine, by name.
 
-    These are the modules of the class's package, and all others that are not installed libraries.
+    These are the modules of the package that defines `cls`, and all other modules except the
+    standard library, installed packages, dengine-sm and the main script. In a frozen program, only
+    the modules of that package count.
     """
     package = cls.__module__.partition(".")[0]
     standard = _standard_library()
@@ -110,7 +112,7 @@ def modules_of(cls: type) -> dict[str, Loaded]:
 
 
 def loaded(name: str) -> Loaded | None:
-    """Return what a module was loaded from; None if it has no file that can be read."""
+    """Return the file and the digest of a loaded module; None if it has no readable file."""
     return _loaded(name, sys.modules.get(name))
 
 
@@ -123,7 +125,8 @@ def _loaded(name: str, module: object) -> Loaded | None:
             return known
 
         if file_digest := _digest_of(file):
-            # A note is used once, since a later module of that name may bypass the import hook.
+            # What `note_import` has read is used only once. A later module of the same name may
+            # bypass the import hook, and must not get the old digest.
             if (noted := _imported.pop(name, None)) and noted.file == file:
                 known = Loaded(file, noted.digest, noted.read_ns, origin)
             else:

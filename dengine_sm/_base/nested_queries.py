@@ -1,8 +1,8 @@
 """Limits the waits of a nested query: one that begins while its thread is within another query.
 
 A signal handler makes such queries. The interrupted query keeps its locks until the handler
-returns. Reentrant locks are not enough, because the nested query may wait for another thread that
-needs one of them.
+returns. Reentrant locks do not prevent a deadlock, because the nested query may wait for another
+thread that needs one of those locks.
 """
 
 from __future__ import annotations
@@ -27,8 +27,9 @@ class Nested(NamedTuple):
     """The limits of a nested query."""
 
     end_s: float
+    """The query's deadline, by `time.monotonic`."""
     can_forward: bool
-    """Whether the node can answer instead, so that a long wait is of no use."""
+    """Whether the query can be sent to the node instead, so that a long wait is of no use."""
 
     def wait_s(self) -> float:
         """Return how long the query may now wait for another thread."""

@@ -1,4 +1,6 @@
-"""Reads the types that the options of plugins have, beyond those of the node's own settings.
+"""Converts configuration values to the types that only the options of plugins may have.
+
+These are types that no setting of the node itself has, such as `timedelta`, sets and unions.
 
 `structuring.py` registers these functions as hooks of cattrs. Each raises `ValueError` for a value
 that does not fit, and never guesses: text is not split into characters, and a duration needs a
@@ -118,12 +120,12 @@ TEXT_TYPES: Mapping[object, Callable[[object], object]] = {
 
 
 def is_text_type(type_: Annotation) -> bool:
-    """Tell whether `read_text_type` reads a type."""
+    """Tell whether a type is written as text in a configuration, as a duration or a UUID is."""
     return isinstance(type_, type) and type_ in TEXT_TYPES
 
 
 def read_text_type(value: object, type_: Annotation) -> object:
-    """Return a duration, a decimal number, a date, a time or a UUID."""
+    """Convert a configuration value to a duration, a decimal number, a date, a time or a UUID."""
     return value if type(value) is type_ else TEXT_TYPES[type_](value)
 
 
@@ -131,9 +133,10 @@ def read_text_type(value: object, type_: Annotation) -> object:
 
 
 def read_table(value: Any, _: Annotation) -> dict[Any, Any]:
-    """Read a `dict` without parameters.
+    """Convert a configuration value to a `dict`, for a field that is annotated as plain `dict`.
 
-    Text is refused as an item, because `dict()` would take two characters for a key and a value.
+    A list of pairs is accepted too. A list with a text in it is refused, because `dict()` would
+    take a text of two characters for a key and a value.
     """
     if not isinstance(value, Mapping) and any(isinstance(item, str) for item in value):
         raise ValueError(f"expected a table, {observed_text(value)}")

@@ -21,7 +21,7 @@ def missing_feature_in(message: str) -> str:
 
 
 def note_need(error: OSError, feature: str, *, may_be_denied: bool = False) -> None:
-    """Add to an error's text that the file system needs `feature`, if it may lack that.
+    """Add to an error's text that the file system needs `feature`, if the error suggests so.
 
     `may_be_denied` says that some file systems report the missing feature as a missing permission.
     """
@@ -31,7 +31,11 @@ def note_need(error: OSError, feature: str, *, may_be_denied: bool = False) -> N
 
 @contextmanager
 def needing(feature: str, *, may_be_denied: bool = False) -> Iterator[None]:
-    """Call `note_need` for an `OSError` of the block."""
+    """Run a block that needs a `feature` of the file system, such as file locks.
+
+    If the block raises an `OSError` that suggests a missing feature, `note_need` adds the name of
+    the feature to the error's text.
+    """
     try:
         yield
     except OSError as exc:

@@ -112,7 +112,11 @@ def _is_secret(cls: Any, name: str, value: Any) -> bool:
 
 
 def secrets_in(value: Any, cls: Any, is_secret: bool = False) -> Iterator[tuple[str, str]]:
-    """Yield each form in which a message could quote a value's secrets, and its replacement."""
+    """Yield pairs of a secret text and its replacement, to remove secrets from a message.
+
+    The pairs cover each form in which a message could quote the secrets in a configuration `value`.
+    `cls` is the class that declares its settings, and `is_secret` marks the whole value as secret.
+    """
     if isinstance(value, Mapping | list | tuple) and cls:
         yield observed_text(value), observed_text(masked(value, cls))
 
@@ -144,7 +148,10 @@ _URL_SECRETS = r"://(?:[^:@/]*:)?(.+)@|(?i:password|passwd|secret|token|key)=([^
 
 
 def shown_location(text: str) -> str:
-    """Return a path, a URL or addresses for a message; if it may have a secret, only its scheme."""
+    """Return a path, a URL or a list of addresses in a form that a message may show.
+
+    A text that may contain a secret is replaced by `...`, after its scheme if it has one.
+    """
     if inputs.scheme(text) and not re.search("[@?=]|%40", text):
         return text
     if match := re.match(r"[\w+.:-]+://", text):
@@ -209,7 +216,8 @@ def masked_command(text: str) -> str:
 
 def masked_error(text: str, typed_urls: Iterable[str]) -> str:
     """Mask the passwords in an error of the command line, which may quote the typed URLs."""
-    # The typed URLs come first, because no pattern finds the end of a password with a space.
+    # The URLs that the user typed are replaced literally first, because no pattern can find the
+    # end of a password that contains a space.
     for url in typed_urls:
         if "@" in url or masked_urls(url) != url:
             for form in (url, repr(url)[1:-1]):

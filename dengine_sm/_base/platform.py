@@ -62,7 +62,7 @@ def sync_data(fd: int) -> None:
     """Make a file's content and size durable."""
     try:
         (sync if _IS_MACOS else getattr(os, "fdatasync", sync))(fd)
-    except OSError as exc:  # not `needing`, which would slow down each command
+    except OSError as exc:  # the context manager `needing` would slow down each command
         note_need(exc, "fdatasync")
         raise
 
@@ -119,11 +119,12 @@ def raise_descriptor_limit() -> None:
 
 
 def has_free_descriptors(count: int) -> bool:
-    """Tell whether this process may open `count` more files; this opens none."""
+    """Tell whether this process may open `count` more files, without opening any."""
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     if limit == resource.RLIM_INFINITY:
         return True
-    for fd in reversed(range(limit)):  # the system gives out the lowest number that is free
+    # The search begins at the top, because the system gives out the lowest free numbers first.
+    for fd in reversed(range(limit)):
         try:
             fcntl.fcntl(fd, fcntl.F_GETFD)
         except OSError:

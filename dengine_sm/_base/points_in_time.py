@@ -1,5 +1,7 @@
 """Dates and times as people type them, and the points in a log's history that they name.
 
+The table shows the accepted spellings of each kind of value:
+
     date            2030-01-31, 2030/1/31, 31.01.2030, 01/31/2030, 31 Jan 2030, January 31, 2030
     time of day     14:05, 14:05:30.25, 2:05 PM, 2pm
     zone            after a date and a time: Z, UTC, +01:00, UTC+1, Europe/Berlin
@@ -127,15 +129,16 @@ def time_of(text: str) -> time:
 
 
 def datetime_of(given: str, *, is_here_and_now: bool = False) -> datetime:
-    """Parse a date and a time; raise ValueError if the text is malformed or ambiguous.
+    """Parse a date with an optional time and zone; raise ValueError if malformed or ambiguous.
 
-    Only with `is_here_and_now` may the result depend on this host, as `yesterday` does.
+    With `is_here_and_now`, the text may depend on this host's clock and zone: words such as
+    `yesterday` are allowed, and a time without a zone is local time.
     """
     text = " ".join(given.split()) if len(given) < 100 else ""
     zone = None
-    if named := _ZONE.fullmatch(text):
-        text = named[1]
-        name = named[2]
+    if zone_match := _ZONE.fullmatch(text):
+        text = zone_match[1]
+        name = zone_match[2]
         try:
             zone = UTC if name.upper() in ("UTC", "GMT") else ZoneInfo(name)
         except (LookupError, ValueError, OSError):

@@ -1,7 +1,8 @@
 """Turns a connection string into libpq's parameters for each server.
 
-The log `postgres` and a mirror's destination share these rules, and a mirror needs no plugin.
-Released versions of that plugin call the names without an underscore, so those have to stay.
+The log `postgres` and a mirror that writes to PostgreSQL share these rules. They are here and not
+in the plugin, because a mirror needs no plugin. Released versions of the `postgres` plugin use the
+names in this module that have no leading underscore, so those names have to stay.
 
 libpq reads the service file, the `PG*` variables and the password file. This module only splits
 the string: libpq's own errors would quote the password, and it refuses forms that are in use, such
@@ -27,7 +28,10 @@ if TYPE_CHECKING:
     from psycopg.pq.abc import PGconn
 
 SETTINGS = "session settings"
-"""Among a server's parameters, this key holds what libpq does not know, written as `options`."""
+"""The key, among a server's parameters, for the settings that libpq does not know.
+
+Its value has the syntax of libpq's parameter `options`, such as `-c search_path=shop`.
+"""
 
 _FORM = "expected postgresql://[USER:PASSWORD@]HOST:PORT,HOST:PORT/DATABASE, or key=value pairs"
 _PAIR = re.compile(r"\s*(\w+)\s*=\s*(?:'((?:\\.|[^\\'])*)'|((?:\\.|[^\\\s'])+))\s*")
@@ -39,7 +43,10 @@ _MAY_HAVE_AT = re.compile(
     r"(?i)user|password|passfile|host|dbname|database|service|options|role|krbsrvname|requirepeer"
     r"|ssl\w+|[a-z]+[_.][\w.]+"
 )
-"""The parameters that take free text; the last pattern matches the server's settings."""
+"""Matches the names of the parameters that take free text, so that their values may contain `@`.
+
+The last alternative matches the settings of the server, such as `search_path`.
+"""
 _SOCKET_DIRECTORIES = "/var/run/postgresql", "/run/postgresql", "/tmp", "/private/tmp"  # noqa: S108
 _RED_HAT_DIRECTORY = "/etc/sysconfig/pgsql"
 _HIDING_SERVICE = threading.Lock()
@@ -70,7 +77,10 @@ def options_of(url: str) -> dict[str, Any]:
 
 
 def servers_of(dsn: str) -> dict[str, dict[str, str]]:
-    """Return libpq's parameters for each host, by a name that has no secret."""
+    """Return libpq's parameters for each server in a connection string.
+
+    The keys of the result have the form `HOST:PORT`, and contain no secret.
+    """
     given, settings = _translated(pairs := _parsed(dsn))
     try:
         completed = _completed(given)
@@ -120,7 +130,11 @@ def servers_of(dsn: str) -> dict[str, dict[str, str]]:
 
 
 def search_path_of(dsn: str) -> str:
-    """Return the first schema of the string's own `search_path`, in one spelling; empty if none."""
+    """Return the first schema in the `search_path` that a connection string sets; empty if none.
+
+    `$user` counts only if it is the only schema. Letter case and quotes are normalized, so that
+    equal names compare equal.
+    """
     pairs = _parsed(dsn)
     words = map(_unescaped, re.findall(r"(?:\\.|[^\\\s])+", pairs.get("options", "")))
     settings = [re.sub("^-[c-]", "", word).partition("=")[::2] for word in words]
@@ -146,7 +160,7 @@ def host_of(parameters: Mapping[str, str]) -> str:
 
 
 def start_connecting(parameters: Mapping[str, str]) -> PGconn:
-    """Hand a server's parameters to libpq."""
+    """Begin a connection to one server with libpq, without waiting for it to be established."""
     from psycopg import pq
 
     with for_libpq(parameters) as given:
@@ -155,7 +169,11 @@ def start_connecting(parameters: Mapping[str, str]) -> PGconn:
 
 @contextmanager
 def for_libpq(parameters: Mapping[str, str]) -> Iterator[dict[str, str]]:
-    """Yield what libpq takes; an empty `service` keeps it from reading any service file."""
+    """Yield a server's parameters in the form that libpq accepts, for a block that connects.
+
+    The session settings are appended to `options`. If `service` is empty, the variable `PGSERVICE`
+    is hidden during the block, so that libpq reads no service file.
+    """
     given = dict(parameters)
     if settings := given.pop(SETTINGS, ""):
         given["options"] += f" {settings}"
@@ -203,7 +221,11 @@ def private_key(parameters: Mapping[str, str]) -> Iterator[KeyPaths]:
 
 
 def _key_file(parameters: Mapping[str, str]) -> Path:
-    """Return `sslkey`, or else the certificate's file if it has the key too, as in 0.3.0."""
+    """Return the file with the client's private key.
+
+    That is `sslkey` if it is set. Otherwise, it is the certificate's file if that contains a key,
+    as release 0.3.0 allowed, and else libpq's default file.
+    """
     if given := parameters.get("sslkey"):
         return Path(given)
     default = Path(os.path.expanduser("~/.postgresql/postgresql.key"))
@@ -215,7 +237,10 @@ def _key_file(parameters: Mapping[str, str]) -> Path:
 
 
 def _is_too_open(key: os.stat_result) -> bool:
-    """Tell whether libpq refuses a key's mode. The group may read root's key, as in Kubernetes."""
+    """Tell whether libpq would refuse a key file because other users have access to it.
+
+    If root owns the file, its group may read it, as is usual in Kubernetes.
+    """
     return bool(key.st_mode & (0o037 if key.st_uid == 0 else 0o077))
 
 
@@ -263,7 +288,7 @@ def _translated(pairs: dict[str, str]) -> tuple[dict[str, str], list[str]]:
 
 
 def _completed(given: dict[str, str]) -> dict[str, str]:
-    """Let libpq check the parameters, and add those of the service and the variables."""
+    """Let libpq check parameters, and complete them from the service file and `PG*` variables."""
     # The libpq in psycopg's wheel looks for the service file in Debian's directory.
     if os.path.exists(f"{_RED_HAT_DIRECTORY}/pg_service.conf"):
         os.environ.setdefault("PGSYSCONFDIR", _RED_HAT_DIRECTORY)
@@ -284,9 +309,10 @@ def _completed(given: dict[str, str]) -> dict[str, str]:
 
 
 def _of_service(name: str) -> dict[str, str]:
-    """Read a service's parameters from the service file, for when libpq refuses them.
+    """Read the parameters of the service `name` from PostgreSQL's service file; empty on failure.
 
-    Release 0.3.0 accepted in a service every parameter that a `dsn` may have.
+    This is the fallback for a service that libpq refuses. Release 0.3.0 accepted in a service file
+    every parameter that a `dsn` may have, also those that libpq does not know.
     """
     of_user = os.environ.get("PGSERVICEFILE") or os.path.expanduser("~/.pg_service.conf")
     system = Path(os.environ.get("PGSYSCONFDIR") or "/etc/postgresql-common", "pg_service.conf")
@@ -364,7 +390,8 @@ def _of_uri(uri: str) -> dict[str, str]:
     pairs = {"host": hosts, "port": ports, "dbname": database, "user": user, "password": password}
     given = parse_qsl(query.replace("+", "%2B"), keep_blank_values=True, strict_parsing=bool(query))
     given = [(key, value) for key, value in given if value or key in _OWN]
-    # After a raw `?` or `/` in a password, its parts would be shown as a host, port or setting.
+    # A password with an unescaped `?` or `/` is split at that character. Such a URL is refused,
+    # because messages would show the parts of the password as a host, a port or a setting.
     if any("@" in key + value and not _MAY_HAVE_AT.fullmatch(key) for key, value in given) or (
         not re.fullmatch(r"[\d,]*", ports)
     ):

@@ -2,7 +2,9 @@
 
 Nearly all the time of a short command goes into imports, which a running process has already made.
 That process listens on an abstract Unix socket, so this works only on Linux, and leaves no file. It
-reads nothing, and sends each client one `Answer` as JSON, with the question that it has answered.
+reads nothing from a client. It sends each client one `Answer` as JSON, together with the *question*
+that it has answered: the arguments, the release, the working directory and the `DENGINE_SM_`
+variables. The client uses the answer only if that question equals its own.
 
 A client that gets no answer runs the command itself, so a failure here costs only time.
 """
@@ -25,11 +27,11 @@ from dengine_sm._base.version import VERSION
 _WAIT_S = 4.0
 _BACKLOG = 8
 _CREDENTIALS = struct.Struct("iII")
-"""The process, the user and the group at the other end of a socket."""
+"""The layout of `SO_PEERCRED`: the process, user and group ids of a socket's other end."""
 
 
 class Answer(NamedTuple):
-    """How a command ends."""
+    """The standard output and the exit code of a command."""
 
     output: str
     exit_code: int
@@ -107,14 +109,18 @@ def _listen(words: Sequence[str]) -> socket.socket | None:
 
 
 def _expanded(words: Sequence[str]) -> list[str]:
-    """Expand the variables in the arguments; twice, since one may hold a URL with another."""
+    """Expand the environment variables in the arguments of a command line.
+
+    They are expanded twice, because a variable may hold a URL that contains another variable.
+    """
     return [os.path.expandvars(os.path.expandvars(word)) for word in words]
 
 
 def _address(words: Sequence[str]) -> str:
     """Return the name of the abstract socket for a command line.
 
-    All users can see the name, so it has only a checksum. The answer repeats the whole question.
+    All users can see the name, so it contains only a checksum of the arguments. Checksums may
+    collide, but the answer repeats the whole question, which the client compares with its own.
     """
     checksum = zlib.crc32(json.dumps(_expanded(words)).encode())
     return f"\0dengine-sm/probe/{checksum:08x}"

@@ -12,8 +12,8 @@ from dengine_sm._base.platform import IS_LINUX
 class Descendants:
     """The processes that the current process has started, directly or not.
 
-    A descendant that was seen once is remembered, because on macOS an orphan leaves the process
-    tree.
+    A descendant that was seen once is remembered. On macOS, a process whose parent has ended is no
+    longer found among the descendants.
     """
 
     def __init__(self) -> None:

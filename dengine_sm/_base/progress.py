@@ -19,7 +19,7 @@ class ProgressLog:
         self._logged_s = time.monotonic()
 
     def info(self, message: str, *args: object) -> None:
-        """Log a message if one is due."""
+        """Log a message, unless the last message or the start was less than five seconds ago."""
         if (now_s := time.monotonic()) - self._logged_s >= _INTERVAL_S:
             self._logged_s = now_s
             self._logger.info(message, *args)

@@ -18,8 +18,8 @@ def rebuilt(text: str, error: str, file: str, line: int) -> TracebackType | None
     Args:
         text: the traceback, which may have been shortened.
         error: the class and the message of the exception, as in `ValueError: text`.
-        file: the file of the only frame, if the text has no frame that can be read.
-        line: the line number of that frame.
+        file: the file name to show in a single frame, if no frame can be read from the text.
+        line: the line number to show in that frame.
     """
     # The exception's own stack comes after those of its causes. Its message is cut off first,
     # because that may quote a user's input which looks like a stack.
@@ -34,7 +34,7 @@ def rebuilt(text: str, error: str, file: str, line: int) -> TracebackType | None
         code = _template.__code__.replace(
             co_filename=path, co_name=name, co_qualname=name, co_firstlineno=int(number)
         )
-        # A generator has a frame before it starts, so nothing runs.
+        # Calling the generator function creates a frame with that file and line, and runs no code.
         frames = TracebackType(frames, FunctionType(code, {})().gi_frame, -1, int(number))
 
     return frames

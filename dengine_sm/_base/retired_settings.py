@@ -33,8 +33,8 @@ class Retired:
 def retired(**settings: Retired) -> Callable[[type[T]], type[T]]:
     """Let an attrs class accept old settings as keywords and in tables, with a warning.
 
-    Put this decorator above that of attrs. A value that contradicts the setting's replacement
-    raises `ValueError`.
+    Put this decorator above the attrs decorator. The class then raises `ValueError` if an old
+    setting and its replacement are both given, with different values.
     """
 
     def decorate(cls: Any) -> type[T]:
@@ -66,7 +66,10 @@ def retired(**settings: Retired) -> Callable[[type[T]], type[T]]:
 def translate(
     cls: type, given: Mapping[str, Any], warn: Callable[[str], None]
 ) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the settings under their current names, and the old ones as they were given.
+    """Convert the retired settings in `given` to the current fields of `cls`, with a warning each.
+
+    Returns:
+        All settings under their current names, and the retired settings as they were given.
 
     Raises:
         ValueError: an old setting cannot be honoured, or contradicts its replacement.

@@ -43,7 +43,10 @@ class Backoff:
         return doubled_s(self._first_s, self.failures, self._longest_s)
 
     async def pause(self, at_most_s: float = math.inf, wake: asyncio.Event | None = None) -> None:
-        """Count a failure, and wait for the next attempt, or until `wake` is set."""
+        """Count a failure, and sleep for the next pause, but at most `at_most_s`.
+
+        The sleep ends early if the event `wake` is set.
+        """
         seconds = min(self.next_s(), at_most_s)
         self.failures += 1
         await sleep(random.uniform(0, seconds) if self._jitter else seconds, wake)  # noqa: S311

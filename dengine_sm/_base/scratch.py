@@ -37,8 +37,9 @@ def no_temporary_directory(cause: OSError) -> ConfigError:
 def scratch_directory(prefix: str = "dengine-sm-", fallback: Path | None = None) -> Iterator[Path]:
     """Yield a temporary directory for code that usually writes nothing to it.
 
-    If the system has no place for one, it is made in `fallback`. If that fails too, every write
-    under the yielded path fails, and the block's `StorageError` then says why.
+    If the system has no temporary directory, the directory is made in `fallback`. If that fails
+    too, this yields a path under which every write fails. If the block then raises a
+    `StorageError` about that path, it is replaced by one that says why no directory was made.
     """
     with ExitStack() as stack:
         refusals = list[DEngineError]()

@@ -21,8 +21,8 @@ is measured in CPU time, because an iteration may have spent most of its time wa
 def new_selector(*, skips_polls: bool) -> selectors.BaseSelector:
     """Return the selector for a new event loop of this library.
 
-    In a forked child, the selector blocks forever. Under gevent, the loop would otherwise go on
-    running there.
+    In a forked child, the selector blocks forever. Under gevent, the parent's event loop lives on
+    in the child, and must not run there.
 
     Args:
         skips_polls: lets a busy loop run a few short iterations without polling its sockets.
@@ -40,7 +40,8 @@ def new_selector(*, skips_polls: bool) -> selectors.BaseSelector:
         def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
             since_s = time.monotonic() - self._polled_s
             may_skip = timeout == 0 and self._turns_left and since_s <= _UNPOLLED_S
-            # Soon after a poll, the system call for the CPU time is not needed.
+            # If the last poll was only just now, the iteration was certainly short. That saves the
+            # system call that reads the CPU time.
             if may_skip and (since_s < _SHORT_TURN_S or self._was_turn_short()):
                 self._turns_left -= 1
                 events = []

@@ -19,9 +19,9 @@ in its background thread; without `connect`, the node sets it.
 
 def service_context() -> decimal.Context:
     """Return a copy of the service's `decimal` context; outside a node, of the current one."""
-    # `getcontext` runs in a copy of the context variables, because it creates a missing decimal
-    # context. The node's tasks would share that new context with the program, whose later changes
-    # would reach the `apply_chunk` of a custom machine.
+    # `getcontext` creates a decimal context if there is none, so it runs in a copy of the context
+    # variables. Otherwise, the node's asyncio tasks would share the new decimal context with the
+    # program. If the program changed it later, that would affect a custom machine's `apply_chunk`.
     return (SERVICE_CONTEXT.get() or copy_context().run(decimal.getcontext)).copy()
 
 

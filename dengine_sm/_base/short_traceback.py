@@ -25,7 +25,10 @@ def one_line(error: BaseException, *, without: str = "") -> str:
 
 
 def short_traceback(error: BaseException) -> str:
-    """Return at most 18 lines about an error and its first cause, without the node's own frames."""
+    """Return a traceback of at most 18 lines for an error, and for the root cause of that error.
+
+    The node's own frames are left out, except for a frame that has raised the exception.
+    """
     lines = ["Traceback (shortened, most recent call last):", *_frames(error), one_line(error)]
     lines += [_cut(str(note)) for note in getattr(error, "__notes__", ())[-1:]]
     if (cause := _first_cause(error)) is not error:

@@ -1,7 +1,7 @@
-"""Tells a shortage of file descriptors, memory or threads from damage.
+"""Recognizes errors that come from a shortage of file descriptors, memory or threads.
 
 Much code takes a file that it cannot read for damaged or missing, and goes on without it. During a
-shortage that would rebuild a sound state, or pass over a sound snapshot.
+shortage, that code would rebuild a sound state, or skip a sound snapshot.
 """
 
 from __future__ import annotations
@@ -40,7 +40,10 @@ _reserve: list[mmap.mmap] = []
 
 
 def _reported(error: BaseException | None) -> BaseException | None:
-    """Return the first of an error and its causes that reports a shortage."""
+    """Return the first exception in an error's chain of causes that reports a shortage, or None.
+
+    The search begins with the error itself.
+    """
     seen = set[int]()
     while error is not None and id(error) not in seen:
         seen.add(id(error))
@@ -75,7 +78,8 @@ def keep_reserve() -> None:
     """Set memory aside for the stop after a `MemoryError`, once for the process.
 
     Without memory, a thread cannot hand its error to the event loop, and Python waits forever for a
-    new thread that cannot begin. The reserve counts against a limit, but no page of it is touched.
+    new thread that cannot begin. The reserve counts against the process's memory limit, but uses no
+    physical memory, because its pages are never touched.
     """
     if not _reserve:
         with suppress(OSError):
@@ -83,16 +87,20 @@ def keep_reserve() -> None:
 
 
 def free_reserve(error: BaseException) -> None:
-    """Give up the reserve after a `MemoryError`; a handler calls this before it allocates."""
+    """Free the memory that `keep_reserve` has set aside, if `error` may mean that memory ran out.
+
+    An exception handler calls this before it allocates anything.
+    """
     if isinstance(error, _WITHOUT_MEMORY):
         _reserve.clear()
 
 
 def release_memory(error: BaseException) -> None:
-    """Give up the reserve and the tracebacks of an error and its causes, if memory ran out.
+    """Free as much memory as possible, if an error says that memory ran out.
 
-    Their frames hold what has filled the memory. They may also hold a read view, for which closing
-    the state would wait forever.
+    This frees what `keep_reserve` has set aside, and drops the tracebacks of the error and its
+    causes. The frames in those tracebacks hold the objects that have filled the memory. They may
+    also hold a read view, and closing the state would wait forever for that view.
     """
     free_reserve(error)
     if not lack_of_memory(error):
@@ -108,7 +116,10 @@ def release_memory(error: BaseException) -> None:
 
 
 def require_memory(size_bytes: int) -> None:
-    """Raise `MemoryError` unless the process may allocate so much; no page is touched."""
+    """Raise `MemoryError` unless the process may allocate `size_bytes`.
+
+    The test only maps the memory, and touches none of its pages.
+    """
     try:
         mmap.mmap(-1, size_bytes, mmap.MAP_PRIVATE).close()
     except OSError as exc:
@@ -139,10 +150,11 @@ def raise_if_shortage(error: BaseException, place: Path | str) -> None:
 
 
 def matching(directory: Path, pattern: str) -> list[Path]:
-    """Return what `directory.glob(pattern)` yields, but raise an error that reports a shortage.
+    """Return the paths that match a pattern, like `directory.glob`, but raise during a shortage.
 
-    Only the last part of `pattern` may have wildcards. Since Python 3.13, `glob` takes a
-    directory that it cannot open for an empty one.
+    Since Python 3.13, `glob` takes a directory that it cannot open for an empty one. This function
+    does so too, unless the error reports a shortage. Only the last part of `pattern` may have
+    wildcards.
     """
     path = directory / pattern
     with suppress_unless_shortage(OSError):

@@ -11,21 +11,22 @@ def raise_interruption(error: BaseException) -> None:
     assert error.__traceback__ is not None
     callers = {frame for frame, _ in walk_stack(error.__traceback__.tb_frame)}
     callers.remove(error.__traceback__.tb_frame)
-    found: BaseException | None = error
+    exception: BaseException | None = error
     seen = set()
     # An exception that a caller was already handling when it made this call is not a cause.
-    while found and found.__traceback__ and found.__traceback__.tb_frame not in callers:
-        if _is_from_handler(found):
-            raise found from found.__cause__
-        seen.add(id(found))
-        if id(found := found.__cause__ or found.__context__) in seen:
+    while exception and exception.__traceback__ and exception.__traceback__.tb_frame not in callers:
+        if _is_from_handler(exception):
+            raise exception from exception.__cause__
+        seen.add(id(exception))
+        if id(exception := exception.__cause__ or exception.__context__) in seen:
             return
 
 
 def _is_from_handler(error: BaseException) -> bool:
     """Tell whether an exception was raised in a signal handler.
 
-    A handler is recognized as the only function that gets its caller's frame as an argument.
+    Python passes a signal handler the frame that it interrupts. So this looks in the traceback for
+    a function that holds its caller's frame in a local variable, directly or in `*args`.
     """
     for (outer, _), (inner, _) in pairwise(walk_tb(error.__traceback__)):
         for value in inner.f_locals.values():

@@ -47,7 +47,7 @@ def _members_of(protocol: Any) -> list[str]:
 
 
 def attribute(owner: object, name: str) -> Any:
-    """Return an attribute; None if it is missing, or a property that raises."""
+    """Return an attribute, or None if it is missing or reading it raises an exception."""
     try:
         return getattr(owner, name)
     except Exception:
@@ -77,7 +77,10 @@ def signature_of(function: Method, *, resolves: bool = False) -> inspect.Signatu
 
 
 def stubs_in(owner: object, *protocols: type) -> list[str]:
-    """Name the methods for which an object has only a protocol's stub, which returns None."""
+    """Return the names of the methods that an object has only inherited from the protocols.
+
+    Such a method is a *stub*: it has no code, and returns None.
+    """
     return [
         name
         for name, stub in methods_of(*protocols).items()
@@ -120,7 +123,8 @@ def mismatches(expected: Method, method: Any) -> list[str]:
 def _may_return_awaitable(method: Method) -> bool:
     """Tell whether a method that is not an `async def` may still return an awaitable.
 
-    It may if it wraps a coroutine function, takes `*args` to forward them, or is annotated so.
+    It may if it wraps a coroutine function, takes `*args` to forward them, or has an awaitable type
+    as its return annotation.
     """
     try:
         signature = signature_of(method, resolves=True)

@@ -7,8 +7,7 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 
 RUN = 8192
-"""How many keys are sorted at once. `sorted` holds the interpreter lock for about 2 ms for these.
-"""
+"""How many keys are sorted in one batch. `sorted` holds the GIL for about 2 ms for that many."""
 _SAMPLED = 32
 """How many keys `sorted_parts` samples from each sorted batch. The samples divide all keys into
 ranges of about equal size.
@@ -23,8 +22,8 @@ def sorted_parts(keys: Iterable[bytes]) -> Iterator[list[bytes]]:
     """
     rest, step = iter(keys), RUN // _SAMPLED
     runs = [*iter(lambda: sorted(islice(rest, RUN)), [])]
-    # Each run is sampled from another offset, or the samples of random keys would cluster at the
-    # same quantiles.
+    # Each sorted batch is sampled from a different offset. Otherwise, the samples of random keys
+    # would cluster at the same quantiles.
     samples = sorted(
         key for number, run in enumerate(runs) for key in run[number * 97 % step :: step]
     )

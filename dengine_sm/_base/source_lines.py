@@ -32,12 +32,17 @@ def raised_at(error: BaseException) -> str:
     errors = [error]
     while (cause := errors[-1].__cause__) is not None and all(cause is not seen for seen in errors):
         errors.append(cause)
-    errors[:2] = reversed(errors[:2])  # later causes may have only the frames of a library
+    # The direct cause is searched first, and then the error itself. Deeper causes come last,
+    # because they may have only the frames of a library.
+    errors[:2] = reversed(errors[:2])
     return next(filter(None, (running_at(walk_tb(exc.__traceback__)) for exc in errors)), "")
 
 
 def running_at(stack: Iterable[tuple[FrameType, int]]) -> str:
-    """Return ` (file:line)` of a plugin's innermost frame, given the outermost frame first."""
+    """Return ` (file:line)` of the innermost frame of a plugin in a stack; empty if there is none.
+
+    `stack` has pairs of a frame and its line number, and begins with the outermost frame.
+    """
     places = {
         _package(frame.f_globals.get("__name__")): f" ({frame.f_code.co_filename}:{line})"
         for frame, line in stack
@@ -47,7 +52,8 @@ def running_at(stack: Iterable[tuple[FrameType, int]]) -> str:
 
 
 def _is_plugin(package: str) -> bool:
-    if package in sys.stdlib_module_names:  # an author's own mailbox.py hides Python's
+    # An author's own module, such as mailbox.py, may have the name of a standard module.
+    if package in sys.stdlib_module_names:
         file = str(attribute(sys.modules.get(package), "__file__"))
         return file.endswith(".py") and not file.startswith(_STDLIB)
     return package not in _NOT_PLUGINS

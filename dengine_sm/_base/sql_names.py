@@ -14,17 +14,17 @@ def distinct(names: Sequence[str], reserved: str = "\0") -> list[str]:
     def folded(name: str) -> bytes:
         return name.encode().lower()
 
-    valid = [name.replace("\0", "_") for name in names]
-    valid = ["_" * folded(name).startswith(reserved.encode()) + name for name in valid]
-    wanted, chosen = {*map(folded, valid)}, dict[bytes, str]()
-    for name in valid:
-        if folded(name) in chosen:
+    valid_names = [name.replace("\0", "_") for name in names]
+    valid_names = ["_" * folded(name).startswith(reserved.encode()) + name for name in valid_names]
+    taken_names, chosen_names = {*map(folded, valid_names)}, dict[bytes, str]()
+    for name in valid_names:
+        if folded(name) in chosen_names:
             numbered = (f"{name}_{number}" for number in count(2))
-            name = next(candidate for candidate in numbered if folded(candidate) not in wanted)
-            wanted.add(folded(name))
-        chosen[folded(name)] = name
+            name = next(candidate for candidate in numbered if folded(candidate) not in taken_names)
+            taken_names.add(folded(name))
+        chosen_names[folded(name)] = name
 
-    return [*chosen.values()]
+    return [*chosen_names.values()]
 
 
 def quoted(name: str) -> str:

@@ -1,8 +1,9 @@
 """Lets SIGTERM and Ctrl-C end a start that may wait minutes for other hosts.
 
-The handlers of gunicorn and uvicorn only set a flag, which they read after the start. So after the
-program's own handler, SIGTERM raises `SystemExit`, and Ctrl-C `KeyboardInterrupt`. The handler does
-not raise these itself, because it may run in a finalizer, or under gevent in the node's greenlet.
+The signal handlers of gunicorn and uvicorn only set a flag, which these servers read after the
+start. So this module first lets the program's own handler run, and then raises `SystemExit` for
+SIGTERM, or `KeyboardInterrupt` for Ctrl-C. It does not raise them inside the signal handler,
+because a handler may run in a finalizer, or under gevent in the node's greenlet.
 
 Nothing changes outside the main thread, or for a signal that the program ignores.
 """
@@ -44,7 +45,9 @@ def wait_unless_signalled(run: Callable[[_Wait], None], wait: Callable[[], _Wait
         with _listening(received.append):
             run(watch())
     except Exception:
-        if not received:  # the program's handler may have closed the connection
+        # After a signal, the error is ignored. It may only mean that the program's signal handler
+        # has closed the connection.
+        if not received:
             raise
 
     if received:
@@ -55,7 +58,8 @@ def wait_unless_signalled(run: Callable[[_Wait], None], wait: Callable[[], _Wait
 def loop_ended_by_signals(exit_code: int = _TERMINATED) -> Iterator[None]:
     """End the running event loop if SIGTERM or Ctrl-C comes during the block.
 
-    The exception is raised in a callback of the loop. In a task, it would look like a failed start.
+    `SystemExit` or `KeyboardInterrupt` is raised in a callback of the loop. If it were raised in an
+    asyncio task, it would look like a failed start.
     """
     loop = asyncio.get_running_loop()
     received: list[int] = []
@@ -65,8 +69,9 @@ def loop_ended_by_signals(exit_code: int = _TERMINATED) -> Iterator[None]:
             _raise_for(received.pop(), exit_code)
 
     def note(number: int) -> None:
-        # The program's handler may have cancelled the start, as that of `asyncio.run` does at
-        # Ctrl-C. Ending the loop would interrupt its clean-up, so the cancellation gets time.
+        # The program's handler may have cancelled the start, as the handler of `asyncio.run` does
+        # at Ctrl-C. Ending the loop now would interrupt the start's clean-up, so it ends a little
+        # later.
         received.append(number)
         loop.call_soon_threadsafe(loop.call_later, _CANCEL_S, end_loop)
 
@@ -96,7 +101,8 @@ class _Handler:
     def __call__(self, number: int, frame: FrameType | None) -> None:
         if callable(self.earlier):
             self.earlier(number, frame)
-        if self.listeners and not self._has_told:  # a second exit would interrupt the first
+        # Only the first signal is passed on, because a second exit would interrupt the first.
+        if self.listeners and not self._has_told:
             self._has_told = True
             self.listeners[-1](number)
 

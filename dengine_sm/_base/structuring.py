@@ -76,7 +76,11 @@ def structure(cls: type[T], table: Mapping[str, Any], *, where: str) -> T:
 
 @functools.cache
 def _basic_converter() -> Any:
-    """Return a converter without the types of `option_types.py`, as releases up to 0.13.0 had."""
+    """Return a cattrs converter that cannot read the additional types of `option_types.py`.
+
+    Releases up to 0.13.0 had only this converter. `_is_left_to_converter` uses it to find the types
+    that those releases could not read.
+    """
     return _new_converter()
 
 
@@ -118,7 +122,10 @@ def _converter() -> Any:
 
 
 def unreadable_fields(cls: type) -> dict[str, Annotation]:
-    """Return the fields of an attrs class that no file can set, each with the type at fault."""
+    """Return the fields of an attrs class that no configuration file can set.
+
+    The result maps each field's name to the part of its type that cannot be read from a file.
+    """
     _resolve_types(cls)
 
     unreadable = {}
@@ -126,7 +133,7 @@ def unreadable_fields(cls: type) -> dict[str, Annotation]:
         if not field.init or field.converter or "parse" in field.metadata or field.type is None:
             continue
 
-        # Another member of a union may have a form in a file.
+        # A mixed union is not reported, because a file may be able to give one of its members.
         is_union = option_types.is_mixed_union(field.type)
         for part in () if is_union else parts_of(field.type):
             if part is bytes or (part is not object and _has_no_hook(_converter(), part)):
@@ -147,10 +154,10 @@ def _has_no_hook(converter: Converter, type_: Annotation) -> bool:
 
 
 def _is_left_to_converter(field: attrs.Attribute[Any]) -> bool:
-    """Tell whether a field's own converter gets a value as it was written.
+    """Tell whether a field's value goes unconverted to the field's own attrs `converter`.
 
-    It does if cattrs itself cannot read the field's type, because released plugins parse such
-    values in their converters.
+    It does if the field has a converter and no `parse` function, and if releases up to 0.13.0 could
+    not read some part of its type. Released plugins parse such values in their converters.
     """
     if field.converter is None or field.type is None or "parse" in field.metadata:
         return False
@@ -159,7 +166,11 @@ def _is_left_to_converter(field: attrs.Attribute[Any]) -> bool:
 
 
 def _plain(value: Any, type_: Any) -> Any:
-    """Read an integer, a text or bytes; cattrs also passes the enums that derive from those."""
+    """Check that a value is an `int`, a `str` or `bytes`, as `type_` demands, and return it.
+
+    cattrs also calls this for an enum that derives from one of these types. The result is then the
+    enum's member for the value.
+    """
     if not issubclass(type_, Enum) or isinstance(value, type_):
         return _expect(value, type_)
     if _choices(type_):
@@ -181,7 +192,8 @@ def _path(value: Any, _: Any) -> Path:
 def _choices(type_: Any) -> Any:
     """Return the members of an enum or a literal type, by their text.
 
-    The result is empty for any other type, and if any member is not a text.
+    The result is empty for any other type, for an enum that defines `_missing_`, and if any member
+    is not a text.
     """
     members: list[Any] = []
     if typing.get_origin(type_) is typing.Literal:
@@ -271,22 +283,22 @@ def _class_hook(cls: Any, converter: Converter) -> Callable[[Any, Any], Any]:
     from cattrs.gen import make_dict_structure_fn, override
 
     _resolve_types(cls)
-    validated: dict[str, Any] = {
+    overrides: dict[str, Any] = {
         field.name: override(struct_hook=functools.partial(_validated, converter, field))
         for field in attrs.fields(cls)
         if field.validator or "parse" in field.metadata or field.name.endswith(_WITH_UNIT)
     }
-    validated |= {
+    overrides |= {
         field.name: override(struct_hook=functools.partial(_secret, converter, field))
         for field in attrs.fields(cls)
         if field.repr is False and field.init
     }
-    validated |= {
+    overrides |= {
         field.name: override(struct_hook=lambda value, _: value)
         for field in attrs.fields(cls)
         if field.init and _is_left_to_converter(field)
     }
-    structure_fields: Any = make_dict_structure_fn(cls, converter, **validated)
+    structure_fields: Any = make_dict_structure_fn(cls, converter, **overrides)
 
     def hook(value: Any, _: Any) -> Any:
         if not isinstance(value, Mapping):
@@ -333,7 +345,10 @@ def _parsed(field: Any, value: Any, type_: Any) -> Any:
 
 
 def number_of(name: str, value: Any) -> Any:
-    """Convert a size or a duration to a number in the unit that ends the setting's name."""
+    """Convert a size or a duration to a number, in the unit that the setting's name ends with.
+
+    For example, `"1m"` gives 60 for `timeout_s`, and 60000 for `timeout_ms`.
+    """
     unit = name.rpartition("_")[2]
     if isinstance(value, timedelta) and unit != "bytes":
         value /= timedelta(milliseconds=1 if unit == "ms" else 1000)

@@ -30,8 +30,8 @@ _QUERY = "dengine-sm-query"
 _IDLE_SHARE = 0.1
 _SAMPLE_S = 0.25
 _BUSY_SHARE, _STUCK_S = 0.25, 1.0
-"""In an overload, the pool grows only if the process uses less than this part of a core, or if no
-query has ended for this time.
+"""In an overload, `QueryThreads` adds a thread only if the process uses less than `_BUSY_SHARE` of
+a CPU core, or if no query has ended for `_STUCK_S` seconds.
 """
 
 
@@ -193,16 +193,21 @@ def _call(
 
 
 def _was_idle(since_s: float, cpu_s: float) -> bool:
-    """Tell whether this process has used hardly any CPU time for a while.
+    """Tell whether this process has used hardly any CPU time since the monotonic time `since_s`.
 
-    `since_s` and `cpu_s` are the monotonic time and the process's CPU time when that while began.
+    `cpu_s` is the process's CPU time at `since_s`. The result is False if too little time has
+    passed to tell.
     """
     took_s = time.monotonic() - since_s
     return took_s > 4 * _WAIT_S and time.process_time() - cpu_s < _IDLE_SHARE * took_s
 
 
 async def measure_parallel() -> int:
-    """Return how many queries can run without slowing each other; 0 while the process computes."""
+    """Estimate how many queries can run at once without slowing each other.
+
+    This watches the process's CPU time for a quarter of a second. The result is the largest size
+    of the thread pool if the process was nearly idle, and otherwise 0.
+    """
     began = time.monotonic(), time.process_time()
     await asyncio.sleep(_SAMPLE_S)
     return _MOST_THREADS if _was_idle(*began) else 0
@@ -215,8 +220,9 @@ class QueryThreads:
     needs. A query that has to wait behind slow queries gets an additional thread. A burst of quick
     queries gets none, because more threads would not speed it up.
 
-    In an overload, queries that compute get no additional threads, which would take the GIL from
-    the event loop. They run in a second pool, since the first has grown by then.
+    In an overload, queries that keep the CPU busy get no additional threads, because those threads
+    would take the GIL from the event loop. The queries of an overload run in a second pool, because
+    the first pool already has many threads by then.
 
     Args:
         are_independent: whether the queries never wait for each other. If they are slow while the
@@ -241,8 +247,8 @@ class QueryThreads:
     async def run(self, query: Callable[[], T], *, must_run: bool = False) -> T:
         """Run a query in a thread.
 
-        If the caller is cancelled, a query that has begun runs on. Any other is skipped, unless
-        `must_run` is set.
+        If the caller is cancelled, a query that has begun runs on. A query that has not begun is
+        skipped, unless `must_run` is set.
         """
         began_s: float | None = None
         is_wanted = True
@@ -287,7 +293,7 @@ class QueryThreads:
                 limit.parallel = _MOST_THREADS
 
     def _is_computing(self) -> bool:
-        """Tell whether the process has lately been busy, and queries still end."""
+        """Tell whether the process has lately kept the CPU busy, and a query has ended recently."""
         now_s = time.monotonic()
         (since_s, cpu_s, is_busy) = self._usage
         if (took_s := now_s - since_s) > _STUCK_S / 2:

@@ -1,4 +1,4 @@
-"""Lets the periodic work of an event loop share its wake-ups, which cost more than the work."""
+"""Lets the periodic jobs of an event loop wake up together, as a wake-up costs more than a job."""
 
 import asyncio
 
@@ -14,5 +14,6 @@ def until_tick(period_s: float) -> float:
     loop = asyncio.get_running_loop()
     # Each loop has a phase of its own, so that the threads of a process do not all wake at once.
     phase_s = hash(loop) % 997 / 997
-    # uvloop rounds delays to milliseconds, so a tick may come just before its multiple.
+    # uvloop rounds delays to milliseconds, so a sleep may end just before the multiple. Adding
+    # `_EARLY_S` then selects the following multiple instead of the same one again.
     return period_s - (loop.time() + phase_s + _EARLY_S) % period_s + _EARLY_S

@@ -29,7 +29,11 @@ def is_on() -> bool:
 
 
 def current(*, only_sampled: bool = False) -> Carrier:
-    """Return the context of the current span; it is empty if there is none."""
+    """Return the W3C trace headers for the current span, to pass to another thread or process.
+
+    The result is empty if there is no span, or if `only_sampled` is set and the span is not
+    sampled.
+    """
     if not is_on():
         return {}
     carrier: dict[str, str] = {}
@@ -72,7 +76,10 @@ def under(parent: Carrier) -> Iterator[None]:
 
 
 def bound(function: F) -> F:
-    """Return a function that runs under the current span, also in another thread."""
+    """Wrap a function, so that its spans become children of the span that is current now.
+
+    That also holds if the function is called in another thread.
+    """
     return under(current())(function) if is_on() else function
 
 

@@ -25,7 +25,7 @@ often it checks meanwhile.
 
 
 class Call(NamedTuple):
-    """Describes a call of an async connection's method, for the report that it was never awaited.
+    """Describes a call of an async connection's method, for a message that it was never awaited.
 
     `text` leaves out the arguments, which may hold a user's data.
     """
@@ -35,7 +35,7 @@ class Call(NamedTuple):
 
 
 class TaskCalls:
-    """Notices when one run of a task calls an async connection and forgets to await the call.
+    """Notices when one attempt of a task calls an async connection and forgets to await the call.
 
     Such a call counts as dropped once its coroutine is deleted without having begun. Any thread may
     use this object.
@@ -52,15 +52,20 @@ class TaskCalls:
         coroutines.
         """
         self.sending: set[object] = set()
-        """The task's commands that a connection has accepted, and has not answered yet. The task's
-        outcome goes straight to the node, and must not overtake the connection's queue.
+        """The task's commands that a connection has accepted, and has not answered yet.
+
+        The task's outcome is held back until they are answered. The outcome goes straight to the
+        node, and would otherwise overtake the commands in the connection's queue.
         """
         self._dropped: list[Call] = []
         self._has_ended = False
         self._lock = threading.RLock()
 
     def watch_sending(self) -> Callable[[], bool]:
-        """Return a function that tells whether all that is being sent now has been answered."""
+        """Return a function that tells whether all commands that are now in `sending` have ended.
+
+        Commands that the task sends later do not count.
+        """
         return partial(self.sending.isdisjoint, [*self.sending])
 
     def _has_waiting_command(self) -> bool:
@@ -149,7 +154,9 @@ class _WatchedCoroutine(_StandIn, Coroutine[Any, Any, Any]):
 
     def __del__(self) -> None:
         if id(self) in self._calls.waiting:
-            self.__wrapped__.close()  # the task's report replaces Python's warning
+            # Closing the coroutine suppresses Python's own warning that it was never awaited.
+            # `note_drop` has the call reported instead.
+            self.__wrapped__.close()
             self._calls.note_drop(id(self))
 
 
@@ -171,7 +178,8 @@ class _WatchedMethod(_StandIn):
         coroutine = self.__wrapped__(*args, **kwargs)
         if (calls := TASK_CALLS.get()) is None:
             return coroutine
-        # Only the method of a `Machine` is named: any other argument may hold a user's data.
+        # The text names the first argument only if that is a method of a `Machine`. Any other
+        # argument may hold a user's data.
         method = getattr(args[1], "function", None) if args[1:] else None
         text = f"{self.__name__}({getattr(method, '__qualname__', '...' if args[1:] else '')})"
         return _WatchedCoroutine(coroutine, calls, Call(text, self._is_command))
@@ -181,10 +189,10 @@ class _WatchedMethod(_StandIn):
 
 
 def watched_command(method: F) -> F:
-    """Mark an async method that changes the state, to report a task that never awaits the call."""
+    """Decorate an async method that changes the state, to notice a task that never awaits it."""
     return cast("F", _WatchedMethod(method, is_command=True))
 
 
 def watched_call(method: F) -> F:
-    """Mark an async method that is not a command, to report a task that never awaits the call."""
+    """Decorate an async method that is not a command, to notice a task that never awaits it."""
     return cast("F", _WatchedMethod(method, is_command=False))

@@ -37,7 +37,7 @@ def _set_results(outcomes: list[tuple[asyncio.Future[Any], object]]) -> None:
 
 
 class Deadlines:
-    """Ends the waits for futures after one fixed time, with one timer for each event loop.
+    """Limits each wait for a future to `limit_s`, with only one timer for each event loop.
 
     The timer runs in the caller's event loop, because a command may block the node's event loop.
     """
@@ -48,7 +48,7 @@ class Deadlines:
         """For each event loop, its awaited futures with their deadlines, the earliest first."""
 
     async def wait(self, future: asyncio.Future[Any]) -> Any:
-        """Return the result of a future; None if the time is over."""
+        """Return the result of a future, or None if it has none after `limit_s`."""
         loop = future.get_loop()
         if (waiting := self._waiting.get(loop)) is None:
             waiting = self._waiting[loop] = {}

@@ -18,7 +18,7 @@ _PASSWORD_IN_URL = re.compile("://[^:/@]*(:[^/]+@)")
 
 
 def load_target(scheme: str, url: str) -> BackupTarget:
-    """Return the checked target of the plugin that takes a scheme."""
+    """Construct and check the backup target for a URL, with the plugin for the URL's scheme."""
     backend = find_by_scheme(BackupBackend, scheme)
     return checked(backend.name, _constructed(backend, url))
 
@@ -54,7 +54,10 @@ def checked(name: str, target: BackupTarget) -> BackupTarget:
 
 
 def check_strictly(name: str, target: BackupTarget, url: str) -> None:
-    """Raise for two mistakes that a node tolerates: no `delete`, and a password in `name`."""
+    """Raise `ContractViolationError` for two mistakes of a backup target that a node tolerates.
+
+    The target has no `delete` method of its own, or its `name` shows the password of the URL.
+    """
     findings = []
     if "delete" in stubs_in(target, BackupTarget):
         findings.append(f"delete: {ONLY_A_STUB}")

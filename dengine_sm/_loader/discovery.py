@@ -59,7 +59,10 @@ BUNDLED_SCHEMES: Mapping[type, Mapping[str, str]] = {
 
 
 def installed(kind: type[Plug]) -> list[Installed]:
-    """List what all plugins register of a kind; a broken plugin is listed with its error."""
+    """List the plugs of one kind, such as `Backend`, that the installed plugins register.
+
+    A plugin that does not load is listed with its error.
+    """
     return list_plugs(kind, points_in_force(kind), reserved_names)
 
 
@@ -113,7 +116,10 @@ def _load_named(points: Iterable[EntryPoint], kind: type[Plug], name: str) -> li
 
 
 def _without_entry_point(kind: type[Plug], name: str) -> list[Plug]:
-    """Find a plug whose name is that of no entry point."""
+    """Find a registered object, such as a `Backend`, whose name no entry point has.
+
+    This imports all plugins. If none registers the name, it tries the module `dengine_sm_NAME`.
+    """
     # A backend that was written for contract version 1 needs no entry point of its own.
     by_owner: dict[str, Plug] = {
         item.distribution: item.plug for item in installed(kind) if item.name == name and item.plug
@@ -124,12 +130,16 @@ def _without_entry_point(kind: type[Plug], name: str) -> list[Plug]:
 
 
 def installed_spelling(kind: type[Plug], name: str) -> str:
-    """Return the one installed name that differs only in letter case; otherwise `name`."""
+    """Correct the letter case of a backend's or a log's name to that of the installed plugin.
+
+    `name` is returned unchanged unless exactly one installed name matches it when case is ignored.
+    """
     other_names = installed_entry_points(GROUP).names - {name}
     if name.lower() not in map(str.lower, other_names):
         return name
 
-    # An entry point may be for another kind, and a backend for contract version 1 may have none.
+    # The names of the entry points are not enough. An entry point may register another kind of
+    # plug, and a backend for contract version 1 may have no entry point.
     similar = {item.name for item in installed(kind) if item.name.lower() == name.lower()}
     return similar.pop() if len(similar) == 1 else name
 
@@ -157,15 +167,15 @@ def find_by_scheme(kind: type[UrlPlug], scheme: str) -> UrlPlug:
 def _with_scheme(kind: type[UrlPlug], scheme: str) -> list[UrlPlug]:
     # The plugin is usually named after its scheme, and then no other plugin has to be imported.
     with suppress(BackendNotFoundError):
-        likely = find(kind, BUNDLED_SCHEMES[kind].get(scheme, scheme))
-        if scheme in likely.schemes:
-            return [likely]
+        likely_plug = find(kind, BUNDLED_SCHEMES[kind].get(scheme, scheme))
+        if scheme in likely_plug.schemes:
+            return [likely_plug]
 
     return taking_scheme(scheme, installed(kind))
 
 
 def is_backup_url(scheme: str, url: str) -> bool:
-    """Tell whether a URL names a backup, where it could also name a log."""
+    """Tell whether a URL names a backup target rather than a commit log."""
     if scheme in BUNDLED_SCHEMES[BackupBackend]:
         return True
 
@@ -188,7 +198,10 @@ def _not_found(kind: type[Plug], name: str, points: Sequence[EntryPoint]) -> Plu
 
 
 def _hint_for_installed(kind: type[Plug], name: str, points: Sequence[EntryPoint]) -> str:
-    """Explain why the entry points of a name give no plug of a kind."""
+    """Return a hint for a plugin that is installed, but registers nothing of the wanted kind.
+
+    The hint says what the plugin registers instead, or which hook it lacks.
+    """
     nouns = [hook.noun for other, hook in HOOKS.items() for point in points if _load(point, other)]
     if nouns:
         return f". {name!r} is a {' and a '.join(nouns)}"
@@ -244,17 +257,19 @@ def _hint_on_metadata(name: str | None = None) -> str:
         metadata_path(distribution): entry_points_of(distribution)
         for distribution in distributions()
     }
-    readable = [point for points in by_path.values() for point in points or ()]
+    readable_points = [point for points in by_path.values() for point in points or ()]
 
-    for point in readable:
+    for point in readable_points:
         if name in (None, point.name) and _is_misspelt_group(point.group):
             return (
                 f". {distribution_of(point)} has the entry point {point.name!r} in the group "
                 f"{point.group!r}: write [project.entry-points.{GROUP}], and install it again"
             )
 
-    damaged = [path for path, points in by_path.items() if points is None]
-    return "".join(f". {path}/entry_points.txt is damaged: install that again" for path in damaged)
+    damaged_paths = [path for path, points in by_path.items() if points is None]
+    return "".join(
+        f". {path}/entry_points.txt is damaged: install that again" for path in damaged_paths
+    )
 
 
 def _is_misspelt_group(group: str) -> bool:

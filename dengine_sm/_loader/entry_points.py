@@ -1,4 +1,7 @@
-"""Imports the plugin of an entry point, and asks its hooks for the *plugs* that it registers."""
+"""Imports the plugin of an entry point, and asks its hooks what it registers.
+
+A *plug* is an object that a plugin registers, such as a `Backend`, and its class is its *kind*.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,10 @@ Plug = TypeVar("Plug", Backend, LogBackend, BackupBackend, CliCommand)
 UrlPlug = TypeVar("UrlPlug", LogBackend, BackupBackend)
 """A plug that a URL can select."""
 _ReservedNames = Callable[[], set[str]]
-"""Returns the names of the entry points. It is called after the import, which may add some."""
+"""Returns the names that only the entry point of the same name may register.
+
+It is called after a plugin's import, because that import may add entry points.
+"""
 
 
 class _Hook(NamedTuple):
@@ -82,7 +88,10 @@ def implied_points(name: str) -> list[EntryPoint]:
 def list_plugs(
     kind: type[Plug], points: Iterable[EntryPoint], reserved: _ReservedNames
 ) -> list[Installed]:
-    """List what `load_plugs` gives for each entry point, or else its error."""
+    """Import the plugins of some entry points, and list their plugs of one kind.
+
+    A plugin that does not load is listed with its error.
+    """
     listed = []
     for point in sorted(points, key=lambda point: point.name):
         item = partial(
@@ -106,7 +115,7 @@ def taking_scheme(scheme: str, listed: Iterable[Installed]) -> list[Any]:
 def load_plugs(point: EntryPoint, kind: type[Plug], reserved: _ReservedNames) -> list[Plug]:
     """Import the plugin of an entry point, and return its plugs of one kind.
 
-    A plug is left out if its name is `reserved` for another entry point.
+    A plug is left out if its name belongs to another entry point. `reserved` returns those names.
     """
     hook = HOOKS[kind].name
     is_built_in = point.value == BUILT_IN_MODULE
@@ -157,7 +166,10 @@ def _call_hook(point: EntryPoint, hook: str) -> list[Any]:
 
 
 def _skip_annotations(plugin: object) -> None:
-    """Give pluggy the signatures of a plugin's hooks, or it would evaluate their annotations."""
+    """Keep pluggy from evaluating the annotations of a plugin's hooks on Python 3.14 and later.
+
+    Each hook gets a `__signature__` whose annotations are text, which pluggy then uses.
+    """
     names = dir(plugin) if sys.version_info >= (3, 14) else []
     for name in names:
         member = inspect.getattr_static(plugin, name, None)
@@ -172,7 +184,8 @@ def _names_without_entry_point(
     """Return the names that a plugin registers although no entry point has them.
 
     Raises:
-        PluginError: the plugin has metadata, and such a plug is not for contract version 1.
+        PluginError: one of those names belongs to a plug that was not written for contract version
+            1. A plugin without a distribution's metadata, as in a bundle, is never refused.
     """
     names = {plug.name for plug in plugs} - {point.name}
     if not names:
@@ -180,9 +193,9 @@ def _names_without_entry_point(
     names -= reserved()
 
     for_version_1 = {plug.name for plug in plugs if hasattr(plug.factory, "durability_for")}
-    refused = names - for_version_1
-    if refused and point.dist:
-        listed = ", ".join(map(repr, sorted(refused)))
+    refused_names = names - for_version_1
+    if refused_names and point.dist:
+        listed = ", ".join(map(repr, sorted(refused_names)))
         problem = f" registers {listed}, expected an entry point of that name for each"
         raise _load_error(point, problem)
     return names

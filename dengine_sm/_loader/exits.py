@@ -1,4 +1,4 @@
-"""Turns a plugin's `sys.exit()` into an error where it would end a check as a success."""
+"""Turns a plugin's `sys.exit(0)` into an error, so that it cannot make a check look passed."""
 
 from __future__ import annotations
 

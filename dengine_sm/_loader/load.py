@@ -41,7 +41,10 @@ ON = " on "
 """Joins the names of a `Machine` and its storage, in the status and in the data directory."""
 
 DEFAULT_STORAGE = ("file", "memory", "machine")
-"""The backends that do not count as a choice of storage for a `Machine`, and need no check."""
+"""The backends that mean that the user has chosen no storage plugin for a `Machine`.
+
+The loader gives a `Machine` on these backends no trial run.
+"""
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -54,6 +57,7 @@ class _Configured(NamedTuple):
     survives: Survives
     """Which crashes the state survives with these options."""
     names: SetOptions
+    """Which options the configuration has changed from their defaults."""
 
     def create(self, directory: Path) -> StateMachine:
         """Construct a machine of the backend."""
@@ -83,7 +87,8 @@ def named_machine(name: str, section: StateMachineSection) -> MachineSource:
 def backend_source(name: str, table: object = None, *, is_thorough: bool = False) -> MachineSource:
     """Find a backend, configure it with a table of options, and check its state machine.
 
-    See `check_machine` for `is_thorough`.
+    With `is_thorough`, the machine's storage engine also has to pass the test scenarios (see
+    `check_machine`), and options that no configuration can set are logged.
 
     Raises:
         PluginError, ConfigError: see `NodeBuilder.build`.
@@ -103,7 +108,9 @@ def backend_source(name: str, table: object = None, *, is_thorough: bool = False
 
 
 def options_set_by(name: str, table: object) -> SetOptions:
-    """Return which options of a backend a table sets, without running the backend.
+    """Return the names of the backend's options that a table changes from their defaults.
+
+    This imports the backend's plugin, but constructs no state machine.
 
     Raises:
         PluginError, ConfigError: see `NodeBuilder.build`.
@@ -112,7 +119,7 @@ def options_set_by(name: str, table: object) -> SetOptions:
 
 
 def _configured(name: str, table: object) -> _Configured:
-    """Take the loader's first two steps: find a backend, and structure its options."""
+    """Find a backend, check its contract version, and convert a table to its options object."""
     backend = find(Backend, name)
     if backend.contract_version not in range(OLDEST_CONTRACT_VERSION, CONTRACT_VERSION + 1):
         raise ContractViolationError(
@@ -133,7 +140,7 @@ def _configured(name: str, table: object) -> _Configured:
 def _checked(
     source: MachineSource, options: object = None, *, is_thorough: bool = False
 ) -> MachineSource:
-    """Take the last two steps: check a machine's methods, and give it a trial run."""
+    """Check a machine's methods, and give it a trial run; return `source` with what that showed."""
     is_of_a_plugin = source.options.backend not in ("", *DEFAULT_STORAGE)
     mask = mask_of(options)
     observed = check_machine(
@@ -179,7 +186,10 @@ def _name_of_factory(factory: object) -> str:
 
 
 def declared_survives(machine: object) -> Survives:
-    """Return what a class or a factory declares that its state survives."""
+    """Return the `survives` attribute of a machine's class or factory, as a `Survives`.
+
+    It says which crashes the stored state survives. A missing or unknown value gives `NOTHING`.
+    """
     declared = attribute(machine, "survives")
     for survives in Survives:
         if declared in (survives, survives.value):
@@ -205,7 +215,7 @@ def survival_text(survives: Survives) -> str:
 def machine_on_storage(
     name: str, application: Backend, section: StateMachineSection
 ) -> MachineSource:
-    """Return the source of a `Machine` that runs on the configured backend's storage engine."""
+    """Return the `MachineSource` for a `Machine` on the configured backend's storage engine."""
     on_engine = application.on_engine
     assert on_engine is not None
 
@@ -234,14 +244,17 @@ def machine_on_storage(
     if is_default:
         return source
 
-    # This raises if the chosen backend has no engine. The check below would report that as a fault
-    # of the plugin.
+    # This constructs a machine, and so raises `ConfigError` if the chosen backend has no engine. If
+    # the check below met that error first, it would report it as a fault of the plugin.
     source.formats()
     return _checked(source, storage.options)
 
 
 def _storage_name(name: str, application: Backend, section: StateMachineSection) -> str:
-    """Return the backend that stores a `Machine`, which `storage` or `backend` may name."""
+    """Return the name of the backend that stores a `Machine`; by default, `file`.
+
+    Either of the settings `storage` and `backend` may name it, and they must not disagree.
+    """
     in_backend = _storage_in_backend(name, application, section.backend)
     if in_backend and section.storage not in ("", in_backend):
         raise ConfigError(
@@ -252,7 +265,10 @@ def _storage_name(name: str, application: Backend, section: StateMachineSection)
 
 
 def _storage_in_backend(name: str, application: Backend, setting: str) -> str:
-    """Return the setting `backend` if it chooses a storage; empty if it does not."""
+    """Return the value of the setting `backend` if that chooses the storage for a `Machine`.
+
+    The result is empty if the setting names a default backend, or names a `Machine` itself.
+    """
     if setting in DEFAULT_STORAGE:
         return ""
 
@@ -271,7 +287,10 @@ def _storage_in_backend(name: str, application: Backend, setting: str) -> str:
 
 
 def checked_log(name: str | CommitLog, config: NodeConfig) -> CommitLog:
-    """Construct a log, if its name is given, and check it; nothing is opened."""
+    """Return a commit log whose methods have been checked, without opening it.
+
+    `name` is either the name of a log plugin, whose log is then constructed, or the log itself.
+    """
     if not isinstance(name, str):
         check_log(type(name).__name__, name)
         return name

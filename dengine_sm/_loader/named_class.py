@@ -1,4 +1,7 @@
-"""Decides whether the NAME of `check` or of the kit is MODULE:CLASS, and imports that class."""
+"""Tells whether a user has named a class or a backend to be checked, and imports a named class.
+
+`dengine-sm check` and the conformance kit accept both a backend's name and `MODULE:CLASS`.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,9 @@ def names_a_class(name: str, *, may_load_all_plugins: bool = False) -> bool:
     if name not in installed_entry_points(GROUP).names:
         if not may_load_all_plugins:
             return True
-        inputs.search_first_in(Path.cwd())  # or an installed copy would hide the user's module
+        # The working directory goes first before plugins are imported. Otherwise, an installed
+        # copy of the user's module could be imported in its place.
+        inputs.search_first_in(Path.cwd())
 
     try:
         find(Backend, name)

@@ -19,8 +19,10 @@ from dengine_sm._loader.hooks import Backend, LogBackend
 from dengine_sm.errors import ConfigError, ContractViolationError, DEngineError
 
 IS_LOGGED = "dengine_sm.is_logged"
-"""The key in a field's `metadata` that marks an option whose value the log keeps, such as a limit
-of the key-value store. A node or a tool that lacks such an option gives the same results.
+"""The key in a field's `metadata` that marks an option whose value is stored in the commit log.
+
+An example is a limit of the key-value store. A node or a tool gives the same results even if its
+configuration lacks such an option, so `set_options` leaves the option out.
 """
 
 _LOCATION_NAME = re.compile(r"(.*_)?(url|dsn)")
@@ -32,7 +34,10 @@ logger = logging.getLogger("dengine_sm.node")
 
 @attrs.frozen
 class SetOptions:
-    """Which options of a backend are set, by their names; their values may be secrets."""
+    """The names of the options that a configuration has changed for a backend.
+
+    The values are not kept, because they may be secrets.
+    """
 
     backend: str = ""
     """The backend that gets the options; empty for a custom machine that the program gives."""
@@ -121,15 +126,21 @@ def warn_of_unreadable(plug: Backend | LogBackend) -> None:
 
 
 def set_options(backend: Backend, table: object, options: object) -> SetOptions:
-    """Return the names of the options that a table has set; `options` is its structured form."""
+    """Return the names of the backend's options that `table` changes from their defaults.
+
+    `options` is the object that was built from `table`. Options that are marked with `IS_LOGGED`
+    are left out.
+    """
     if not attrs.has(backend.options):
         return SetOptions(backend.name)
 
     fields = attrs.fields(backend.options)
-    noted = [field for field in fields if field.init and not field.metadata.get(IS_LOGGED)]
-    given = [field for field in noted if not isinstance(table, Mapping) or field.name in table]
-    changed = [field.name for field in given if not _has_default(options, field)]
-    return SetOptions(backend.name, frozenset(changed))
+    noted_fields = [field for field in fields if field.init and not field.metadata.get(IS_LOGGED)]
+    given_fields = [
+        field for field in noted_fields if not isinstance(table, Mapping) or field.name in table
+    ]
+    changed_names = [field.name for field in given_fields if not _has_default(options, field)]
+    return SetOptions(backend.name, frozenset(changed_names))
 
 
 def _has_default(options: object, field: attrs.Attribute[Any]) -> bool:

@@ -40,7 +40,10 @@ _loaded: dict[tuple[type, str], PluginStatus] = {}
 
 
 def note_origin(point: EntryPoint, kind: type, name: str) -> None:
-    """Note that an entry point has registered a name."""
+    """Remember the distribution and version of the plugin that has registered `name`.
+
+    A node shows them in its status. Built-in backends and logs, and commands, are not recorded.
+    """
     if kind not in _KINDS or point.module == BUILT_IN_MODULE:
         return
 
@@ -53,6 +56,9 @@ def note_origin(point: EntryPoint, kind: type, name: str) -> None:
 
 
 def origins_of(kind: type, name: str) -> tuple[PluginStatus, ...]:
-    """Return the plugin that has registered a name; a built-in backend or log has none."""
+    """Return the plugin that has registered a name, as a tuple of one item.
+
+    The tuple is empty for a built-in backend or log, and for a name that was never loaded.
+    """
     status = _loaded.get((kind, name))
     return () if status is None else (status,)

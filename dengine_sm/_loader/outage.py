@@ -23,8 +23,10 @@ _OF_A_NETWORK = (ConnectionError, TimeoutError, socket.gaierror)
 def is_outage(error: BaseException, *, is_on_server: bool) -> bool:
     """Tell whether an error at a plugin's first use of its storage says that the storage is down.
 
-    For a state in a directory, an `OSError` that is not a network error is the plugin's mistake,
-    such as a wrong path.
+    `is_on_server` says that the plugin keeps its state on a database server. Every `OSError` then
+    counts as an outage. For a state in a directory, only network errors count, because any other
+    `OSError` is the plugin's mistake, such as a wrong path. A `StorageError` counts in both cases,
+    unless it is a `CorruptionError`.
     """
     if isinstance(error, StorageError):
         return not isinstance(error, CorruptionError)
@@ -55,7 +57,7 @@ def _without_option(text: str, options: Any, name: str) -> str:
     for secret, shown in secrets_in({name: _as_written(value)}, type(options)):
         text = text.replace(secret, shown)
 
-    # A driver may also quote a password apart from its URL.
+    # A database driver may also quote a URL's password without the rest of the URL.
     return without_secrets(text, value) if isinstance(value, str) else text
 
 

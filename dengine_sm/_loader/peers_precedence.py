@@ -3,8 +3,10 @@
 The loader has a rule for this one name, because an upgrade of the etcd plugin adds the entry point
 `peers`, and must not break a plugin of another project that already has that name or scheme.
 
-Such a *rival* keeps what it has, and the bundled plugin gets the rest. The rule holds for each kind
-separately: a backend named `peers` leaves the bundled log and the bundled command in place.
+A plugin of another project is called a *rival* here. A rival keeps the name or the scheme that it
+has, and the bundled etcd plugin gets whichever is left. The rule holds separately for backends,
+logs, backup targets and commands: a rival's backend named `peers` leaves the bundled log and the
+bundled command in place.
 """
 
 from __future__ import annotations
@@ -37,7 +39,10 @@ _BUNDLED_PEERS = "dengine_sm_etcd.peers"
 
 
 def _namesakes(kind: type[Plug]) -> list[Installed]:
-    """List the rivals that have the name `peers`, and import no other plugin."""
+    """List what plugins of other projects register under the name `peers`.
+
+    No plugin with another name is imported.
+    """
     points = [rival for rival in _other_points() if rival.name == PEERS] or implied_points(PEERS)
     return [rival for rival in _listed(kind, points) if rival.name == PEERS]
 
@@ -66,8 +71,13 @@ def reserved_names() -> set[str]:
 
 
 def points_in_force(kind: type[Plug]) -> list[EntryPoint]:
-    """Return the installed entry points, without the bundled `peers` if a rival has its name."""
-    # The bundled plugin has no backend, and a rival's backend may have no entry point.
+    """Return the installed entry points in which to look for one kind of object, such as logs.
+
+    The bundled entry point `peers` is left out for backends, and if a plugin of another project
+    registers an object of this kind under that name.
+    """
+    # Backends need no search for a rival, because the bundled plugin registers no backend. The
+    # search could also miss a rival's backend, which may have no entry point.
     if kind is Backend or _namesakes(kind):
         return _other_points()
     return [*installed_entry_points(GROUP)]
@@ -76,7 +86,11 @@ def points_in_force(kind: type[Plug]) -> list[EntryPoint]:
 def with_peers_scheme(
     kind: type[UrlPlug], find: Callable[[type[UrlPlug], str], UrlPlug]
 ) -> list[UrlPlug]:
-    """Return the rivals that take `peers://`, or else the log that `find` gives for `peers`."""
+    """Return the logs or backup targets that take `peers://` URLs.
+
+    Those of other projects win, and among them the ones named `peers`. If there are none and a log
+    is wanted, the result is the log that `find` returns for the name `peers`, if any.
+    """
     if rivals := taking_scheme(PEERS, _rivals(kind)):
         return [rival for rival in rivals if rival.name == PEERS] or rivals
 
@@ -90,9 +104,10 @@ def with_peers_scheme(
 
 
 def is_for_a_rival_backup(url: str) -> bool:
-    """Tell whether a `peers://` URL is left to the backup target of a rival.
+    """Tell whether a `peers://` URL names the backup target of another project's plugin.
 
-    The bundled log keeps only the URLs that it accepts, which name its hosts and its secret file.
+    It does if such a target takes the scheme, unless the bundled log accepts the URL. The bundled
+    log accepts only URLs that name its hosts and its secret file.
     """
     if not taking_scheme(PEERS, _rivals(BackupBackend)):
         return False

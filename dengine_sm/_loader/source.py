@@ -61,13 +61,14 @@ class MachineSource:
     """The `len()` of a new machine, if the loader has seen it."""
     options: SetOptions = attrs.field(default=SetOptions(), kw_only=True)
     plugins: tuple[PluginStatus, ...] = attrs.field(default=(), kw_only=True)
-    """The plugins that have the machine and its storage."""
+    """The plugins that provide the machine and its storage."""
     mask: Mask = attrs.field(default=str, kw_only=True)
     """Hides the secrets of the backend's options in the text of one of its errors."""
 
     def sample(self) -> StateMachine:
         """Return a machine whose attributes may be inspected; it must not be started."""
-        with scratch_directory() as scratch:  # a constructor that breaks START-1 writes there
+        # A constructor must touch no file (START-1). If it writes anyway, the files end up here.
+        with scratch_directory() as scratch:
             return self.create(scratch)
 
     def formats(self) -> list[str]:
@@ -92,9 +93,10 @@ class MachineSource:
             error.__suppress_context__ = True
 
     def claim(self, directory: Path) -> None:
-        """Write a new `STATE_ID` into a state's directory, if the machine stores data elsewhere.
+        """Give a state's directory a new `STATE_ID` file, if the machine stores data elsewhere.
 
-        Call this before the machine starts, so that `discard` can later destroy all of that data.
+        That file identifies the state's data on a server. Call this before the machine starts, so
+        that `discard` can later destroy all of that data.
         """
         if self.destroys:
             create_identity(directory, self.name)
@@ -129,7 +131,7 @@ class MachineSource:
         remove_directory(directory)
 
     def discard_tree(self, root: Path) -> None:
-        """Remove a scratch directory, after destroying the states that were left in it."""
+        """Remove a scratch directory, after deleting each state in it as `discard` does."""
         for directory in states_under(root):
             self.discard(directory)
         remove_directory(root)
@@ -171,7 +173,10 @@ async def install_into(machine: StateMachine, metadata: SnapshotMetadata, direct
 
 
 async def snapshot_into(directory: Path, machine: StateMachine) -> SnapshotMetadata:
-    """Write a machine's state into an empty directory; it must apply no entry meanwhile."""
+    """Write a snapshot of a machine's state into an empty directory, and return its metadata.
+
+    The machine must apply no entry meanwhile.
+    """
     last = machine.last_applied()
     checksum = await machine.generate_snapshot_data(directory, last)
     return SnapshotMetadata(last, checksum, format_of(machine))

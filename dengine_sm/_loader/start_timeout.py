@@ -12,7 +12,11 @@ from dengine_sm.errors import DEngineError
 
 
 def start_timeout_of(section: LogSection) -> float | None:
-    """Return the result of `LogBackend.start_timeout_s`; None if the log's usual timeout holds."""
+    """Return how long a starting node waits for the servers of the configured log.
+
+    The log's plugin decides this with `LogBackend.start_timeout_s`. None means that the log's usual
+    timeout applies.
+    """
     if section.engine == LogSection().engine:
         return None
 

@@ -1,4 +1,8 @@
-"""Compares the methods of a state machine or a log with its protocol, and calls none of them."""
+"""Compares the methods of a state machine or a log with its protocol, and calls none of them.
+
+Each mismatch is a *finding*: a line of text that begins with the name of the member. A *stub* is a
+method that a class has only inherited from a protocol, and that does nothing.
+"""
 
 from __future__ import annotations
 
@@ -85,14 +89,17 @@ logger = logging.getLogger("dengine_sm.node")
 
 def check_structure(machine: object) -> list[str]:
     """Compare a machine's methods with those of the contract, and return the findings."""
-    broken, _ = check_capabilities(machine)
-    return broken + missing_in(machine, StateMachine)
+    violations, _ = check_capabilities(machine)
+    return violations + missing_in(machine, StateMachine)
 
 
 def check_and_warn(name: str, machine: object) -> list[str]:
-    """Return the findings of `check_structure`, and log the mistakes that the node tolerates."""
-    _, ignored = check_capabilities(machine)
-    for finding in ignored:
+    """Return the ways in which a machine's methods break the contract.
+
+    Lesser mistakes, which the node tolerates, are logged as warnings.
+    """
+    _, ignored_findings = check_capabilities(machine)
+    for finding in ignored_findings:
         located = _located(finding, machine)
         logger.warning("the node ignores a method of the state machine %r: %s", name, located)
 
@@ -110,12 +117,17 @@ def check_and_warn(name: str, machine: object) -> list[str]:
 def storage_engine_of(machine: object) -> Engine | None:
     """Return the storage engine of a machine that has not been checked yet, if it has one."""
     engine: Engine = attribute(machine, "storage_engine")
-    is_engine = hasattr(engine, "max_key_bytes")  # the machine may mean something else by the name
+    # An attribute named `storage_engine` may also be something else than an engine.
+    is_engine = hasattr(engine, "max_key_bytes")
     return engine if is_engine else None
 
 
 def _optional_findings(engine: Engine) -> list[str]:
-    """Compare an engine with each optional protocol of which it has a member."""
+    """Return the mistakes in an engine's optional members.
+
+    An engine that has one method of an optional protocol is compared with that whole protocol. Its
+    `lock_files` is checked too.
+    """
     findings = []
     for protocol in (SupportsDestroy, SupportsSealing, SupportsLateCheck):
         if any(attribute(engine, method) is not None for method in methods_of(protocol)):
@@ -128,7 +140,7 @@ def _optional_findings(engine: Engine) -> list[str]:
 
 
 def check_instance(name: str, machine: object) -> None:
-    """Check the methods of a machine that may hold data; none of them is called.
+    """Check the methods of a machine instance without calling any, because it may hold real data.
 
     Raises:
         PluginError: `findings` has everything that was found.
@@ -144,7 +156,10 @@ def check_instance(name: str, machine: object) -> None:
 
 
 def check_can_install(machine: object) -> None:
-    """Raise `PluginError` if `apply_snapshot_from_file` is a stub, which would lose the state."""
+    """Raise `PluginError` if a machine has not implemented `apply_snapshot_from_file`.
+
+    The protocol's stub does nothing, so installing a snapshot with it would lose the state.
+    """
     method = "apply_snapshot_from_file"
     if method in stubs_in(machine, StateMachine):
         refuse("state machine", type(machine).__name__, [f"{method}: {ONLY_A_STUB}"], machine)
@@ -223,7 +238,8 @@ def _store_findings(store: object, is_open: bool) -> list[str]:
 
     for name, requirement in _STORE_ATTRIBUTES.items():
         value = attribute(store, name)
-        is_due = is_open or name == "name"  # a store may learn its limits from its server
+        # The limits are checked only once the store is open, as it may learn them from its server.
+        is_due = is_open or name == "name"
         if is_due and not requirement.is_met_by(value):
             findings.append(f"{name}: {_problem_of(value, requirement)}")
     return findings
@@ -242,7 +258,10 @@ def _problem_of(value: object, requirement: _Requirement) -> str:
 
 
 def missing_in(owner: object, *protocols: type) -> list[str]:
-    """Return a finding for each method that is missing, does not fit, or is only a stub."""
+    """Return a finding for each method of the protocols that `owner` lacks or defines wrongly.
+
+    A method that is only the protocol's inherited stub is a finding if `_NEEDED` lists it.
+    """
     findings = []
     for name, expected in methods_of(*protocols).items():
         findings += mismatches(expected, attribute(owner, name))

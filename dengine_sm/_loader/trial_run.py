@@ -147,8 +147,8 @@ def check_machine(
         create: constructs a machine on a directory.
         survives: what the machine's state is declared to survive.
         is_thorough: whether an engine must also pass the scenarios of `storage/_scenarios.py`. A
-            node starts with an engine that fails them, as earlier releases do, and runs them only
-            to explain a refusal.
+            node does not demand that, because earlier releases started with engines that fail them.
+            It runs the scenarios only to explain why the machine's own trial run has failed.
         mask: hides the secrets in the plugin's errors.
 
     Raises:
@@ -179,7 +179,8 @@ def _checked_sample(name: str, create: CreateMachine, directory: Path, mask: Mas
         with catchable():
             sample = create(directory)
         findings = check_and_warn(name, sample)
-    except ContractViolationError as exc:  # the adapter has compared a class with four methods
+    # The adapter for a class with the four methods raises this if one of those methods is wrong.
+    except ContractViolationError as exc:
         refuse("state machine", name, [str(exc)])
     except Exception as exc:
         raise_if_shortage(exc, _CANNOT_CHECK.format(name))
@@ -238,7 +239,9 @@ def _raise_if_the_host_is_at_fault(name: str, findings: list[str], root: Path) -
 
 
 def check_checksum(name: str, machine: StateMachine, checksum: bytes, snapshot: Path) -> None:
-    """Check the checksum of a new snapshot, for a machine instance, which has had no trial run.
+    """Check the checksum that a machine has returned for a new snapshot.
+
+    This is for a machine that the program gave as an instance, and that so had no trial run.
 
     Raises:
         SnapshotCorruptionError: the machine computes its checksum in another way.
@@ -251,8 +254,9 @@ def check_checksum(name: str, machine: StateMachine, checksum: bytes, snapshot: 
 def explain_apply_error(
     name: str, machine: StateMachine, commands: Sequence[bytes], error: BaseException
 ) -> str:
-    """Explain an error of `apply_chunk`, for a machine instance, which has had no trial run.
+    """Return the message that explains an error of `apply_chunk` to the machine's author.
 
+    This is for a machine that the program gave as an instance, and that so had no trial run.
     `commands` has the data of the entries that may have caused the error.
     """
     problem = f"{type(error).__name__}: {error}{raised_at(error)}"
@@ -265,7 +269,11 @@ def explain_apply_error(
 
 
 def no_data_advice(machine: StateMachine, commands: Sequence[bytes]) -> str:
-    """Return the end of a finding about some entries; empty unless one of them had no data."""
+    """Return advice on entries without data, to append to a message about a failed `apply_chunk`.
+
+    The advice is empty unless one of `commands` is empty, and the machine's author has written
+    `apply_chunk`.
+    """
     return _NO_DATA if _sees_entries(machine) and not all(commands) else ""
 
 
@@ -306,7 +314,9 @@ def _engine_to_check(machine: object) -> Any:
 
 
 class _Run:
-    """Runs a plugin's code in a thread, where it may block, and cleans up after it.
+    """The base class of the trial runs, which calls a plugin's code and cleans up after it.
+
+    The code runs in a thread, so that a call that hangs can be reported.
 
     Args:
         subject: the state machine to check.
@@ -348,7 +358,7 @@ class _Run:
         return findings
 
     def _run_in_thread(self) -> list[str]:
-        """Return the findings of a run in a thread; a step that hangs is a finding."""
+        """Run the check in a thread, and return its findings; a step that hangs is a finding."""
         context = copy_context()  # the thread inherits context variables, as a node's threads do
         thread = threading.Thread(target=context.run, args=[self._run_and_clean_up], daemon=True)
         thread.start()
@@ -367,7 +377,10 @@ class _Run:
                 return [*self.findings, hang]
 
     def _is_first_failure(self) -> bool:
-        """Tell whether the plugin has neither read its storage nor failed so far."""
+        """Tell whether an error now would be the plugin's first, before it has read its storage.
+
+        Only such an error may mean that the plugin's database is down.
+        """
         return not (self._has_reached_storage or self.findings)
 
     def _progress(self) -> int:
@@ -396,7 +409,8 @@ class _Run:
             try:
                 with catchable():
                     work()
-            except BaseException as exc:  # even an exit would only end this thread, unnoticed
+            # `SystemExit` is reported too, because it would otherwise end this thread unnoticed.
+            except BaseException as exc:
                 self._report(exc)
 
     def _report(self, error: BaseException) -> None:
@@ -555,7 +569,11 @@ class _EngineRun(_Run):
         return engine
 
     def _open_empty(self, name: str) -> ModelledEngine | None:
-        """Open an engine in a new directory; return None if it has rows, which may be real data."""
+        """Open an engine in a new directory, and check that it is empty.
+
+        If it has rows, this records a finding and returns None. The rows may be real data, so the
+        run must not write to that engine.
+        """
         self._when = " in a new directory"
         engine = self._open(name)
 
@@ -582,8 +600,8 @@ class _EngineRun(_Run):
         self._when = ""
         self._close_all()
 
-        # The step and the engines are restored below, because a failure is reported after this
-        # method, and has to name its own step.
+        # The clean-up changes `_step` and `_engines`, so both are restored below. An exception that
+        # has ended the run is reported only after this method, and has to name the failed step.
         step = self._step
         engines = [*self._engines]
 
@@ -597,7 +615,7 @@ class _EngineRun(_Run):
 
     def _close_all(self) -> None:
         for engine in self._engines:
-            engine.abandon()  # `_check_close` reports what `close` raises
+            engine.abandon()  # this ignores errors, since `_check_close` tests `close`
 
 
 def _first_rows(key_bytes: int) -> dict[bytes, bytes]:
@@ -672,14 +690,14 @@ class _MachineRun(_Run):
         self.shares_state = False
         self.empty_len: int | None = None
 
-        # An engine has passed its own run by now.
+        # If the machine has an engine, `_EngineRun` has already read the storage.
         self._has_reached_storage = _engine_to_check(subject.sample) is not None
         self._running: list[StateMachine] = []
         self._snapshot = root / "snapshot"
 
     def _run(self) -> None:
-        # `asyncio.run` would not do: a worker may become the primary worker while its process
-        # exits.
+        # `asyncio.run` would not do, because its thread pool refuses work while the process exits.
+        # A worker may become the primary worker, and so run this check, during its exit.
         run_in_new_loop(self._run_and_stop())
 
     async def _run_and_stop(self) -> None:
@@ -720,7 +738,7 @@ class _MachineRun(_Run):
             self.findings.append(f"START-3: last_applied() answers before start(){place}")
 
     async def _check_apply(self, machine: StateMachine) -> str:
-        """Apply two entries without data, and return the format that they were written for."""
+        """Apply two entries without data, check the results, and return the machine's format."""
         self._begin("apply_chunk")
         self._advice = no_data_advice(machine, [b""])
         format = format_of(machine)
@@ -783,7 +801,10 @@ class _MachineRun(_Run):
 
 
 def _indices(results: Iterable[ApplyResult]) -> list[int]:
-    """Return the indices of what `apply_chunk` has returned, which may have any type."""
+    """Return the log indices of the results of `apply_chunk`.
+
+    A plugin may return anything, so this raises `MismatchError` for a value of the wrong type.
+    """
     try:
         return [int(result.index) for result in results]
     except (TypeError, AttributeError):
@@ -794,8 +815,9 @@ def _indices(results: Iterable[ApplyResult]) -> list[int]:
 def _share_state(used: StateMachine, new: StateMachine) -> bool:
     """Tell whether two instances of a state machine wrongly share their state.
 
-    `used` has applied entries, and `new` has not. They share state if their `last_applied()` does
-    not show that, or if both have the very same empty dict, list or set as an attribute.
+    `used` has applied entries, and `new` has not. They count as sharing their state if the
+    `last_applied()` of either raises or does not show that. They also do if both have the very same
+    empty dict, list or set as an attribute.
     """
     if _share_a_container(used, new):
         return True

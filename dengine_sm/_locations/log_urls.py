@@ -1,4 +1,7 @@
-"""Turns the URL of a shared log into a configuration, with a cache as its data directory."""
+"""Turns the URL of a shared log into a configuration, with a cache as its data directory.
+
+A *cache* is a data directory in the user's cache folder. It may be deleted at any time.
+"""
 
 from __future__ import annotations
 
@@ -27,9 +30,10 @@ CACHE_NAME = re.compile(r"cache-[0-9a-f]{20}(-.+)?")
 
 
 def located(config: NodeConfig) -> NodeConfig:
-    """Return a configuration with its data directory checked, and its URLs expanded and applied.
+    """Return a configuration in which the places of the data have been resolved.
 
-    A second call on the result changes nothing.
+    This checks the data directory's path, expands the variables in the backup's URL, and applies
+    `[log] url` with `with_url`. A second call on the result changes nothing.
 
     Raises:
         ConfigError, PluginError: a path or a URL is malformed; see also `with_url`.
@@ -121,17 +125,19 @@ def _options_of(backend: LogBackend, url: str) -> dict[str, object]:
 
 
 def _cache_of(log: LogSection) -> Path:
-    """Return the directory that this user's processes share for a log on this host.
+    """Return the cache directory for a shared log, which this user's processes on this host share.
 
     The name is a hash of all options of the log, because even a password may select the database.
-    The hash is keyed, so that the name does not reveal the password. The log's identity would not
-    do as a name, because a copy of a database has the same identity.
+    The hash is keyed, so that the name does not reveal the password. The identity that the log
+    stores would not do as a name, because a copy of a database has the same identity.
     """
-    named = f"{socket.gethostname()} {log.engine} {sorted(log.options.items())}"
+    log_description = f"{socket.gethostname()} {log.engine} {sorted(log.options.items())}"
     failures = []
     for root in _cache_roots():
         try:
-            digest = hmac.digest(_key_in(root), named.encode(errors="surrogatepass"), "sha256")
+            digest = hmac.digest(
+                _key_in(root), log_description.encode(errors="surrogatepass"), "sha256"
+            )
             return root / f"cache-{digest.hex()[:20]}"
         except OSError as exc:
             failures.append(f"{root}: {exc.strerror or exc}")
@@ -150,8 +156,10 @@ def _cache_roots() -> list[Path]:
         except ValueError as exc:
             raise ConfigError(f"DENGINE_SM_CACHE_DIR: {exc}") from None
 
-    usual = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), folder_name)
-    roots = [usual] if usual.is_absolute() else []
+    usual_root = Path(
+        os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), folder_name
+    )
+    roots = [usual_root] if usual_root.is_absolute() else []
     with suppress(OSError):  # a container may have no writable home, or no temporary directory
         roots.append(Path(tempfile.gettempdir(), folder_name))
     return roots
@@ -177,7 +185,8 @@ def _key_in(root: Path) -> bytes:
 def _read_or_create_key(root: Path) -> bytes:
     make_private(root)
     if not (path := root / "key").exists():
-        # A rename would let the last of several starting workers replace the key of the first.
+        # The key is published with a hard link, which fails if a key exists. With a rename, the
+        # last of several starting workers would replace the key of the first.
         with tempfile.NamedTemporaryFile(dir=root, buffering=0) as new, suppress(FileExistsError):
             new.write(secrets.token_bytes(32))
             with needing("hard links", may_be_denied=True):

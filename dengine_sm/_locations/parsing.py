@@ -1,4 +1,6 @@
-"""Where the data is: the one parser for `connect`, the configuration and the command line.
+"""Parses a *location*: a text or a path that says where the data is.
+
+`connect`, the configuration and the command line all use this parser.
 
 Parsing looks at the text and at the local file system. It creates nothing, and touches no network.
 
@@ -47,7 +49,7 @@ class Kind(Enum):
 
 @attrs.frozen
 class Location:
-    """A place that has data, or is to get some. Neither `str` nor `repr` shows a password."""
+    """A place where data is stored, or will be. Neither `str` nor `repr` shows a password."""
 
     kind: Kind
     text: str = attrs.field(repr=False)

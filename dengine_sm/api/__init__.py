@@ -32,7 +32,7 @@ def read_descriptors(package: str, name: str) -> tuple[DescriptorPool, list[str]
 
 
 def encode_long(response: Any, entries: list[T], part_of: Callable[[list[T]], Any]) -> bytes:
-    """Encode a message with many entries; the list is empty afterwards.
+    """Encode a protobuf message with many entries, and empty the list `entries` meanwhile.
 
     The entries are encoded and freed in parts, so that other threads can run in between. Protobuf
     holds the interpreter lock while it encodes, and so does freeing all entries at once.
@@ -52,7 +52,7 @@ def encode_long(response: Any, entries: list[T], part_of: Callable[[list[T]], An
 
 @lru_cache(4096)
 def field_head(number: int, size: int) -> bytes:
-    """Return the tag and the length that precede the bytes of a protobuf field."""
+    """Return the tag and the length that precede the `size` bytes of protobuf field `number`."""
     head = [number << 3 | 2]
     while size >= 1 << 7:
         head.append(size & 127 | 128)

@@ -1,4 +1,8 @@
-"""Applies the overload rule of `rule.py` to calls that are independent, such as queries."""
+"""Applies the overload rule of `rule.py` to calls that are independent, such as queries.
+
+Each request passes a `Gate`, which follows it with a `Ticket`. In an overload, the request waits
+until there is *room*: until fewer calls are under way than the rule allows.
+"""
 
 from __future__ import annotations
 
@@ -21,14 +25,16 @@ A = TypeVar("A")
 T = TypeVar("T")
 
 _LATE_SHARE = 2 / 3
-"""A call without an answer has timed out if it has used this part of its time. A busy server sees
-a request only some time after the client has begun to count.
+"""A call that ends without an answer counts as timed out after this part of its time limit.
+
+The part is less than 1, because a busy server sees a request only some time after the client's
+timeout has begun to run.
 """
 _UNANSWERED = (ClientError, CommitLogError, NotRunningError, ProposalOutcomeUnknown)
 
 
 class Ticket:
-    """A request that carries `size` calls, on its way through a gate."""
+    """What a gate knows about one request, which carries `size` calls and has `limit_s` seconds."""
 
     waiter: Waiter
     """Gets True when the request may begin, and False when it is shed."""
@@ -40,10 +46,14 @@ class Ticket:
         self.limit_s = limit_s
         self.size = size
         self.measured = size - trivial
-        """How many of the calls count for the node's speed; trivial calls only take up room."""
+        """How many of the calls count when the node's speed is measured.
+
+        The `trivial` calls, which only open sessions, are left out, because they would make the
+        node look fast. They still count as calls under way.
+        """
         self.began_s = self.sent_s = time.monotonic()
         self.answers = gate._answers
-        """How many calls the gate had seen answered at `sent_s`."""
+        """The gate's total of answered calls at `sent_s`, when the request was let through."""
 
     @property
     def is_overloaded(self) -> bool:
@@ -85,13 +95,20 @@ class Gate:
     def run(
         self, call: Callable[[A, float], T], limit_s: float, argument: A, judge: Judge | None = None
     ) -> T:
-        """Wait for room, and return `call(argument, waited_s)`; raise if it is shed or late."""
+        """Wait until the call may begin, and return `call(argument, waited_s)`.
+
+        `waited_s` is the time that was spent waiting, which is 0 outside an overload.
+
+        Raises:
+            ClientError: the call was shed, or `limit_s` has passed during the wait.
+        """
         if self.overload is not None:
             ticket = Ticket(self, limit_s, 1)
             ticket.judge = judge
             return self._run_in_overload(call, ticket, argument)
 
-        # A ticket would slow every query down, so only a call that the rule has to see gets one.
+        # Creating a `Ticket` would slow every query down. So the call gets one only afterwards, and
+        # only if it has failed or an overload has begun meanwhile.
         token = object()
         began_s = time.monotonic()
         answers = self._answers
@@ -149,7 +166,13 @@ class Gate:
     async def run_async(
         self, call: Callable[[], Awaitable[T]], limit_s: float, size: int = 1, trivial: int = 0
     ) -> T:
-        """Wait for room, and await `call()`; raise if the call is shed or late."""
+        """Wait until the request may begin, and await `call()`.
+
+        The request carries `size` calls, of which `trivial` only open sessions.
+
+        Raises:
+            ClientError: in an overload, the request was shed, or has taken longer than `limit_s`.
+        """
         LIMIT.set(ticket := Ticket(self, limit_s, size, trivial))
         try:
             if self.overload is None or is_spared():
@@ -244,7 +267,10 @@ class Gate:
         return True
 
     def _forget_lost(self, now_s: float) -> None:
-        """Free the room of callers that never left, as after Ctrl-C or in a stopped event loop."""
+        """Stop counting the admitted requests that are older than twice their time limit.
+
+        Their callers never called `leave`, as happens after Ctrl-C or in a stopped event loop.
+        """
         self._admitted = {
             request
             for request in [*self._admitted]

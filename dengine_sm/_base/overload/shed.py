@@ -1,4 +1,7 @@
-"""The error and the warning about a shed call, and which calls are *spared*, or never shed."""
+"""The error and the warning about a call that was *shed*: refused in an overload.
+
+This module also tells which calls are *spared*: an overload neither holds them back nor sheds them.
+"""
 
 from __future__ import annotations
 
@@ -18,19 +21,28 @@ and it is part of the protocol.
 SPARED_HEADER = "dengine-sm-spared"
 """The gRPC header of a request that a server must not shed."""
 SPARED = ContextVar("spared", default=False)
-"""Whether the calls of this context are spared, though no task makes them."""
+"""Whether the calls of this context are spared. The calls of a task are spared even without it."""
 
 Judge = Callable[[bool], int]
-"""Takes whether a call has timed out, and returns its `Attempt.parallel`."""
+"""A function that estimates how many calls can run at once without slowing each other.
+
+It gets whether the call that has just ended had timed out. Its result becomes `Attempt.parallel`.
+"""
 
 
 class Limit(Protocol):
-    """What the code that runs a call knows of the gate that the call has passed."""
+    """A call's ticket for the overload gate (`gate.py`), as the code that runs the call sees it."""
 
     parallel: int
-    """The call's `Attempt.parallel`, which the code that runs the call may set."""
+    """How many calls of this kind can run at once without slowing each other; 0 if unknown.
+
+    The code that runs the call may set it.
+    """
     judge: Judge | None
-    """Takes the place of `parallel` if the caller sends the call to the node."""
+    """If set, the gate asks this function instead of reading `parallel`.
+
+    A caller sets it if it sends the call to the node instead of running the call itself.
+    """
 
     @property
     def is_overloaded(self) -> bool:
@@ -38,7 +50,7 @@ class Limit(Protocol):
 
 
 LIMIT = ContextVar[Limit | None]("limit", default=None)
-"""The limit of the present async call, if that has passed a gate."""
+"""The ticket of the running async call; None if the call has not passed an overload gate."""
 
 
 def is_spared() -> bool:
@@ -51,7 +63,7 @@ def is_spared() -> bool:
 
 @contextmanager
 def sparing(applies: bool = True) -> Iterator[None]:
-    """Spare the calls of a block, if `applies` is true."""
+    """Keep an overload from holding back or shedding the calls of a block, if `applies` is true."""
     before = SPARED.get()
     SPARED.set(before or applies)
     try:
