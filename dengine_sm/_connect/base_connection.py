@@ -59,7 +59,7 @@ class BaseConnection:
         limit_s = self._probe_s
         try:
             return dispatcher.run(router.probe(router.scrape, limit_s), limit_s)
-        except Exception as exc:  # also the reason why this process cannot start the node
+        except Exception as exc:  # this may also be the error of this process's failed node start
             logger.warning("the node's metrics are not available: %s", exc)
             return _DOWN
 
@@ -80,7 +80,9 @@ class BlockingBase(BaseConnection):
     def __enter__(self) -> Self:
         self._opener.enter()
         try:
-            if not self._opener.awaits_serve:  # the block may be about to start the service
+            # A client that may still serve does not wait for a node here, because the `with` block
+            # may be about to start the service itself.
+            if not self._opener.awaits_serve:
                 self.open()
         except BaseException:
             self.__exit__()
@@ -172,7 +174,9 @@ class AsyncBase(BaseConnection):
     async def __aenter__(self) -> Self:
         self._opener.enter()
         try:
-            if not self._opener.awaits_serve:  # the block may be about to start the service
+            # A client that may still serve does not wait for a node here, because the `with` block
+            # may be about to start the service itself.
+            if not self._opener.awaits_serve:
                 await self.open()
         except BaseException:
             await self.__aexit__()

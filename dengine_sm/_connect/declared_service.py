@@ -17,7 +17,11 @@ C = TypeVar("C")
 
 
 class Serving(Generic[C]):
-    """One call of `serve()` on a blocking connection; its block yields the connection."""
+    """The result of `serve()` on a blocking connection.
+
+    Creating it begins serving, and waits for the deploy. As a context manager, it yields the
+    connection, and ends this call of `serve()` when the `with` block ends.
+    """
 
     def __init__(self, connection: C, opener: Opener) -> None:
         self._connection = connection
@@ -34,7 +38,11 @@ class Serving(Generic[C]):
 
 
 class AsyncServing(Coroutine[Any, Any, None], Generic[C]):
-    """One call of `serve()` on an async connection. Awaiting it waits for the deploy."""
+    """The result of `serve()` on an async connection.
+
+    Creating it begins serving, and awaiting it waits for the deploy. As a context manager, it
+    yields the connection, and ends this call of `serve()` when the `async with` block ends.
+    """
 
     def __init__(self, connection: C, opener: Opener, *, share_loop: bool = False) -> None:
         self._connection = connection

@@ -22,7 +22,7 @@ _GRACE_S = 0.5
 A script whose `main` returns drops its connection too, but then exits, and needs no warning.
 """
 _PILE = 4
-"""How many lost connections from one line to the same data count as piling up."""
+"""A warning is logged once one line has left this many open connections to the same data behind."""
 _TEXT = (
     "a connection made at %s was dropped while it was open. It keeps its threads and files until "
     "the process exits; call close(), use a with block, or keep the connection and use it again. "
@@ -32,12 +32,15 @@ _TEXT = (
 
 
 class _Token:
-    """An object that a connection and its copies hold, so it is collected with the last of them."""
+    """An object that only a connection and its copies hold.
+
+    When it is garbage-collected, the program has dropped the last of them.
+    """
 
 
 @attrs.frozen
 class _Origin:
-    """The line that has made a connection, and a weak reference to the connection's token."""
+    """The source line that has made a connection, and a weak reference to its `_Token`."""
 
     line: str
     token: weakref.ref[_Token]
@@ -47,10 +50,13 @@ _ORIGINS: weakref.WeakKeyDictionary[Opener, _Origin] = weakref.WeakKeyDictionary
 
 
 def warn_when_dropped(opener: Opener) -> object:
-    """Return a token for a connection to hold; a warning is logged if it is dropped while open.
+    """Arrange for a warning if a connection is dropped while it is open.
 
+    The connection has to hold the returned token, whose garbage collection triggers the warning.
     The warning names the program's line that made the connection, and is logged once for each line.
-    A program may drop a connection that serves, so those are reported only when they pile up.
+
+    A program may well drop a connection that has called `serve()`. Such connections cause the
+    warning only once the same line has left `_PILE` of them behind.
     """
     token = _Token()
     line = _callers_line()
@@ -62,16 +68,25 @@ def warn_when_dropped(opener: Opener) -> object:
 
 
 def _count_left_behind(new: Opener, line: str) -> int:
-    """Count the lost connections: those to the same data that a line has left open and dropped.
+    """Count the connections that a source line has made earlier, and has dropped while open.
 
-    If a module defines the class and also holds the connection, the methods' globals keep that
-    connection from being collected. It counts as lost once the class has been defined again.
+    Only connections to the same data as `new` count.
+
+    If a module defines the machine's class and also holds the connection, the methods' globals keep
+    that connection from being garbage-collected. Such a connection counts as dropped once the class
+    has been defined again.
     """
     count = 0
     for reference in _ORIGINS.keyrefs():  # a copy, because other threads may connect meanwhile
-        if (old := reference()) and (origin := _ORIGINS[old]).line == line and old.stays_open():
-            is_redefined = old.cls is not new.cls
-            count += _place_of(old) == _place_of(new) and (is_redefined or not origin.token())
+        if (
+            (old_opener := reference())
+            and (origin := _ORIGINS[old_opener]).line == line
+            and old_opener.stays_open()
+        ):
+            is_redefined = old_opener.cls is not new.cls
+            count += _place_of(old_opener) == _place_of(new) and (
+                is_redefined or not origin.token()
+            )
     return count
 
 
@@ -88,7 +103,7 @@ def _callers_line() -> str:
 
 
 def _note_drop(opener: Opener, line: str) -> None:
-    """Warn shortly after a connection was collected, if it is still open.
+    """Warn shortly after a connection was garbage-collected, if it is open and does not serve.
 
     A timer thread logs the warning, because the garbage collector may have interrupted any code.
     """

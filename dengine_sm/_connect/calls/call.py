@@ -27,7 +27,7 @@ class Call(ABC):
     The dispatcher sets it before it queues the call. A call of a series has none.
     """
     series: Series | None = None
-    """The commands of `execute_many` among which this call has to keep its place."""
+    """The commands of the `execute_many` that has made this call, if any; they run in order."""
     session: tuple[int, int] | None = None
     """The id of the session that the call has borrowed, and the call's sequence number in it."""
     may_have_run = False
@@ -43,7 +43,10 @@ class Call(ABC):
     send commands above those that only read, and the commands of tasks do not count for that.
     """
     sending: set[object] | None = None
-    """For a task's call, the set `TaskCalls.sending`, from which the call is removed at its end."""
+    """For a task's call, the set of that task's unfinished calls (`TaskCalls.sending`).
+
+    The call is removed from the set when it ends.
+    """
     is_typed: ClassVar[bool] = False
     """Whether this is a command of a `Machine`. Its rejections have a known encoding, so the queue
     can recognize those that call for a retry, such as an expired session.
@@ -58,7 +61,10 @@ class Call(ABC):
         """
 
     def hold_outcome(self) -> None:
-        """If a task makes this call, hold back the task's outcome until the call has ended."""
+        """If a task makes this call, hold back the task's outcome until the call has ended.
+
+        For that, the call joins the set of the task's unfinished calls.
+        """
         if (task := TASK_CALLS.get()) is not None:
             self.sending = task.sending
             self.sending.add(self)

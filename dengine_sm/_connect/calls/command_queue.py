@@ -10,6 +10,7 @@ command of a batch borrows a session of its own.
 The commands of `execute_many` are calls like any other, and `series.py` keeps them in order.
 
 In an overload, `_base/overload/rule.py` limits the batches, and sheds calls that still wait here.
+For that rule, a call is *under way* from when it leaves the queue until its attempt has ended.
 """
 
 from __future__ import annotations
@@ -59,8 +60,10 @@ _MOST_OVERLAPPING = 64
 _MOST_SOCKETS = 24
 """How many batches may wait in the primary worker. Each takes a thread of the event loop's pool."""
 _STALLED_S = 2.0
-"""The node gets no further batch while an earlier one has waited there for this long, or for a
-quarter of its time limit. In an outage, the primary worker's later calls then fail unsent.
+"""The node gets no further batch while an earlier batch has waited there for this long.
+
+A quarter of the connection's timeout applies instead, if that is shorter. In an outage, the later
+calls of the primary worker thus stay in the queue, and fail without having been sent.
 """
 _OLD_SESSION_S = 1800.0
 """A series uses no session that was idle for this long, which is half the time until it expires."""
@@ -83,9 +86,12 @@ class _Batch:
         self.answers = answers
         self.sent_s = time.monotonic()
         self.spared = {call for call in calls if call.is_spared}
-        """The calls that `_take` did not count as under way. An outcome may spare others later."""
+        """The calls that were spared when the attempt began, and so do not count as under way.
+
+        The set is needed because an unknown outcome may set `is_spared` on further calls.
+        """
         self.left = len(calls) - len(self.spared)
-        """How many of the other calls have no outcome yet."""
+        """How many of the calls that are not in `spared` have no outcome yet."""
 
 
 class CommandQueue:
@@ -121,9 +127,10 @@ class CommandQueue:
         """
 
         self.session_ids: dict[int, tuple[int, float]] = {}
-        """The sessions that this connection has opened, and does not know to have expired. Each has
-        a number from `_uses`, which tells how recently the node has used it, and the time at which
-        its last call began.
+        """The sessions that this connection has opened, and does not know to have expired, by id.
+
+        Each value is a pair. The first item comes from the counter `_uses`, and is higher for a
+        session that the node has used more recently. The second is when its last call began.
         """
         self._uses = count()
         self._idle_sessions: list[tuple[int, int]] = []
@@ -224,7 +231,8 @@ class CommandQueue:
             isinstance(outcomes[0], Exception)
             and time.monotonic() >= call.began_s + self._timeout_s
         ):
-            # The queue can notice an overload only in the calls that pass through it.
+            # The attempt has timed out, perhaps in an overload. The queue can notice an overload
+            # only in the calls that pass through it, so for a while no call bypasses the queue.
             self._direct_after_s = time.monotonic() + 3 * self._limit_s
 
         return self._conclude(call, outcomes[0], was_in_doubt=False)
@@ -242,9 +250,10 @@ class CommandQueue:
                     await self._hand_over(calls)
                 elif self.sender.overlaps_batches and len(self._aside) < _MOST_OVERLAPPING:
                     self._set_aside(self._attempt(calls), calls)
-                elif (answered := await self._attempt(calls)) > 1:
-                    # Without this wait, busy callers form two groups that wait for each other.
-                    await self._gather(answered)
+                elif (answered_count := await self._attempt(calls)) > 1:
+                    # Without this wait, busy callers would form two groups that take turns: the
+                    # callers that were just answered, and those that have queued meanwhile.
+                    await self._gather(answered_count)
         finally:
             with self._lock:
                 self.is_closing = True
@@ -263,7 +272,9 @@ class CommandQueue:
     async def _hand_over(self, calls: list[Call]) -> None:
         """Give the node a batch, and return when the node may be given the next batch.
 
-        The calls thus keep their order, and all of them join their host's next turn to write.
+        This method does not wait for the batch's outcomes. On a shared log, hosts take turns to
+        write, and all batches that the node has received join this host's next turn. They are
+        handed over one after another, so that the calls keep their order.
         """
         assert self._worker is not None
         is_queued, handed = self._loop.create_future(), self._handed
@@ -274,7 +285,8 @@ class CommandQueue:
         await is_queued
 
         stalled_s = min(_STALLED_S, self._timeout_s / 4)
-        # Further calls wait here, where their callers can still take them back.
+        # While the node is busy, further calls stay in the queue, where their callers can still
+        # abandon them before they are sent.
         while handed and (
             sum(size for size, _ in handed.values()) >= MAX_BATCH_COMMANDS
             or (len(handed) >= _MOST_SOCKETS and not self._worker.node)
@@ -306,8 +318,9 @@ class CommandQueue:
         """Remove the next batch of calls from the queue, and return it.
 
         A batch does not mix calls that may have run already with calls that have certainly not run.
-        A batch for a server does not mix a series with other calls, which need not keep an order.
-        Nor does it mix spared calls with others, since a server sheds a request as a whole.
+        Two more rules hold for a connection to servers. A batch does not mix a series with other
+        calls, because only the series has to be sent in order. And it does not mix spared calls
+        with others, because a server sheds a request as a whole.
         """
         calls = list[Call]()
         size_bytes = 0
@@ -316,7 +329,8 @@ class CommandQueue:
             candidates = self._within(self.overload) if self.overload else self._waiting
             for call in [*islice(candidates, MAX_BATCH_COMMANDS)]:
                 size_bytes += len(call.command)
-                is_full = size_bytes > MAX_BATCH_BYTES  # a large command is refused alone
+                # A very large command gets a batch of its own, so that its refusal fails no other.
+                is_full = size_bytes > MAX_BATCH_BYTES
                 if calls and (
                     is_full
                     or not room
@@ -353,7 +367,8 @@ class CommandQueue:
     ) -> int:
         """Send a batch once, and return how many callers of `execute` it has answered.
 
-        With `is_queued`, the batch is handed over, and that future is done once the node has it.
+        If `is_queued` is given, the batch is sent with `Sender.hand_over`, and that future is
+        completed as soon as the node has received the batch.
         """
         batch = _Batch(calls, self._answers)
         try:
@@ -362,8 +377,9 @@ class CommandQueue:
             if isinstance(exc, GeneratorExit) or _is_cancelled():
                 raise
             self._fail(calls, exc)
-            # The rest of this batch must not answer the next one. A batch that was handed over has
-            # a socket of its own, while the next attempt may be using the sender's.
+            # Disconnect, or the remaining answers to this batch could be read as those of the next
+            # batch. That is not done for a batch that was handed over: it has a socket of its own,
+            # and the next attempt may already be using the sender's socket.
             if not (is_queued and is_queued.done()):
                 self.sender.disconnect()
             return 0
@@ -394,14 +410,17 @@ class CommandQueue:
         outcomes: Outcomes
         handed = None
         try:
-            SPARED.set(bool(batch.spared))  # for the requests over gRPC
+            SPARED.set(bool(batch.spared))  # requests over gRPC read this context variable
             node = sender.route(calls)
             # An answer from this process's own node cannot get lost, so it needs no session.
             if was_in_doubt or node is None or sender.uses_sessions_here:
-                if len(batch.spared) > 1:  # the calls of a series are spared
+                # The calls of a series are spared, so this covers any batch with several of them.
+                if len(batch.spared) > 1:
                     self._forget_old_sessions()
-                while lacking := [call for call in calls if not self._lend_session(call)]:
-                    await self.open_sessions(node, len(lacking))
+                while calls_without_session := [
+                    call for call in calls if not self._lend_session(call)
+                ]:
+                    await self.open_sessions(node, len(calls_without_session))
                     node = sender.route(calls)  # another process may have taken over meanwhile
                 if len(calls) > 1 and not was_in_doubt:
                     self._sort_sessions(calls)
@@ -425,38 +444,38 @@ class CommandQueue:
             outcomes = [exc] * len(calls)
 
         while True:  # a `Machine` answers a batch of slow commands in several parts
-            answered = self._deliver(calls, outcomes, was_in_doubt)
-            ended = calls[: len(outcomes)]
+            answered_count = self._deliver(calls, outcomes, was_in_doubt)
+            ended_calls = calls[: len(outcomes)]
             del calls[: len(outcomes)]
-            if ended:
-                self._measure(batch, ended, outcomes[0])
+            if ended_calls:
+                self._measure(batch, ended_calls, outcomes[0])
             if not calls:
-                return answered
+                return answered_count
 
-            lost = ProposalOutcomeUnknown("the node has stopped")
+            lost_error = ProposalOutcomeUnknown("the node has stopped")
             further = handed.further() if handed else sender.send(node, [])
-            outcomes = await further or [lost] * len(calls)
+            outcomes = await further or [lost_error] * len(calls)
 
     def _deliver(self, calls: list[Call], outcomes: Outcomes, was_in_doubt: bool) -> int:
         """End or retry the calls that have outcomes; return how many `execute` calls have ended."""
         answers = []
-        repeated = []
+        calls_to_repeat = []
         series_outcomes = []
         # No call ends within this loop, so that `_fail` can end all of them if the loop raises.
         for call, outcome in zip(calls, outcomes, strict=False):
             if (series := call.series) is not None:
-                call.began_s = series.progress_s  # the time limit counts from there
+                call.began_s = series.progress_s  # a series times out only if it makes no progress
                 series_outcomes.append(
                     (series, call, outcome, self._conclude(call, outcome, was_in_doubt))
                 )
             elif (final := self._conclude(call, outcome, was_in_doubt)) is not None:
                 answers.append((call.waiter, final))
             elif not call.is_abandoned:
-                repeated.append(call)
+                calls_to_repeat.append(call)
 
         tell(answers)
-        if repeated:
-            self._set_aside(self._repeat(repeated), repeated)
+        if calls_to_repeat:
+            self._set_aside(self._repeat(calls_to_repeat), calls_to_repeat)
 
         if series_outcomes:
             for series, call, outcome, final in series_outcomes:
@@ -504,7 +523,11 @@ class CommandQueue:
     # Overload
 
     def _within(self, overload: Overload) -> list[Call]:
-        """Return the calls that may be sent now: all spared calls, and the oldest that fit."""
+        """Return the calls that may be sent now, during an overload.
+
+        These are all spared calls, and as many of the oldest other calls as `overload.room` allows
+        in addition to the calls under way.
+        """
         room = min(max(0, overload.room - self._under_way), MAX_BATCH_COMMANDS)
         others = (call for call in self._waiting if call not in self._spared)
         return [*self._spared, *islice(others, room)]
@@ -517,7 +540,11 @@ class CommandQueue:
                 self._append([])
 
     def _measure(self, batch: _Batch, ended: list[Call], outcome: ApplyResult | Exception) -> None:
-        """Update the overload state after calls of a batch have ended, and shed any surplus."""
+        """Update the overload state after calls of a batch have ended, and shed any surplus.
+
+        The surplus are the waiting calls that have waited too long, and that the overload leaves no
+        room for. Spared calls are neither measured nor shed.
+        """
         if batch.spared and not (ended := [call for call in ended if call not in batch.spared]):
             return
 
@@ -530,7 +557,8 @@ class CommandQueue:
         if not (is_late or self.overload):
             return
 
-        # An attempt that has used all its time cannot tell a busy node from a lost one.
+        # Only an early error counts as a failure. If the attempt has used up nearly all its time,
+        # the node may be merely busy, and so the error counts as a timeout.
         has_failed = not is_answered and now_s - batch.sent_s < 0.9 * self._timeout_s
         is_outage = not is_answered and is_late and self.sender.is_outage()
         with self._lock:
@@ -593,8 +621,8 @@ class CommandQueue:
             return crashed(error, is_known=not call.may_have_run)
 
         if isinstance(error, ProposalOutcomeUnknown):
-            unknown = ClientError(str(error), code="UNAVAILABLE", outcome_known=False)
-            error = lasting_like(error, unknown)
+            unknown_error = ClientError(str(error), code="UNAVAILABLE", outcome_known=False)
+            error = lasting_like(error, unknown_error)
 
         is_unknown = isinstance(error, ClientError) and not error.outcome_known
         call.may_have_run, call.failures = was_in_doubt or is_unknown, call.failures + 1
@@ -613,8 +641,8 @@ class CommandQueue:
             error.is_lasting or (call.has_key and error.code not in TEMPORARY)
         ):
             text = f"the command may or may not have run, and no node can tell: {error}"
-            unknown = ClientError(text, code=error.code, outcome_known=False)
-            return as_wrong_call(lasting_like(error, unknown))
+            unknown_error = ClientError(text, code=error.code, outcome_known=False)
+            return as_wrong_call(lasting_like(error, unknown_error))
 
         if time.monotonic() < call.began_s + self._timeout_s:
             return None
@@ -637,9 +665,10 @@ class CommandQueue:
             return result_lost(session_id)
 
         if refusal.value != SEQUENCE_PASSED:
-            # The session has expired, and so have the sessions that were idle for longer.
-            expired, self._idle_sessions = self._idle_sessions, []
-            for expired_id in session_id, *(idle_id for idle_id, _ in expired):
+            # The session has expired. The idle sessions are forgotten too, because those that were
+            # idle for longer have expired as well.
+            expired_sessions, self._idle_sessions = self._idle_sessions, []
+            for expired_id in session_id, *(idle_id for idle_id, _ in expired_sessions):
                 self.session_ids.pop(expired_id, None)
 
         if was_in_doubt:
@@ -680,7 +709,8 @@ class CommandQueue:
     def _lend_session(self, call: Call) -> bool:
         """Give a call an idle session if it needs one; return False if no session is idle."""
         if call.session is None and not call.has_key:
-            try:  # a check beforehand is no use, as other threads pop too
+            # The list is not tested first, because another thread could empty it after the test.
+            try:
                 session_id, sequence = self._idle_sessions.pop()
             except IndexError:
                 return False
@@ -690,9 +720,11 @@ class CommandQueue:
     def _forget_old_sessions(self) -> None:
         """Stop using the idle sessions that may expire soon; the node will delete them.
 
-        `_sort_sessions` alone is not enough: a node of 0.8.0 deletes sessions out of order, and the
-        answers to concurrent attempts may arrive out of order. Nor is this alone enough, since the
-        node has a clock of its own.
+        A series would lose its order if the node refused the session of one command, and then ran a
+        later command. This method and `_sort_sessions` both guard against that. Sorting alone is
+        not enough: a node of 0.8.0 deletes sessions out of order, and the answers to concurrent
+        attempts may arrive out of order. This method alone is not enough either, because the node
+        measures idle time by its own clock.
         """
         uses = self.session_ids
         oldest_s = time.monotonic() - _OLD_SESSION_S
@@ -721,9 +753,10 @@ class CommandQueue:
 
 
 def _is_cancelled() -> bool:
-    """Tell whether the running task was cancelled, as `CancelledError` alone does not show that.
+    """Tell whether the running asyncio task was cancelled.
 
-    A library may raise that exception although nothing has cancelled the task.
+    A `CancelledError` alone does not show that, because a library may raise that exception although
+    nothing has cancelled the task.
     """
     task = asyncio.current_task()
     return task is None or task.cancelling() > 0

@@ -1,5 +1,7 @@
 """The command socket, on which the other workers of a directory call the primary worker.
 
+Each message has these parts, in order. A size takes four bytes, and an outcome takes one.
+
     request   size of the payload, the payload
     answer    size of the value, an outcome from `Answer`, the value
 
@@ -8,9 +10,9 @@ A connection carries one request at a time, and each request is one attempt. The
 
 The payload of a batch of commands is `Sender.socket_prefix`, and then a CBOR array of the commands.
 The answer has an item for each command: `[is_refusal, index, outcome, value]`, or an error as
-`[code, is_known, text]`. If all these errors are lasting, the answer's own outcome is `REJECTED`,
-which workers of 0.6.0 do not read. A `Machine` may answer only the first commands of a batch, and
-the caller then asks for the next items with an empty batch.
+`[code, is_known, text]`. If there are errors and all are lasting, the outcome of the whole answer
+is `REJECTED`; workers of 0.6.0 ignore that outcome. A `Machine` may answer only the first commands
+of a batch, and the caller then asks for the next items with an empty batch.
 
 A query has the highest bit of its size set. A primary worker of 0.3.0 or 0.4.0 sees a size above
 `MOST_BYTES`, so it hangs up, and never mistakes a query for a command. The next bit lets a query
@@ -69,7 +71,7 @@ class CommandClient:
         """
 
     def interrupt_query(self) -> None:
-        """Shut the connection down if another thread waits on it for a query, so that it fails."""
+        """Make a query fail at once, if another thread waits for its answer on this connection."""
         if (connection := self._asking) is not None:
             with suppress(OSError):
                 connection.shutdown(socket.SHUT_RDWR)
@@ -167,7 +169,8 @@ class SocketPool:
     def take(self) -> CommandClient | None:
         """Borrow a connection, or return None if all of them are in use."""
         try:
-            return self._idle.pop()  # a check beforehand is no use, as other threads pop too
+            # The list is not tested first, because another thread could empty it after the test.
+            return self._idle.pop()
         except IndexError:
             return None
 
@@ -180,7 +183,7 @@ class SocketPool:
     def put_back(self, client: CommandClient) -> None:
         """Return a borrowed connection."""
         self._idle.append(client)
-        if self._is_closed:  # `close` did not wait for this caller
+        if self._is_closed:  # the pool was closed while this caller was using the connection
             client.close()
 
     def close(self) -> None:
@@ -270,7 +273,7 @@ class CommandServer(asyncio.Protocol):
     def write_outcomes(self, outcomes: Outcomes) -> None:
         """Answer a batch of commands; `send_batch` reads the answer."""
         items = list[Any]()
-        lasting = set[bool]()
+        lasting_flags = set[bool]()
         for outcome in outcomes:
             if isinstance(outcome, ApplyResult):
                 value = None if outcome.value is None else bytes(outcome.value)
@@ -282,9 +285,9 @@ class CommandServer(asyncio.Protocol):
                 items.append(
                     [outcome.code, outcome.outcome_known, str(outcome).encode(errors="replace")]
                 )
-                lasting.add(outcome.is_lasting)
+                lasting_flags.add(outcome.is_lasting)
 
-        self._write(Answer.REJECTED if lasting == {True} else Answer.APPLIED, encode(items))
+        self._write(Answer.REJECTED if lasting_flags == {True} else Answer.APPLIED, encode(items))
 
     def _write(self, outcome: Answer, value: bytes | None = None) -> None:
         if not self._transport.is_closing():

@@ -85,9 +85,10 @@ class Dispatcher(LoopThread):
         self._limit_s = limit_of(router.timeout_s)
         self._deadlines = Deadlines(self._limit_s)
         self.running_series: set[object] = set()
-        """The series of each `execute_many` that has not returned yet."""
+        """The `Series` of each call of `execute_many` that has not returned yet."""
 
-        # The primary worker answers sooner on a connection that carries only queries.
+        # Queries get sockets of their own, because the primary worker answers sooner on a
+        # connection that carries no commands.
         path = router.queue.sender.socket_path
         self._sender = router.queue.sender
         self._command_socket = SocketPool(path, router.timeout_s, self._sender.direct_sockets)
@@ -167,10 +168,10 @@ class Dispatcher(LoopThread):
         A `ClientError` is copied, because all calls of a batch may have got the same object.
         """
         if type(error) is ClientError:
-            shared = error
+            original = error
             error = ClientError(str(error), code=error.code)
-            error.is_lasting = shared.is_lasting
-            error.outcome_known, error.__cause__ = shared.outcome_known, shared.__cause__
+            error.is_lasting = original.is_lasting
+            error.outcome_known, error.__cause__ = original.outcome_known, original.__cause__
             add_cause(error, self._directory)
         return error.with_traceback(None)
 
@@ -197,7 +198,10 @@ class Dispatcher(LoopThread):
     # Closing
 
     def finish_tasks(self) -> None:
-        """Wait for the running tasks of this process's node, while they can still make calls."""
+        """Wait for the running tasks of this process's node, while they can still make calls.
+
+        This is called before a close. It does not wait if Ctrl-C has interrupted the node's start.
+        """
         if self.router.election is not None and self.is_alive() and not self._patience_s():
             with suppress(ClientError):  # another thread has closed the connection
                 self.run(self.router.election.finish_tasks())
@@ -245,9 +249,11 @@ class Dispatcher(LoopThread):
             time.sleep(_POLL_S)
 
     def _has_direct_calls(self) -> bool:
-        """Tell whether any caller is using a socket to the primary worker, or feeding a series.
+        """Tell whether any call is under way that the background thread does not know about.
 
-        The background thread does not know about such calls, so `close` waits for them separately.
+        `close` has to wait for such calls separately. They are the calls that use a socket to the
+        primary worker from the caller's thread, each running `execute_many`, and the queries that
+        an overload holds back at `gate`.
         """
         is_sending = self._command_socket.is_in_use or self.query_sockets.is_in_use
         return is_sending or bool(self.running_series or self.gate.waiting)

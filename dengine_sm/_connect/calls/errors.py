@@ -40,7 +40,7 @@ def crashed(cause: BaseException, *, is_known: bool) -> ClientError:
 
 
 def not_sent() -> ClientError:
-    """Return the outcome of an attempt for a command that was held back, to keep the order."""
+    """Return the error for a command of a series that is not sent after an earlier one failed."""
     return failure("an earlier command has failed, so this one was not sent", "UNAVAILABLE")
 
 

@@ -1,7 +1,8 @@
-"""Tells a connection's gate whether the queries that it sends to the node slow each other down.
+"""Estimates how many queries the node can run at once without their slowing each other down.
 
-Concurrent queries slow each other down only if they use the CPU, and only the node's process can
-see that. So the connection asks that process whenever a query has timed out.
+A connection's `Gate`, which holds queries back in an overload, needs that number. Concurrent
+queries slow each other down only if they use the CPU, and only the node's process can see whether
+they do. So the connection asks that process whenever a query has timed out.
 """
 
 from __future__ import annotations
@@ -20,7 +21,11 @@ from dengine_sm.errors import ClientError
 _FEW = 32
 """How many concurrent queries are assumed not to slow each other, until the node has answered."""
 _OVERDUE_S, _TIMEOUT_S = 1.0, 30.0
-"""The seconds without an answer after which the node counts as busy, and may be asked again."""
+"""Two time limits for a request that asks the node for its load.
+
+After `_OVERDUE_S` without an answer, the node counts as busy. After `_TIMEOUT_S`, the request is
+given up, so that a new one can be made.
+"""
 
 
 class NodeLoad:
@@ -35,10 +40,15 @@ class NodeLoad:
         """When the pending request for the load was made; infinite while there is none."""
 
     def parallel(self, is_late: bool) -> int:
-        """Return the `Attempt.parallel` of a query that has failed, or has ended in an overload."""
+        """Estimate how many queries the node can run at once without slowing each other down.
+
+        The result is 0 if the node is busy or has failed to answer. The gate calls this for a query
+        that has failed, or has ended in an overload. If that query has timed out (`is_late`), the
+        node is asked for a new number in the background.
+        """
         now_s = time.monotonic()
         if now_s - self._used_s > 2 * self._router.timeout_s:
-            self._parallel = _FEW  # the answer about earlier timeouts is out of date
+            self._parallel = _FEW  # the node's last answer is too old to describe its present load
         self._used_s = now_s
 
         if is_late and self._asked_s == math.inf:

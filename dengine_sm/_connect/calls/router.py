@@ -64,7 +64,8 @@ class Router:
         """Let the calls under way finish, hand the node over, and fail the remaining calls."""
         self._is_closing = self.queue.is_closing = True
         finishing = Backoff(FIRST_PAUSE_S, timeout_s=FINISH_S)
-        while self.has_calls and finishing.left_s() > 0:  # an event would slow every call
+        # This polls, because signalling an event at the end of each call would slow every call.
+        while self.has_calls and finishing.left_s() > 0:
             await finishing.pause()
 
         try:
@@ -75,7 +76,9 @@ class Router:
                 if self.election is not None and self._electing is not None:
                     self.election.close()
                     await self._electing
-            finally:  # last, because a stopping node still answers the commands that it has
+            finally:
+                # The queue stops last, because a stopping node still answers the commands that it
+                # has received.
                 await cancel_all([self._sending])
                 self.queue.sender.disconnect()
 
@@ -126,7 +129,9 @@ class Router:
     async def retry(
         self, read: Callable[[Node | None], Awaitable[T]], *, spent_s: float = 0.0
     ) -> T:
-        """Retry a read-only call until it has a result or has timed out.
+        """Make a read-only call, and retry it after temporary errors until the timeout.
+
+        Any other error is raised at once, and closing the connection ends the retries too.
 
         Args:
             read: gets the node if this process runs it, and otherwise None.

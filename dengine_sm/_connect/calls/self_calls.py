@@ -13,7 +13,10 @@ if TYPE_CHECKING:
 
 
 class SelfCallError(ClientError, RuntimeError):
-    """A machine has called its own node. Programs may catch it as they would catch a timeout."""
+    """A state machine has called its own node, which would have waited for itself.
+
+    It is a `ClientError`, so that a handler for a call's timeout catches it too.
+    """
 
 
 def own_worker(directory: Directory | None) -> WorkerState | None:

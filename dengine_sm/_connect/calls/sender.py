@@ -113,7 +113,8 @@ class Sender(ABC):
     ) -> Outcomes:
         """Make one attempt to commit commands in `node`; if that is None, in another process.
 
-        With `in_order`, a command runs only if the attempt has not failed for an earlier one.
+        With `in_order`, as for a series, no command runs once an earlier command of the batch has
+        ended with an error. A rejection is a result, and not such an error.
 
         For a `Machine`, the result may cover only the first commands. To get the next outcomes,
         call `send` again with no commands. An empty result then means that the connection was lost.
@@ -126,7 +127,8 @@ class Sender(ABC):
             if (outcomes := await asyncio.to_thread(send_batch, *batch)) is not None:
                 return outcomes
 
-        # Servers take commands only over gRPC, and so may a primary worker of an earlier release.
+        # Fall back on gRPC. Servers take commands in no other way, and a primary worker of an
+        # earlier release may not take them on the command socket.
         if in_order:
             return await self._send_in_order(commands)
         sending = asyncio.gather(*map(self._send_over_grpc, commands), return_exceptions=True)

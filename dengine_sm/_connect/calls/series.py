@@ -1,8 +1,8 @@
 """Keeps the commands of one `execute_many` in order while the queue sends and repeats them.
 
-A series has one place in the queue, and is queued again only when its attempt has ended. Each
-attempt sends the first commands that have no outcome yet, and the node runs them up to the first
-failure. So a command can run only after all earlier commands, however often it is sent.
+A series has one place in the queue of commands, and is queued again only when its attempt has
+ended. Each attempt sends the first commands that have no outcome yet, and the node runs them up to
+the first failure. So a command can run only after all earlier commands, however often it is sent.
 """
 
 from __future__ import annotations
@@ -26,8 +26,10 @@ Ending: TypeAlias = ApplyResult | Exception
 GROWTH = 16
 """The largest factor by which the number of commands grows from one attempt to the next."""
 _TURN_S, _TURN_ROUND_TRIPS = 0.05, 4
-"""How long an attempt should take, since other callers wait for it: `_TURN_S`, or on a slow link or
-machine `_TURN_ROUND_TRIPS` times the quickest attempt.
+"""Together, these set how long an attempt should take, since other callers wait for it.
+
+The aim is `_TURN_S`. On a slow link or machine, it is `_TURN_ROUND_TRIPS` times the duration of the
+quickest attempt so far.
 """
 
 
@@ -47,11 +49,18 @@ class Series:
         self.is_under_way = False
         """Whether the series has a place in the queue, is being sent, or pauses before a retry."""
         self.is_stopped = False
-        """Whether a command has ended without the machine's answer, so that no more are sent."""
+        """Whether the series sends no more commands.
+
+        That is so once a command has ended without the machine's answer, the caller has stopped
+        waiting, or the connection is closing.
+        """
         self.stopped_by: Call | None = None
         """The first call whose refusal by the node has stopped the series."""
         self.progress_s = 0.0
-        """When a call last ended, or was added while no other was under way."""
+        """When a call last ended, or was added while no other was under way.
+
+        The time limit of all calls of the series counts from this time.
+        """
 
         self.size = 1
         """The size limit of the next attempt. It starts small, as the commands may be slow."""
@@ -78,10 +87,16 @@ class Series:
         return calls
 
     def note(self, call: Call, outcome: Ending, final: Ending | None) -> None:
-        """Note the outcome of a call's attempt; `final` is None if the queue would repeat it."""
+        """Record how an attempt has ended for one call, and stop the series if that is needed.
+
+        `outcome` is the result or error of the attempt. `final` is what the caller gets, or None if
+        the queue has decided to repeat the call.
+        """
         self._unanswered -= 1
         if (repeated := self._repeated) and call.may_have_run:
-            # Calls that one failure has left in doubt are repeated together.
+            # Earlier calls await a retry, but this later call may have run, so a retry would break
+            # the order. The exception is one failure that has left them all in doubt: those calls
+            # are repeated together.
             is_same_failure = final is None and repeated[-1][0].may_have_run
             if not is_same_failure:
                 self._end_overtaken()
@@ -91,17 +106,22 @@ class Series:
             return
 
         if isinstance(final, ApplyResult):
-            # Each further command would wait for the deploy just as long, or be refused too.
+            # The series stops if the command's code is not deployed. Each further command would
+            # wait for the deploy just as long, or be refused too.
             is_rejected = call.is_typed and not final.succeeded
             if is_rejected and (awaits_deploy(final) or is_not_deployed(final.value)):
                 self.is_stopped, self.stopped_by = True, self.stopped_by or call
         elif not isinstance(final, ResultLostError | TypeError):
             self.is_stopped = True
 
-        if call.sending:  # the caller may be stuck in its input, and collect nothing
+        # The call is removed from its task's unfinished calls here, and not when the caller
+        # collects it, because the caller may be stuck in reading its input.
+        if call.sending:
             call.sending.discard(call)
 
-        self.ended.append((call, final))  # last, because the caller's thread reads `stopped_by`
+        # This comes after `stopped_by` is set, because the caller's thread reads that attribute as
+        # soon as it finds the call in `ended`.
+        self.ended.append((call, final))
         self._has_progressed = True
 
     def _end_overtaken(self) -> None:

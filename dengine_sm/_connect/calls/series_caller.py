@@ -20,7 +20,10 @@ from dengine_sm.log.contract import MAX_BATCH_COMMANDS
 from dengine_sm.node._commands.proposer import MAX_BATCH_BYTES
 
 _MOST_CALLS, _MOST_BYTES = 2 * MAX_BATCH_COMMANDS, 2 * MAX_BATCH_BYTES
-"""Reading pauses while this many calls or bytes have no outcome. That is two full attempts."""
+"""Reading the input pauses while this many calls, or bytes of commands, have no outcome.
+
+Each limit is enough for two attempts of the largest size.
+"""
 _TURN_ITEMS = 128
 """An async caller yields to its event loop each time that it has read this many items."""
 _END: Any = object()
@@ -57,7 +60,7 @@ class SeriesCaller:
         """Whether the input was read to its end."""
         self._input_error: Exception | None = None
         self._stopped_at: int | None = None
-        """The position of the refusal that has stopped the series."""
+        """The position in `_outcomes` of the node's refusal that has stopped the series, if any."""
 
     def run(self, items: Iterable[Any], return_exceptions: bool) -> list[Any]:
         """Commit the commands of an input, and block until each has an outcome."""
@@ -131,7 +134,8 @@ class SeriesCaller:
         if self._is_read or series.is_stopped or self._input_error is not None:
             return False
 
-        # Only a wait can time out, and a slow input might never fill the room for reading ahead.
+        # Stop reading if the series has made no progress for a while. The timeout is noticed only
+        # while the caller waits, and a slow input might never reach the limits below.
         if series.is_under_way and self._read_s > series.progress_s + self._timeout_s / 4:
             return False
 
@@ -164,7 +168,9 @@ class SeriesCaller:
 
     def _must_wait(self) -> bool:
         """Collect the outcomes that have arrived; tell whether the caller has to wait for more."""
-        is_under_way = self._series.is_under_way  # it turns False only after the last outcome
+        # This is read before collecting. It turns False only after the last outcome has arrived, so
+        # if it is False here, `_collect` misses no outcome.
+        is_under_way = self._series.is_under_way
         self._collect()
         return is_under_way and not self._may_read()
 
@@ -194,7 +200,10 @@ class SeriesCaller:
         self._end_open(lambda call: too_late(self._timeout_s, call.may_have_run))
 
     def _end_open(self, error_of: Callable[[Call], ClientError]) -> None:
-        """Give an error to each call that has no outcome, and that the queue will not send."""
+        """End each call that still has no outcome with the error that `error_of` returns for it.
+
+        The series must have stopped or finished, so that the queue sends none of these calls again.
+        """
         self._collect()
         for call, position in self._open.items():
             self._queue.abandon(call)
@@ -216,31 +225,34 @@ class SeriesCaller:
         if self._is_read and return_exceptions:
             return outcomes
 
-        failed = [
+        failed_positions = [
             position for position, outcome in enumerate(outcomes) if isinstance(outcome, Exception)
         ]
-        if self._is_read and not failed:
+        if self._is_read and not failed_positions:
             return outcomes
 
         cause = self._input_error
-        if cause is None and failed:
-            cause = outcomes[failed[0]]
-        raise BatchError(self._summary(failed), outcomes) from cause
+        if cause is None and failed_positions:
+            cause = outcomes[failed_positions[0]]
+        raise BatchError(self._summary(failed_positions), outcomes) from cause
 
     def _summary(self, failed: list[int]) -> str:
         outcomes = self._outcomes
         parts = [
             f"{len(outcomes) - len(failed)} of {len(outcomes)} commands have returned a result"
         ]
-        if unknown := [position for position in failed if _is_unknown(outcomes[position])]:
-            parts.append(f"{len(unknown)} may or may not have run")
+        if unknown_positions := [
+            position for position in failed if _is_unknown(outcomes[position])
+        ]:
+            parts.append(f"{len(unknown_positions)} may or may not have run")
 
         if self._input_error is not None:
             parts.append(f"then the input has raised {self._input_error!r:.200}")
         elif not self._is_read:
             parts.append("the rest of the input was not read")
 
-        # After a rejection, the first error of the node or connection says why the batch stopped.
+        # The message names the first error, which may be a mere rejection. So it also names the
+        # first error of the node or the connection, which says why the batch has stopped.
         stops = [
             position
             for position in failed

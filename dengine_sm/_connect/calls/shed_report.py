@@ -27,7 +27,10 @@ class ShedReport:
         self._counts = deque[int]()
         self._later: asyncio.Task[None] | None = None
         self._sending = asyncio.Lock()
-        """This lock makes a scrape wait for a report under way, so that it includes those calls."""
+        """Held while shed calls are reported to the node.
+
+        A request for the metrics waits for this lock, so that the metrics include those calls.
+        """
 
     def start(self) -> None:
         """Send the reports from the running event loop."""
@@ -50,7 +53,11 @@ class ShedReport:
             await self.send()
 
     async def send(self) -> None:
-        """Send what was counted since the last report; keep it if the node is out of reach."""
+        """Send the node the number of calls that were shed since the last report.
+
+        If the node has certainly not received the number, and a retry may help, the number is kept
+        for the next report.
+        """
         async with self._sending:
             if not (count := sum(self._counts.popleft() for _ in range(len(self._counts)))):
                 return

@@ -1,6 +1,7 @@
-"""Adds to a call's error that the log's servers are out of reach.
+"""Extends the error of a call with the fact that the shared log's servers are out of reach.
 
-A call may time out in any process and at any step, while only the node knows why it waits.
+A call may time out in any process and at any step, but only the node knows why it is waiting. So
+the node writes that cause to a file in the data directory, which any process can read.
 """
 
 from __future__ import annotations

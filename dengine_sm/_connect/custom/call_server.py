@@ -1,7 +1,7 @@
 """The primary worker's end of the command socket, for a custom state machine.
 
-The commands of a batch are envelopes. A query and its answer are sent as they are, and a
-`QueryError` is the outcome `REJECTED`.
+The commands of a batch are envelopes. A query and its answer are sent as plain bytes, without any
+encoding. A `QueryError` is sent as its message, with the outcome `REJECTED`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ class CustomServer(CommandServer):
     async def _commit(self, envelopes: list[Envelope]) -> None:
         strict_version = core_of(self._node).manager.sessions.strict_version
         if strict_version and _REQUEST_WITHOUT_VERSION in envelopes:
-            # Only a worker of 0.6.0 or earlier sends no version, and its class cannot be strict.
+            # This request for a session names no version of the machine. Only a worker of 0.6.0 or
+            # earlier sends such a request, and its class cannot be strict.
             text = (
                 f"the service runs the strict version {strict_version!r}: this process needs the "
                 "upgrade to that version, and to dengine-sm 0.7.0 or later"

@@ -38,7 +38,10 @@ _FINAL = (bytes, QueryError)
 
 
 class _Guests:
-    """The `Reader` of a custom machine. It has no storage: its queries read the node's state."""
+    """The `Reader` of a custom machine, which only records the local queries that are running.
+
+    It has no storage to open or close, because those queries read the state of the node's machine.
+    """
 
     shared = None
     has_plugin_open = False
@@ -93,7 +96,11 @@ class CustomDispatcher(Dispatcher):
         return self._answer_of(outcome, may_be_stale, began_s)
 
     def _ask(self, asked: tuple[bytes, bool, float], waited_s: float) -> bytes | QueryError:
-        """Have the node answer a blocking query, which has waited for `waited_s` at the gate."""
+        """Have the node answer a blocking query, once the overload gate has let the query pass.
+
+        `asked` has the query, whether its answer may be stale, and when the call began. `waited_s`
+        is how long the gate has held the query back.
+        """
         (query, may_be_stale, began_s), outcome = asked, None
         route: queue.SimpleQueue[Any] | CommandClient | None = self._begin(
             query, may_be_stale, queue.SimpleQueue
@@ -130,7 +137,7 @@ class CustomDispatcher(Dispatcher):
         if isinstance(route, CommandClient):
             outcome = await self._threads.run(
                 partial(self._ask_primary, route, query, may_be_stale),
-                must_run=True,  # it puts the socket back
+                must_run=True,  # only `_ask_primary` returns the socket to its pool
             )
         elif route is not None:
             try:
@@ -148,9 +155,10 @@ class CustomDispatcher(Dispatcher):
     def _query_here(
         self, query: bytes, may_be_stale: bool, began_s: float
     ) -> bytes | QueryError | None:
-        """Run a query in the caller's thread; return None if it has to take the usual route.
+        """Run a query in the caller's thread; return None if the node has to run it instead.
 
-        That route also repairs a damaged state, and reports every failure of the node.
+        The result is also None after a failure of the node or an unexpected exception of the
+        machine. Sending the query to the node then repairs a damaged state, and reports the error.
         """
         assert self.worker is not None and self.local is not None
         running = self.local.running
@@ -175,8 +183,8 @@ class CustomDispatcher(Dispatcher):
             if capabilities is None:
                 return None
 
-            cached, queries = self._local_queries
-            if capabilities is not cached:
+            cached_capabilities, queries = self._local_queries
+            if capabilities is not cached_capabilities:
                 queries = (
                     LocalQueries(capabilities.handle_query)
                     if has_thread(capabilities.handle_query)
@@ -207,7 +215,8 @@ class CustomDispatcher(Dispatcher):
         If the query was linearizable, this also records when it began. Further queries may be stale
         for `max_staleness_s` after that time.
         """
-        # No lock is needed: if an older time overwrites a newer one, that only costs a barrier.
+        # No lock is needed. If an older time overwrites a newer one, a later query merely passes a
+        # read barrier that it could have skipped.
         if not may_be_stale and began_s > self._barrier_s:
             self._barrier_s = began_s
         if isinstance(outcome, QueryError):

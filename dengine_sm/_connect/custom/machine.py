@@ -51,7 +51,7 @@ class CustomMachine:
     """Whether one thread runs the machine's queries and all its other calls, one at a time."""
 
     def describe(self) -> Description:
-        """Describe the machine for the election, with name and version from `snapshot_format`."""
+        """Describe the machine for the election; `snapshot_format` gives its name and version."""
         name, _, number = self.format.rpartition("/")
         return Description(
             cls=self.cls,
@@ -129,7 +129,10 @@ class CustomMachine:
 
 
 def is_custom(machine: object) -> bool:
-    """Tell whether an argument of `connect` is meant as a custom machine; the loader checks it."""
+    """Tell whether the argument `machine` of `connect` is meant as a custom state machine.
+
+    This only tells the two kinds apart. The loader checks later that the machine is complete.
+    """
     if not isinstance(machine, type) or hasattr(machine, "__hosted__"):
         return isinstance(machine, str)
     return (
@@ -172,8 +175,8 @@ def find_custom(machine: str | type[Any], config: NodeConfig) -> CustomMachine:
         raise ConfigError(f"{name!r} is a key-value store: use a Node or a Client, not connect")
 
     same_commands_as = tuple(attribute(sample, "same_commands_as") or ())
-    declared = attribute(sample, "needs_serve")  # a method of that name is no declaration
-    needs_serve = bool(declared) and not callable(declared)
+    declaration = attribute(sample, "needs_serve")  # a method of that name is no declaration
+    needs_serve = bool(declaration) and not callable(declaration)
     format = as_declared(format_of(sample))
     is_serial = has_thread(attribute(sample, "handle_query"))
     return CustomMachine(
@@ -195,7 +198,8 @@ def _sample(machine: str | type[Any], section: StateMachineSection, config: Node
             return adapter_of(backend.create(scratch, structure_options(backend, section.options)))
     except Exception as exc:
         error = exc
-    _builder(machine, section, config).source()  # raises the loader's report, which says more
+    # The loader repeats the construction, and raises an error that explains the failure better.
+    _builder(machine, section, config).source()
     raise error
 
 

@@ -47,7 +47,12 @@ class CustomSender(Sender):
         self.uses_sessions_here = not (self.worker and self.worker.directory.has_own_log)
 
     def route(self, calls: Sequence[Call]) -> Node | None:
-        """Find the node as a `Sender` does; raise if its version could misread these commands."""
+        """Find the node as `Sender.route` does, and check the primary worker's version.
+
+        Raises:
+            ConfigError: the primary worker has an older version of the machine, which could misread
+                this process's commands.
+        """
         node = super().route(calls)
         if (
             self.worker
@@ -64,7 +69,11 @@ class CustomSender(Sender):
         return not is_older or primary.modules[FORMAT] in self._same_commands_as
 
     async def open_sessions(self, node: Node | None, count: int) -> Outcomes:
-        """Ask for sessions for this version, which a node with a strict version may refuse."""
+        """Make one attempt to open sessions for this process's version of the machine.
+
+        A node whose machine is strict may refuse that version. The outcomes are then errors that
+        say which side has to be upgraded.
+        """
         # `IS_CUSTOM` is an envelope without a command. It makes the primary worker's `commit_here`,
         # also in 0.6.0, treat the batch as one that manages sessions.
         question = [IS_CUSTOM] if self.worker else []
