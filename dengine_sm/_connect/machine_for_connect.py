@@ -73,9 +73,15 @@ class Connectable(Protocol):
     def reader(
         self, settings: Settings, directory: Directory, worker: WorkerState | None, may_share: bool
     ) -> Reader | None:
-        """Return the reader for local queries; None if the node answers all queries."""
+        """Return the object that runs queries in this process; None if the node answers them all.
+
+        `may_share` says whether the reader may open the primary worker's database read-only.
+        """
 
     def dispatcher(
         self, settings: Settings, client: Client, worker: WorkerState | None, local: Any
     ) -> Dispatcher:
-        """Start the background thread of a connection; `worker` is None for servers."""
+        """Start a connection's background thread, and return the dispatcher that passes it calls.
+
+        `worker` is None for a connection to servers. `local` is the result of `reader`, if any.
+        """

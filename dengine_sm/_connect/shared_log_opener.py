@@ -1,9 +1,12 @@
 """Takes the calls of a task to the service that runs it, also through a client's connection.
 
 On a shared log, a client runs its commands on a temporary node, which requires the deployed code.
-The task of a one-off fix calls the application's connection, which is such a client, while the
-fix's class counts as deployed. So that connection calls the service of its own process instead, as
-every client on a directory does. The service's code then runs the command, and needs no check.
+
+That would fail during a *one-off fix*, in which a script serves a subclass of the application's
+class. The subclass then counts as deployed, but its tasks call the application's own connection,
+which is a client with the base class. So that connection calls the service in its own process
+instead, as every client on a directory does. The service runs the command with its own code, and so
+the client's code does not have to be deployed.
 """
 
 from __future__ import annotations
@@ -23,11 +26,17 @@ if TYPE_CHECKING:
     from dengine_sm._connect.calls.dispatcher import Dispatcher
 
 _SERVICES: dict[Path, set[SharedLogOpener]] = {}
-"""The openers that serve in this process, by the directory that clients of their log are given."""
+"""The openers that have called `serve()` in this process, for each shared log.
+
+The key is the path of the cache directory that a client of that log gets.
+"""
 
 
 class SharedLogOpener(Opener):
     """The `Opener` of a `Machine` on a shared log.
+
+    For a client, it sends some calls to a service in the same process, instead of a temporary node;
+    see `_is_part_of`.
 
     `directory` is the directory of `settings`. The context variable `task` is set while a task
     runs.
@@ -45,15 +54,22 @@ class SharedLogOpener(Opener):
         super().__init__(machine, settings)
 
     def dispatcher(self) -> Dispatcher:
-        """Return the dispatcher for the caller; open one if there is none."""
+        """Return the dispatcher that takes the present call; open one if there is none.
+
+        If this connection is a client and the call belongs to a service in this process, the
+        dispatcher calls that service.
+        """
         if self._services and self._given.is_temporary and not (self._serves or self._served()):
             for service in self._services.copy():  # another thread may begin to serve
-                if (served := service._served()) and self._is_part_of(service):
-                    return self._client_of(served).dispatcher()
+                if (service_directory := service._served()) and self._is_part_of(service):
+                    return self._client_of(service_directory).dispatcher()
         return super().dispatcher()
 
     def _served(self) -> Directory | None:
-        """Return the directory that this opener serves, also while its stop waits for tasks."""
+        """Return the directory in which this opener runs the service; None if it does not serve.
+
+        An opener still counts as serving while its close waits for the running tasks.
+        """
         if self._pid != os.getpid():
             return None
         if self._serves:
@@ -62,7 +78,11 @@ class SharedLogOpener(Opener):
         return worker.directory if worker and worker.directory.is_served else None
 
     def _is_part_of(self, service: SharedLogOpener) -> bool:
-        """Tell whether the present call belongs to the work of a service in this process."""
+        """Tell whether the present call should go to `service`, which serves in this process.
+
+        If the service has this connection's class, only the calls of tasks go there. If it has a
+        subclass with the same version and schema, as in a one-off fix, all calls do.
+        """
         if service.cls is self.cls:
             # Other callers keep the temporary node, so that their calls outlast the service.
             return self._task.get(None) is not None

@@ -17,7 +17,7 @@ CLASS = loaded_code.CLASS
 FORMAT = "<format>"
 """The key of a custom machine's `snapshot_format` in `CodeFingerprint.modules`."""
 Declarations = frozenset[tuple[str, str, bool]]
-"""The indexes that a class declares, each as its table's name, its name, and if it is unique."""
+"""The indexes that a class declares, each as `(table's name, index's name, is_unique)`."""
 
 
 @attrs.frozen(kw_only=True)
@@ -85,6 +85,8 @@ class CodeFingerprint:
     loaded_ns: int
     """When the process connected, or called `serve()`, as the time since the host booted.
 
+    Of two processes with different code, this tells whose code is the later one.
+
     All processes of a host share that clock, and it never goes back.
     """
     modules: dict[str, str]
@@ -105,7 +107,9 @@ class CodeFingerprint:
     is_replaced: bool = False
     """Whether the code's files had been replaced when the process connected.
 
-    `loaded_ns` is then the time of the import, so that a late connection does not undo the deploy.
+    The process then has outdated code in memory. So `loaded_ns` is the time when that code was
+    imported. With the time of the connection, the outdated code would count as the newest, and
+    could undo the deploy of the new files.
     """
 
     @classmethod
@@ -134,7 +138,7 @@ class CodeFingerprint:
         return self.is_edit_of(other) or self.settings not in ("", other.settings)
 
     def is_newer_than(self, other: CodeFingerprint) -> bool:
-        """Tell whether this code counts as newer than `other`, whoever has sent commands.
+        """Tell whether this code counts as newer than `other`, regardless of any commands sent.
 
         Code is usually newer if it has a higher version, or if it differs and was loaded later.
         Rules 2 to 5 of `supersedes` give the details.
@@ -153,17 +157,19 @@ class CodeFingerprint:
     def supersedes(self, other: CodeFingerprint) -> bool:
         """Tell whether a process with this code should run the node in place of `other`.
 
-        The first difference between the two processes decides:
+        A process that has sent no command never does. Otherwise the first rule that applies
+        decides:
 
-        1. If their code differs and only one process has sent a command, that process wins.
-        2. If only one process has a class with everything that is stored, that process wins, also
-           during a rollback.
+        1. If their code differs and only this process has sent a command, this process wins. The
+           rule does not apply if this code gives way, or if `other` has deployed another schema.
+        2. If `gives_way` differs, the lower value wins, provided that the code differs too. So a
+           class that knows everything that is stored has priority, also during a rollback.
         3. The higher `version` wins.
         4. If one class only adds or overrides methods of the other class, the subclass wins.
-        5. If the configuration differs, or a module that both have loaded, the process wins that
-           has started or called `serve()` later, even if its code is from an older branch.
+        5. If the configuration differs, or a module that both have loaded, the winner is the
+           process that has started or called `serve()` later, even with an older branch's code.
 
-        Without a difference, the primary worker keeps the node.
+        If no rule applies, the primary worker keeps the node.
         """
         # The result must never be True in both directions, or two processes would take the node
         # from each other forever.
@@ -196,7 +202,7 @@ def fingerprint_of(machine: Description, directory: Directory) -> CodeFingerprin
     modules = code | machine.marks
 
     config = directory.config
-    # The token and the backup's target are left out of the configuration's repr.
+    # The configuration's repr hides the token and the backup's target, so they are added here.
     settings = repr((config, config.server.root_token, config.backup.target)) + machine.options
     has_settings = directory.is_configured or config.backup.target or not config.node.run_tasks
 

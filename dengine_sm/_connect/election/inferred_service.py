@@ -1,18 +1,21 @@
 """Decides which processes count as the service, although they have not called `serve()`.
 
 Released programs rely on these rules, so no rule may be changed or added. Only the service runs
-timers and tasks, deploys, or holds up a deploy. A process that serves, or has `host=True`, counts
-as having sent a command. These rules never make a client the service.
+timers and tasks, deploys, or holds up a deploy. A process that serves, or has `host=True`, is a
+*declared* service, and counts as having sent a command. These rules never make a client the
+service.
 
 Two processes have the same code if their classes agree, and so do the modules that both had loaded
-when they connected. When the service is first declared, the recorded programs are forgotten.
+when they connected. A *program* is known by the names of its script and of its machine's class,
+such as `gunicorn:Shop`. When the service is first declared, the recorded programs are forgotten.
 
 A process is the service if it has sent a command or has the deployed code. A later start of the
 service's program becomes the service, whatever its code, once no other service is live. A program
 belongs to the service if it has created the data, has sent a command, or has been the only program
 to run the timers and tasks.
 
-The row `SERVICE` has the fields of `Service`. Nodes up to 0.4.0 neither read nor change that row.
+A `Machine`'s state stores the fields of `Service` in the row `SERVICE`. Nodes up to 0.4.0 neither
+read nor change that row.
 """
 
 from __future__ import annotations
@@ -43,7 +46,7 @@ def warn_of_replacing() -> None:
 class Process:
     """The facts that decide whether a live process, which may run the node, is the service.
 
-    The fields are part of the format of its membership file.
+    The first three fields are part of the format of the process's membership file.
     """
 
     code: dict[str, str]
@@ -126,7 +129,10 @@ class Service:
         return any(program in self.programs for program in process.programs)
 
     def run_by(self, process: Process, node: str) -> Service:
-        """Return a copy of this record, with the code of a process as the deployed code."""
+        """Return a copy of this record, with the code of a process as the deployed code.
+
+        If the process has the recorded code already, its further modules are added to that code.
+        """
         if not self.has_code_of(process):
             return attrs.evolve(self, code=process.code, node=node)
         return attrs.evolve(self, code=self.code | process.code, node=node)

@@ -34,8 +34,9 @@ def digests_of(cls: type, schema: str, methods: Iterable[str], defined_at: str) 
     package = cls.__module__.partition(".")[0]
     modules = {name: module.digest for name, module in modules_of(cls).items()}
 
-    # The fields may come from an installed library. A notebook's cell has no file to compare, so
-    # each run of it counts as an edit.
+    # The schema is compared too, because the fields may come from an installed library, whose
+    # modules have no digest here. A class in a notebook's cell has no file to compare. Its `id` is
+    # added instead, so that each run of the cell counts as an edit.
     is_known = is_file(defined_at) and (MAIN[0] if package in MAIN else cls.__module__) in modules
     modules[CLASS] = schema + ("" if is_known else f" {id(cls)}")
 
@@ -72,17 +73,18 @@ def extends(own: Mapping[str, str], other: Mapping[str, str]) -> bool:
 def is_file(defined_at: str) -> bool:
     """Tell whether a class was defined in a file, and not in a notebook's cell or the like."""
     path = Path(defined_at.rpartition(":")[0])
-    return is_frozen() or any(map(os.path.isfile, (path, *path.parents)))  # or in a zip file
+    # The parents are tested too, because the module may be inside a zip file.
+    return is_frozen() or any(map(os.path.isfile, (path, *path.parents)))
 
 
 def program_names(machine: type[Any]) -> list[str]:
     """Return the names by which a later start of this process's program is recognized.
 
     Each name joins the script's name to that of the machine's class, or of an earlier version of
-    that class.
+    that class, as in `gunicorn:Shop`.
 
-    The folder and the arguments are left out, since a deploy may change them. An interactive
-    interpreter has no name.
+    The script's folder and arguments are left out, since a deploy may change them. For an
+    interactive interpreter, the list is empty.
     """
     arguments = getattr(sys, "argv", None) or [""]
     script = Path(arguments[0])

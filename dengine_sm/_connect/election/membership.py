@@ -5,8 +5,11 @@ that lock when the process dies. Unlike the `peers` socket, the files outlast a 
 primary worker sees all processes at once, also those that have not connected to it yet.
 
 A file has `[[version, schema], declarations]` as JSON, where the declarations are the class's
-indexes. Version 0.3.0 reads exactly that shape, so all further data is stored as one more
+indexes. Release 0.3.0 reads exactly that layout, so all further data is stored as one more
 declaration, whose table has an empty name.
+
+A *retention* is a `history=` setting, which says how much history is kept. A *reader* is a process
+that does not count as the service and cannot become it; see `inferred_service.py`.
 """
 
 from __future__ import annotations
@@ -55,7 +58,7 @@ class Member(NamedTuple):
     """The list `[code, programs, is_declared, is_daemonic]` that describes the member's process.
 
     The first three items are the fields of `Process`. The last tells whether it is a daemonic
-    process. The list is None for a process of 0.4.0 or earlier.
+    process of `multiprocessing`. The list is None for a process of 0.4.0 or earlier.
     """
 
     @property
@@ -86,16 +89,19 @@ class Membership:
         self.process = Process(own.code.modules, machine.programs, bool(directory.host))
         """The facts that decide whether this process is the service, as they were at its start."""
 
-        described = [*attrs.astuple(self.process, recurse=False)[:3], is_daemonic()]
+        description = [*attrs.astuple(self.process, recurse=False)[:3], is_daemonic()]
         retention = directory.history and attrs.astuple(directory.history)
-        settings = json.dumps([self._recency, self._schedules, retention, described])
-        declared = [("", settings, False), *sorted(machine.indexes)]
-        self._text = json.dumps([self._code, declared] if code else [None, []]).encode()
+        settings = json.dumps([self._recency, self._schedules, retention, description])
+        declarations = [("", settings, False), *sorted(machine.indexes)]
+        self._text = json.dumps([self._code, declarations] if code else [None, []]).encode()
 
         self._file: io.FileIO | None = None
         self.has_commanded = self._is_put_off = False
         self.service = Service()
-        """The state's record of the service. It is empty until this process has run the node."""
+        """The stored record of the service's code and programs, as this process's node has read it.
+
+        It is empty until this process has run the node.
+        """
 
     def enter(self) -> None:
         """Create this connection's membership file.
@@ -110,7 +116,10 @@ class Membership:
                 raise
 
     def _create(self) -> None:
-        """Create and lock this connection's file unless it is there. The folder must exist."""
+        """Create and lock this connection's file, unless it exists already.
+
+        The folder `.connect/` must exist.
+        """
         if self._file is not None and self._path.exists():
             return
 
@@ -121,8 +130,8 @@ class Membership:
             self._file = uninherited_file(new_path, "w")
             lock(self._file.fileno(), is_shared=False)
             self._file.write(self._text + _HAS_COMMANDED * self.has_commanded)
-            # The file gets its name after it is locked, or another process would remove it as
-            # stale.
+            # The file gets its final name only after it is locked. Other processes would take an
+            # unlocked file for that of a dead process, and remove it.
             new_path.rename(self._path)
 
     def leave(self) -> None:
@@ -153,7 +162,10 @@ class Membership:
         )
 
     def has_other_schema(self) -> bool:
-        """Tell whether a process that can hold up a deploy has another schema or schedules."""
+        """Tell whether a live process has another schema or other schedules than this process.
+
+        Clients and readers do not count, because they cannot hold up a deploy.
+        """
         return any(not self._is_alike(member) for member in self._counting())
 
     def _counting(self) -> Iterator[Member]:
@@ -171,8 +183,8 @@ class Membership:
     def other_processes(self) -> list[Process]:
         """Describe the other live processes that can become the primary worker.
 
-        A process of 0.4.0 or earlier tells only its schema, and is listed once it has sent a
-        command.
+        The file of a process of 0.4.0 or earlier has only its schema. Such a process is listed only
+        once it has sent a command.
         """
         processes = []
         for member in self._live(but=self._path):
@@ -187,8 +199,8 @@ class Membership:
         """Tell, for each other live worker, whether this process could leave its snapshot to it.
 
         A custom machine's node takes a snapshot when it stops, unless the next primary worker can
-        do that later. A worker can if it has the same code, and is not a daemonic process. Clients
-        are left out.
+        do that later. A worker can if it has the same code, and is not a daemonic process of
+        `multiprocessing`, which gets no clean stop. Clients are left out.
         """
         return [
             member.code == self._code
@@ -228,21 +240,28 @@ class Membership:
         kept if another live process may still declare it. A schedule is also kept if a newer live
         process declares it exactly as it is stored.
         """
-        kept = set[str]()
-        ended = stored.keys() - self._schedules.keys()
+        kept_names = set[str]()
+        removed_names = stored.keys() - self._schedules.keys()
         for member in self._counting():
-            kept |= ended if member.schedules is None else ended & member.schedules.keys()
+            kept_names |= (
+                removed_names
+                if member.schedules is None
+                else removed_names & member.schedules.keys()
+            )
             if member.schedules and member.recency > self._recency:
-                kept |= {name for name, _ in stored.items() & member.schedules.items()}
-        return kept
+                kept_names |= {name for name, _ in stored.items() & member.schedules.items()}
+        return kept_names
 
     def retentions(self, *, only_newer: bool = False) -> list[HistorySection]:
-        """Return the retentions that the live processes declare."""
-        least = self._recency if only_newer else []
+        """Return the retentions that the live processes declare.
+
+        With `only_newer`, only the processes with newer code than this process count.
+        """
+        min_recency = self._recency if only_newer else []
         return [
             HistorySection(*member.history)
             for member in self._live()
-            if member.history and member.recency > least
+            if member.history and member.recency > min_recency
         ]
 
     def declarations(self) -> Declarations:
@@ -254,6 +273,10 @@ class Membership:
         return len([*self._live()])
 
     def _live(self, but: Path | None = None) -> Iterator[Member]:
+        """Yield the content of each live connection's membership file, except the file `but`.
+
+        A file that nobody has locked belongs to a dead process, and is removed.
+        """
         for path in self._path.parent.glob(f"{_PREFIX}*"):
             if path == but:
                 continue

@@ -2,22 +2,23 @@
 
 Every process follows the same rules. A process that serves counts as having sent a command. What
 the rules infer from the commands and queries of other processes must not change, because released
-programs rely on it, as they do on `inferred_service.py`.
+programs rely on it, as they do on `inferred_service.py`. A *retention* is a `history=` setting,
+which says how much history the directory keeps.
 
 - Newer code takes the node over, but only after its process has sent a command, or has needed its
   own code for a query. A script that only reads leaves a running service alone.
 - Code with another schema checks its deploy before it challenges the primary worker, that is,
   before it asks that worker to step down; see `DeployCheck` in `worker.py`.
 - The primary worker deploys its code when a process with that code has sent a command, or when no
-  process has other code. A timer that is due is reason enough, unless the deploy loses something.
+  process has other code. A due timer also causes the deploy, unless the deploy would lose data.
 - A process sets the retention at most once, so no reconnect or takeover brings an old retention
   back. A longer retention also takes effect when its process becomes the primary worker, and no
   live process has other code.
 - When an older worker takes over, its schedules return, unless a newer live process declares the
   stored schedules. Only a newer process edits a schedule that a live process declares.
-- A call of `serve()` takes the node over once, so that its start deploys. It does not if the
-  primary worker has deployed the same code through `serve()`, or has a higher version or a
-  subclass.
+- A call of `serve()` takes the node over once, because the node deploys at its start. There is no
+  takeover if the primary worker has deployed the same code through `serve()`, or has a higher
+  version or a subclass.
 - A client never asks to become the primary worker.
 - A primary worker that is not the service leaves the node to a process that is the service, or
   that can become it.
@@ -132,7 +133,10 @@ class Happened(StrEnum):
     A command is about to be sent, or the primary worker's code could not answer a query.
     """
     STARTED_OUTDATED = auto()
-    """At the node's start, the stored schema has something that this code does not know."""
+    """At the node's start, the stored schema has something that this code does not know.
+
+    That happens in a rollback, after newer code has added a field, for example.
+    """
     STARTED_WITH_DROPS = auto()
     """At the node's start, it turns out that deploying this code would drop stored data."""
     UP_TO_DATE = auto()
@@ -196,7 +200,7 @@ class RetentionCompared:
     """
     is_longer: bool
     is_deploying: bool = False
-    """Whether commands are deploying this process's code."""
+    """Whether the node is about to deploy this process's code, because commands have arrived."""
 
 
 Event: TypeAlias = Happened | PrimaryMet | SuccessorAnnounced | Failed | RetentionCompared
@@ -250,8 +254,8 @@ def decide(own: Candidate, others: Others, event: Event) -> Decision:
             return _insist(own) if is_later_version else (own, Action.NOTHING)
         case Happened.PRIMARY_ANSWERS:
             other = own.primary if own.has_other_code else None
-            warned = own.warned_of
-            is_news = other is not None and (warned is None or other.is_edit_of(warned))
+            warned_code = own.warned_of
+            is_news = other is not None and (warned_code is None or other.is_edit_of(warned_code))
             return attrs.evolve(own, warned_of=other), Action.WARN if is_news else Action.NOTHING
 
         case PrimaryMet(primary, True, gave_way_ns) if gave_way_ns > primary.loaded_ns and (
@@ -277,14 +281,15 @@ def decide(own: Candidate, others: Others, event: Event) -> Decision:
             can_start = own.may_run_node and own.failure is None
             return own, Action.CHALLENGE if can_start else Action.HOLD_CALLS
         case SuccessorAnnounced(successor):
-            # A process that only reads also waits for the successor, even with the same code: it
-            # would lose the node to the earlier primary worker again.
+            # A process that has sent no command lets the successor go first, even if both have the
+            # same code. If it took the lock, it would lose the node to the earlier primary worker.
             defers = successor.supersedes(own.code) or not own.code.has_commanded
             return attrs.evolve(own, is_superseded=defers), Action.NOTHING
         case Happened.PRIMARY_LOST:
             return attrs.evolve(own, primary=None), Action.NOTHING
         case Happened.NODE_FREE:
-            # The pause is finite, because the successor may die before it takes the lock.
+            # A process only pauses, and then tries the lock after all, because the successor may
+            # die before it takes the lock.
             if own.is_outranked and not own.code.has_commanded:
                 return own, Action.DEFER_LONGER
             is_second = own.is_superseded or own.failure is not None
@@ -333,12 +338,12 @@ def _set_retention(own: Candidate, others: Others, event: RetentionCompared) -> 
 
     A shorter retention loses data, as dropping a field does, so it waits for a command or a deploy.
     """
-    done = attrs.evolve(own, has_set_retention=True)
+    settled_state = attrs.evolve(own, has_set_retention=True)
     if event.is_settled or own.has_set_retention or own.is_client:
-        return done, Action.NOTHING
+        return settled_state, Action.NOTHING
     is_harmless = event.is_longer and own.primary is None and not others.have_other_schema()
     if not own.has_other_code and (own.code.has_commanded or event.is_deploying or is_harmless):
-        return done, Action.STORE_RETENTION
+        return settled_state, Action.STORE_RETENTION
     return own, Action.NOTHING
 
 
@@ -347,6 +352,9 @@ def _give_way(own: Candidate, others: Others, reason: GivesWay) -> Decision:
 
     This process steps down if a live process has another schema. The reason `GivesWay.NO` clears an
     earlier reason, and never makes it step down.
+
+    During the node's start, nothing changes if a call needs this process's code, or if the process
+    has given way for the same reason before.
     """
     if own.is_starting and (own.insists or reason == own.code.gives_way):
         return own, Action.NOTHING  # otherwise the workers might hand the node on forever
@@ -360,7 +368,8 @@ def _insist(own: Candidate) -> Decision:
     """Ask to become the primary worker, because a call needs this process's code.
 
     This process may have left the node to other code earlier, because its own code was not deployed
-    yet. It now asks for the node all the same.
+    yet. It now asks for the node all the same. Apart from that case, nothing changes if it has sent
+    a command before. Nothing changes either if no other process is the primary worker.
     """
     if own.primary is not None and own.code.gives_way == GivesWay.AWAITS_DEPLOY:
         code = attrs.evolve(own.code, gives_way=GivesWay.NO)

@@ -50,7 +50,10 @@ class PrimaryPart(Protocol):
         """Tell whether this process's code has taken effect in its running node."""
 
     def deploy_check(self) -> DeployCheck | None:
-        """Return a new check of this code's deploy; None if the machine takes over without one."""
+        """Return a new check of whether this code can be deployed on the stored data.
+
+        The result is None if this kind of machine takes the node over without such a check.
+        """
 
     def head_start(self) -> HeadStart | None:
         """Return work that this process's local queries have done and its node can reuse, or None.

@@ -46,17 +46,21 @@ class LiveProcesses:
         return attrs.evolve(self._process, has_commanded=self._membership.has_commanded)
 
     def deploys_on(self, event: str) -> bool:
-        """Report an event of the node to the election, and tell whether to deploy now."""
+        """Report an event of the node to the election, and tell whether to deploy now.
+
+        `event` is the value of a member of `Happened`, such as "timer_due".
+        """
         deploys = self._worker.report(Happened(event)) is Action.DEPLOY
         if deploys and event == Happened.DEPLOY_POSSIBLE and self._worker.node:
             self._worker.offer_retention(is_deploying=True)
         return deploys
 
     def note_claim(self, rank: ServiceRank, service: Service, is_alone: bool) -> None:
-        """Take this process's service rank from its node; step down if another's rank is higher.
+        """Record this process's service rank, which its node has worked out.
 
-        `service` is the state's record of the service. `is_alone` says that no other live process
-        is the service.
+        If another live process has a higher rank, this process steps down, but at most once in
+        `_OUTRANKED_MS`. `service` is the stored record of the service's code and programs.
+        `is_alone` says that no other live process is the service.
         """
         worker = self._worker
         self._membership.service = service

@@ -1,6 +1,7 @@
 """Keeps the retention in a URL's cache directory equal to the retention in its shared log.
 
-The log needs a copy, because the cache directory may be deleted.
+The *retention* is the `history=` setting, which says how much history is kept. Workers store it in
+their directory. The log needs a copy, because the cache directory of a URL may be deleted.
 """
 
 from __future__ import annotations
@@ -32,18 +33,21 @@ class SharedRetention:
         self._directory = directory
         self._log = log
         self._seen = Retention()
+        # `_seen` is the log's retention and `_known` is the cache's, each as of the last copy.
+        #
         # If the log has no retention, an earlier primary worker has stopped before it could copy
-        # the cache's retention there.
+        # the cache's retention there. `_known` is then empty, so that this worker makes the copy.
         self._known = directory.stored_history() if log.retention.set_ns else HistorySection()
         is_own = self._known == directory.history
         if is_own and 0 < log.retention.set_ns < directory.history_stored_ns():
-            # The log's store may have been too full for the earlier primary worker to copy the
-            # cache's newer retention there.
+            # The cache's retention is newer than the log's, perhaps because the log's store was too
+            # full for the earlier primary worker to copy it. So it is treated as a new change.
             self._seen, self._known = log.retention, HistorySection(*log.retention[1:])
 
     async def __aenter__(self) -> None:
-        if not self._log.retention.set_ns and (declared := self._directory.history):
-            self._directory.store_history(declared)  # also if the cache and its copy were deleted
+        if not self._log.retention.set_ns and (own_retention := self._directory.history):
+            # The retention is stored again, because the cache that had it may have been deleted.
+            self._directory.store_history(own_retention)
         await self._pass_on()
         self._polling = asyncio.create_task(self._poll())
 
@@ -63,7 +67,8 @@ class SharedRetention:
         stored = directory.stored_history() if directory.has_stored_history() else self._known
         # A deleted cache has no retention, which must not be copied to the log as a change.
         if stored != self._known and directory.has_stored_history():
-            # The later change wins even if this host's clock is slow.
+            # The new time is above that of the log's last known retention, so that this later
+            # change wins even if this host's clock is slow.
             new = Retention(max(time.time_ns(), self._seen.set_ns + 1), *attrs.astuple(stored))
             with suppress(DEngineError):  # the next poll tries again
                 await self._log.store_retention(new)

@@ -1,6 +1,7 @@
 """Keeps the directory of the sockets private to the user who runs the service.
 
-That user may change. Kubernetes then gives the volume's group all rights, but changes no owners.
+The service may be restarted as another user. Kubernetes then gives the volume's group all rights,
+but does not change the owners of the files. So the new user has to take the directory over.
 """
 
 from __future__ import annotations
@@ -21,16 +22,18 @@ def make_private(directory: Path) -> None:
 
 
 def take_from_earlier_user(directory: Path) -> None:
-    """Replace another user's directory by a new one with the same name and files.
+    """If the sockets' directory belongs to another user, make it usable for this process's user.
 
-    Only the owner can make a directory private. The caller holds the data directory's lock.
+    Only the owner or root can make a directory private. So any other user replaces it by a new
+    directory with the same name and files. The caller holds the data directory's lock.
     """
     earlier = directory.with_name(f"{directory.name}-earlier")
     with storage_errors(directory, "take it over from another user"):
         _move_files(earlier, directory)  # a process may have been killed during the move
         if directory.is_dir() and directory.stat().st_uid != os.geteuid():
             try:
-                directory.chmod(0o700)  # this works for root, and the service's user stays owner
+                # This succeeds for root, and the service's own user then remains the owner.
+                directory.chmod(0o700)
             except PermissionError:
                 if directory.is_symlink():  # a rename would not move the files in the link's target
                     raise
@@ -47,7 +50,8 @@ def _move_files(earlier: Path, directory: Path) -> None:
         for path in earlier.iterdir():
             with suppress(FileNotFoundError):
                 path.rename(directory / path.name)
-        # The files include the retention, without which the node would purge its history.
+        # The move is synced, because the files include the `history=` setting. If a crash lost
+        # that setting, the node would purge its history.
         sync_path(directory)
         sync_path(directory.parent)
         with suppress(OSError):  # a starting worker may have added a file

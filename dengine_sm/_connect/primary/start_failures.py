@@ -1,7 +1,8 @@
 """Decides whether a process tries again after its node has failed to start.
 
-After a custom machine has raised in `apply`, each worker tries one start. Its calls then raise the
-cause, and trigger another start at most every 10 s. The outcome of a command in flight is unknown.
+After a custom machine has raised in `apply`, each worker tries to start the node once. If that
+fails, the worker's calls raise the cause, and trigger another start at most every 10 s. The outcome
+of a command that was under way is unknown.
 """
 
 from __future__ import annotations
@@ -75,7 +76,13 @@ class StartFailures:
         return is_file_error or not os.path.exists(directory.path / "LOCK")
 
     def is_lasting(self, error: Exception) -> bool:
-        """Tell whether a start has failed in a custom machine's code, and so would fail again."""
+        """Tell whether each further start of a custom machine's node would fail in the same way.
+
+        That is assumed if the machine's own code has raised, a command has failed, the plugin
+        cannot be loaded, or the state has the wrong format or has diverged. A command that has met
+        a full disk does not count, nor does a lack of resources outside a command. For a `Machine`,
+        the result is always False.
+        """
         if _is_passing(error):
             return False
         return self._worker.machine.deploys_at_start and (
@@ -104,7 +111,8 @@ class StartFailures:
         if is_due and not isinstance(error, UpgradeRequiredError):
             self.gave_up_ms = None
 
-        # This code is too old for the data, and another process can take over.
+        # This code is too old for the data, but a live process with a higher version can take over.
+        # So the call gets a temporary error, and waits for that process.
         if isinstance(error, StorageFormatError) and worker.membership.has_higher_version():
             raise ClientError(str(error), code="UNAVAILABLE")
 
