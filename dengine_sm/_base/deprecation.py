@@ -42,9 +42,9 @@ that protocol. `_compat` fills this dict, and `adapter` reads it.
 def loaded(module: str) -> None:
     """Attach the deprecated API of earlier releases to a module that has just been imported.
 
-    Each module that `import dengine_sm` does not load calls this function in its last line. An
-    import hook could not make that call, because pytest's own hook takes over the import of the
-    modules of pytest plugins.
+    A module that has deprecated API, and that `import dengine_sm` does not load, calls this
+    function in its last line. An import hook could not make that call, because pytest's own hook
+    takes over the import of the modules of pytest plugins.
     """
     if attach := ATTACHMENTS.pop(module, None):
         attach(sys.modules[module])
