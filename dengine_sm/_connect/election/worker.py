@@ -1,6 +1,8 @@
 """What one process knows about the primary worker of a directory, which may be that process.
 
 Calls read this state to find the node, and report their events to it. `loop.py` keeps it current.
+
+A *retention* is a `history=` setting, which says how much history the directory keeps.
 """
 
 from __future__ import annotations
@@ -78,14 +80,16 @@ class DeployCheck(Protocol):
 
 
 class WorkerState:
-    """One process's state in the election. It also answers the questions of `rules.Others`.
+    """One process's state in the election of the primary worker.
+
+    It also implements `rules.Others`, through which the rules ask about the other live processes.
 
     Only the connection's background thread changes this state. Any thread may read it.
 
     Args:
         machine: describes the class that the node runs.
         directory: the node's data directory.
-        own: the state of this process before it has met any other.
+        own: this process's initial state in the election.
     """
 
     def __init__(self, machine: Description, directory: Directory, own: Candidate) -> None:
@@ -194,7 +198,7 @@ class WorkerState:
         return action
 
     def report_call(self, event: Happened) -> None:
-        """Report the event of a call to the election.
+        """Tell the election what a command or query is about to do, such as `QUERY_FORWARDED`.
 
         If this process now has to compare its code with the primary worker's again, raise a
         temporary `ClientError`, so that the call waits and is retried.
@@ -235,8 +239,10 @@ class WorkerState:
         Such a worker has called `serve()`, and has then left the node to a worker with the newer
         code. The result is the time of that call, since boot.
         """
-        noted, own_code = map(CodeFingerprint.from_json, self.gave_way.shown()), self.own.code
-        return max((code.loaded_ns for code in noted if not own_code.differs_from(code)), default=0)
+        noted_codes, own_code = map(CodeFingerprint.from_json, self.gave_way.shown()), self.own.code
+        return max(
+            (code.loaded_ns for code in noted_codes if not own_code.differs_from(code)), default=0
+        )
 
     def note_command(self) -> None:
         """Tell the election and the other workers that this process sends commands."""
@@ -263,7 +269,10 @@ class WorkerState:
             warn_once(logger.name, text, str(self.directory.path))
 
     def retention(self) -> HistorySection:
-        """Return the stored retention, extended so that it keeps what live processes declare."""
+        """Return the retention that the node has to follow now.
+
+        That is the stored retention, extended to keep all history that any live process asks for.
+        """
         # The node starts before this process has a membership file, so its own retention is added.
         declared = self.directory.history or HistorySection()
         return covering(declared, self.directory.stored_history(), *self.membership.retentions())
@@ -284,7 +293,8 @@ class WorkerState:
 
     def have_other_schema(self) -> bool:
         """Tell whether a live process has, or may have, another schema or other schedules."""
-        # Processes of 0.2.0 keep no membership file, so their schema is not known.
+        # Processes of 0.2.0 keep no membership file, so their schema is not known. One of them is
+        # live if more standby workers are connected than there are files of other processes.
         return (
             self.clock.boot_ms() < self.unlisted_until_ms
             or len(self.peers.connected) > max(0, self.membership.count() - 1)
