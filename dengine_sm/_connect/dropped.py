@@ -78,15 +78,9 @@ def _count_left_behind(new: Opener, line: str) -> int:
     """
     count = 0
     for reference in _ORIGINS.keyrefs():  # a copy, because other threads may connect meanwhile
-        if (
-            (old_opener := reference())
-            and (origin := _ORIGINS[old_opener]).line == line
-            and old_opener.stays_open()
-        ):
-            is_redefined = old_opener.cls is not new.cls
-            count += _place_of(old_opener) == _place_of(new) and (
-                is_redefined or not origin.token()
-            )
+        if (old := reference()) and (origin := _ORIGINS[old]).line == line and old.stays_open():
+            is_redefined = old.cls is not new.cls
+            count += _place_of(old) == _place_of(new) and (is_redefined or not origin.token())
     return count
 
 
