@@ -10,7 +10,7 @@ These modules are used with every log:
 
 _envelopes.py           the envelope that puts a custom machine's command into a session
 _version_entries.py     the entry that changes the version of a custom machine
-_retention.py           how many snapshots a retention keeps
+_retention.py           how many snapshots are kept, given the limits on the history
 _answer_comparison.py   the checksums of a custom machine's answers, and their comparison
 
 All other modules are parts of the log of a cluster; `shared.py` says how they fit together.

@@ -1,16 +1,17 @@
 """Compares a custom machine's answers with the checksums that hosts have appended to the log.
 
-Each entry has a checksum of its answer, which is 4 bytes in little-endian order. The checksum of
+The answer to each entry has a checksum, which is 4 bytes in little-endian order. The checksum of
 several entries is the CRC-32 of their checksums. Both are part of the log's format, `answers/1`:
 
-    a rejection                   1; its reason may well vary
+    Answer                        Checksum
+    a rejection                   1, because the reason for a rejection may differ between hosts
     an answer without a value     2
-    an entry without a command    3; also a retry, and the entry that opens a session
+    an entry without a command    3; this includes a retry, and the entry that opens a session
     any other answer              the CRC-32 of its value
 
-A machine with `SupportsAnswerLimit` omits values depending on its chunks. So every answer of such a
-machine counts as an answer without a value, and the machine is compared only with machines that do
-the same.
+A machine with `SupportsAnswerLimit` omits some values, depending on how the entries were divided
+into chunks. So all answers of that machine, except rejections, count as answers without a value.
+Its checksums are compared only with those of machines that omit values too.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ class Told(NamedTuple):
 
 
 def checksums_of(results: Iterable[ApplyResult]) -> list[int]:
-    """Return the checksum of each result."""
+    """Return the checksum of each command's answer; the module's docstring has the rules."""
     return [
         REJECTED
         if result.outcome is not _APPLIED
@@ -88,9 +89,10 @@ class AnswerComparison:
         """
 
     def add(self, first: int, commands: Sequence[bytes], checksums: Sequence[int]) -> None:
-        """Keep the checksums of a chunk's answers, and compare the hosts' checksums that waited.
+        """Keep the checksums of this node's answers to a chunk that begins at the index `first`.
 
-        If the chunk does not follow the previous chunk, the earlier checksums are dropped.
+        Then compare the hosts' checksums that were waiting for these answers. If the chunk does not
+        follow the previous chunk, this node's earlier checksums are dropped.
         """
         if first != self.last + 1:
             self.forget()
@@ -113,11 +115,15 @@ class AnswerComparison:
             self._first += surplus
 
     def forget(self) -> None:
-        """Drop the checksums of a state that is being replaced."""
+        """Drop the checksums of this node's answers, because its state is being replaced."""
         self._first, self.last, self._words = 1, 0, bytearray()
 
     def hear(self, told: Told) -> None:
-        """Compare a host's checksum with this node's answers, now or once they are known."""
+        """Compare a host's checksum with this node's answers, now or once they are known.
+
+        The comparison is skipped if this node lacks the checksums of the first of those answers, or
+        if only one of the two hosts has included the answers' values.
+        """
         if told.last <= self.last:
             self._compare(told)
         else:

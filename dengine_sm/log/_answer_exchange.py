@@ -61,10 +61,10 @@ class AnswerExchange:
         self.begin()
 
     def begin(self) -> None:
-        """Forget the previous run of the node."""
+        """Reset this object when the log is opened."""
         self.difference = ""
-        """Describes the first difference between hosts' answers that this run has found; else
-        empty.
+        """Describes the first difference between hosts' answers that this node has found since the
+        log was opened; empty if it has found none.
         """
         self._comparison: AnswerComparison | None = None
         self._told_to = 0
@@ -73,9 +73,8 @@ class AnswerExchange:
         the entries.
         """
         self._in_touch_s: float | None = None
-        """The monotonic time of the last successful round of appending this node's checksums to the
-        log. It is None for a node that appends no checksums and only compares them, such as a
-        client.
+        """The monotonic time at which `run` was called, or `_tell` has last ended without an error.
+        It is None for a node that appends no checksums and only compares them, such as a client.
         """
         self.has_heard_erased = False
         """Whether a host has appended a checksum of its answers to erased commands, since this node
@@ -84,7 +83,7 @@ class AnswerExchange:
         """
 
     def compare(self, *, has_values: bool) -> AnswerComparison:
-        """Return the comparison to which the node adds the answers of its machine."""
+        """Begin to compare answers; return the object to which the node adds its own answers."""
         self._comparison = AnswerComparison(has_values, self._note)
         return self._comparison
 
@@ -120,7 +119,8 @@ class AnswerExchange:
 
         The node calls this once it has caught up with the log.
         """
-        # This is set here, because a brief run of the node may stop before the task begins.
+        # This is set here and not in the coroutine, because the node may stop before the coroutine
+        # begins. `finish` appends the last checksums only if this is set.
         self._in_touch_s = time.monotonic()
         return self._repeat()
 
@@ -137,12 +137,18 @@ class AnswerExchange:
                 await self._tell()
 
     async def _tell(self) -> None:
-        """Append the checksums that the log lacks; after a failure, the next call tries again."""
+        """Append the checksums of this node's answers that the log does not have yet.
+
+        Errors are ignored, because the next call tries again. A node that has not called `run`
+        appends nothing.
+        """
         if self._in_touch_s is None:
             return
-        with suppress(Exception):  # also a bug of the store; an outage has its own warning
+        # Even a bug of the store is ignored here. An outage is logged elsewhere.
+        with suppress(Exception):
             if time.monotonic() > self._in_touch_s + _STALE_S and self._untold():
-                await self._follower.read_barrier()  # a purge may have erased these answers
+                # Catch up first, to learn whether a purge has erased these commands meanwhile.
+                await self._follower.read_barrier()
             if untold := self._untold():
                 with suppress(StoreFullError):
                     await self._appender.offer(pack_answers(untold))
@@ -177,13 +183,14 @@ class AnswerExchange:
     async def is_answered(self, index: int) -> bool:
         """Tell whether any host has answered the command at `index`, where this node has failed.
 
-        The result is False only once every other live node has failed at that entry too, or has
+        The result is True if the log has a checksum of answers or a published snapshot that reaches
+        `index`. It is False only once every other live node has failed at that entry too, or has
         stopped. Until then this method waits, because a host that lags, falls silent or runs 0.7.0
         may still acknowledge the command. The wait may never end, so the caller has to limit the
         time.
         """
         client, decoder = self._client, self._follower.decoder
-        seen: set[str] = set()
+        seen_nodes: set[str] = set()
         while decoder.answered_to < index:
             # The members are read before the log. A host appends its checksums before it leaves, so
             # the read below finds those of every host that is no member any more.
@@ -195,14 +202,18 @@ class AnswerExchange:
 
             tail = await client.tail(Place(decoder.position.sequence))
             while decoder.position.sequence < tail and decoder.answered_to < index:
-                # The records only update the decoder, because the applier has stopped.
+                # This node has stopped applying entries, so the decoded entries are discarded. The
+                # records are read for what they say about the other nodes.
                 decoder.read(await client.read_retrying(Place(decoder.position.sequence)))
 
-            seen |= others
-            serving = {
+            seen_nodes |= others
+            serving_nodes = {
                 node for node, duty in decoder.duties.items() if duty.activity != Activity.STOPS
             }
-            if all(decoder.raised_at.get(node) == index for node in others | (seen & serving)):
+            if all(
+                decoder.raised_at.get(node) == index
+                for node in others | (seen_nodes & serving_nodes)
+            ):
                 break
 
             await asyncio.sleep(_POLL_S)

@@ -1,12 +1,15 @@
-"""The header of a shared log: whose data it holds, and the place that it was created for.
+"""The header of a shared log, which says whose data it holds, and for which setting it was created.
 
 The header is a `state` record, which earlier releases ignore. The first header after the newest
 published snapshot counts, so the log's order decides between nodes that start together. Nodes
 repeat the header after each snapshot mark, because the records before a snapshot get trimmed.
 
+A *seed* is a run of `dengine-sm move` or `cluster seed`, which fills a new log with a snapshot. The
+header has three fields:
+
     name     the snapshot format up to its slash, such as `machine Shop` or `kv`; for a custom
              machine without a format, `class NAME`
-    place    a setting such as `search_path=staging`, or empty
+    place    a setting that suggests separate data, such as `search_path=staging`; or empty
     origin   what began the log: `node`, `seed`, or `earlier` for a release without headers
 """
 
@@ -106,7 +109,8 @@ async def find_header(
         for record in await read(place):
             place = Place(*record[:2])
             if header := header_in(record):
-                # A seed writes its header just before it publishes the snapshot.
+                # A seed writes its header just before it publishes the snapshot. So with only that
+                # header, the log has no data yet.
                 return Found(header, format, is_empty and header.origin == Origin.SEED, place)
             format = format or format_in(record)
             is_empty = is_empty and record.kind == "barrier"
@@ -115,7 +119,10 @@ async def find_header(
 
 
 def header_for(found: Found, machine: MachineDescription, store: LogStore, format: str) -> Header:
-    """Return the header for a log without one, given the format of its newest snapshot."""
+    """Return the header to write into a log that has none.
+
+    `format` is the format of the log's newest published snapshot, or empty without one.
+    """
     name = name_in(format or found.first_format) or machine.name
     return Header(name, place_of(store), Origin.NODE if found.is_empty else Origin.EARLIER)
 
@@ -136,12 +143,14 @@ def refuse_empty(found: Found, store: LogStore) -> None:
 def check_name(header: Header, machine: MachineDescription, store: LogStore, format: str) -> None:
     """Refuse a log whose header names another application than this node's machine.
 
-    `format` is the format of the newest published snapshot, or empty without one.
+    If it is uncertain that the application is another one, this only logs a warning. `format` is
+    the format of the newest published snapshot, or empty without one.
 
     Raises:
         ConfigError: the log holds the data of another application.
     """
-    # A custom machine may take a new name, which the header gets at the next snapshot.
+    # A custom machine may have been renamed. The header gets the new name only at the next
+    # snapshot, so the name in the newest snapshot's format is accepted too.
     if machine.reads(header.name) or (format and machine.reads(name_in(format))):
         return
 
@@ -172,9 +181,11 @@ def check_place(header: Header, store: LogStore, *, is_strict: bool = False) -> 
     """Refuse to open a log with a setting that suggests that the user expects other data.
 
     For example, the log was created with `search_path=staging`, and this process has
-    `search_path=production`, which selects the same log. Such a setting is called the place. If
-    only the process or only the header has one, both may mean the same, so this only warns unless
-    `is_strict` is set.
+    `search_path=production`, which selects the same log. That setting is called the *place*.
+
+    If only the process or only the header has a place, both may mean the same data, so this only
+    warns unless `is_strict` is set. If a release without headers has created the log, this always
+    only warns.
 
     Raises:
         ConfigError: the places differ.

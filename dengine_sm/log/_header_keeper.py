@@ -1,6 +1,6 @@
 """Writes the header of a shared log, and checks it when a node opens the log.
 
-`_header.py` has the rules, which tools without a node apply too.
+`_header.py` describes the header and has the checks, which tools without a node use too.
 """
 
 from contextlib import suppress
@@ -31,7 +31,10 @@ class HeaderKeeper:
         self.header: Header | None = None
 
     async def enter(self, machine: _header.MachineDescription) -> None:
-        """Read the published snapshots and check the header; append one if there is none."""
+        """Check that the log holds the data of `machine`, and append a header if the log has none.
+
+        A node calls this while it opens the log. It also loads the list of published snapshots.
+        """
         client = self._client
         store = self._client.store
         read = partial(client.read_retrying, may_be_long=True)
@@ -40,13 +43,14 @@ class HeaderKeeper:
             start = published[0].position.sequence if published else None
             format = published[0].metadata.format if published else ""
             if machine.is_too_old_for(format):
-                return  # the node refuses that snapshot, and leaves the log unchanged
+                # The node will refuse that snapshot. Until then, the log has to stay unchanged.
+                return
 
             tail = await client.tail(Place())
             try:
                 found = await _header.find_header(read, start, tail)
                 if not published and await client.manifest.published():
-                    continue  # a seed has just finished
+                    continue  # `move` or `cluster seed` has just published the first snapshot
                 if found.header or not (machine.may_create or client.metadata.identity):
                     _header.refuse_empty(found, store)
 
@@ -57,11 +61,14 @@ class HeaderKeeper:
                     self.header = header
                     return
 
-                # The next round checks whether another node or a seed has written its header first.
+                # Another process may append its header first, and only the first header counts. So
+                # the loop then reads the log again, and checks that header.
                 await self._appender.store("state", pack_header(header), found.end)
             except PurgedError:
                 if published == await client.manifest.published():
-                    return  # `follow` reports the loss
+                    # No newer snapshot explains the purge, so records are lost. `follow` reports
+                    # it.
+                    return
 
     async def repeat(self, position: Position, format: str) -> None:
         """Append the header again, unless the log already has a header after `position`.
@@ -80,8 +87,9 @@ class HeaderKeeper:
         name = _header.name_in(metadata.format) or _header.UNNAMED
         header = Header(name, _header.place_of(store), Origin.SEED)
         if not self._follower.published and await self._is_unused(header):
-            # A starting node appends its header and then reads the manifest. The seed sets the
-            # manifest and then reads the records, so at least one of the two notices the other.
+            # A node may start on this log at the same time. It appends its header and then reads
+            # the manifest. This method sets the manifest and then reads the records, so at least
+            # one of the two notices the other.
             await manifest.set_filling(True)
             uploaded = await manifest.upload(metadata, directory, start)
             if await self._is_unused(header):

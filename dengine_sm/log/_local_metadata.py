@@ -1,7 +1,9 @@
 """The metadata that a node of a shared log keeps in its directory.
 
+    File      Content
     NODE      the node's name
-    STREAM    CBOR [identity of the log, position that release 6286cdb had read]
+    STREAM    CBOR [identity of the log, position]; the position is 0, unless an early release
+              (commit 6286cdb) has stored there how far it had read
     PLACE     position and tag of the furthest record read, and a CRC-32
 
 `PLACE` is written before the record is applied, so that the node's state is never ahead of `PLACE`
@@ -92,7 +94,7 @@ class LocalMetadata:
             write_file(directory / "STREAM", encode([identity, 0]))
 
     def advance(self, place: Place) -> None:
-        """Store that a record was read, unless a later record has been read before."""
+        """Store `place` as the furthest record read, unless a later record has been read before."""
         if place > self.place:
             self.place = place
             with suppress(OSError):  # a full disk must not keep the node from reading

@@ -49,7 +49,8 @@ class LoginBackoff:
         Args:
             refusal: None also for a server that is unreachable or starting.
             is_known: False for a refusal that the plugin does not recognize, such as a proxy's.
-                That may end with a failover, so the logins stay 1 s apart.
+                A failover may end that kind of refusal, so the pause stays at 1 s and does not
+                grow.
         """
         if self._refusal is None:
             pause_s = FIRST_PAUSE_S if is_known else UNKNOWN_PAUSE_S
@@ -96,7 +97,10 @@ class TlsFiles:
         return self._context
 
     def _read(self) -> list[bytes | None]:
-        """Return the files' contents. Comparing them costs far less than loading a CA bundle."""
+        """Return the files' contents, by which `context` notices that a file was replaced.
+
+        Comparing the contents costs far less than loading a CA bundle for each connection.
+        """
         system = ssl.get_default_verify_paths().cafile
         return [_contents(path) for path in (self._ca or system, self._cert, self._key)]
 

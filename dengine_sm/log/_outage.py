@@ -16,8 +16,8 @@ reconnected, the node still has to give up a heartbeat that hangs, and send the 
 """
 _OUTAGE_S = 3.0
 _ABSENT_S = 4.0
-"""A node that has had no answer from the store for longer than this, as when its process was
-paused, may have missed an outage.
+"""A node that has had no answer from the store for longer than this may have missed an outage. That
+happens if its process was paused, for example.
 """
 _NOTE = "outage.tmp"
 """The name of the file that tells other processes why the log is out of reach. It ends with `.tmp`,
@@ -48,8 +48,9 @@ class Outage:
         self._since_s: dict[str, float] = {}
 
     def failed(self, activity: str, began_s: float, cause: str) -> None:
-        """Note that an activity has failed; the node is cut off once failures last for seconds.
+        """Note that one kind of call to the store, such as "read" or "announce", has failed.
 
+        The node counts as cut off once calls of that kind have failed for `_OUTAGE_S`.
         A single failure never counts, because it may come from a process that was paused.
         """
         self.note(cause)

@@ -1,5 +1,8 @@
 """Turns the records of a store into numbered log entries, in the same way on every node.
 
+The table lists the kinds of record, with the forms of their data. `index` is a log index, `node` is
+the writer's name, and `time` and `elapsed` are the wall-clock and the elapsed time of the entries.
+
     log       "DSM2", CRC-32, CBOR [key, time, elapsed, [command, ...]]
               "DSM3", the same with a fifth item: the positions of the commands that are envelopes
               "DSM5", as "DSM3", if it begins with a version entry; it also counts as a
@@ -8,15 +11,17 @@
               that its node had read, in 8 bytes; in 9 if the other nodes may skip the snapshot
     state     CBOR [node, index, checksum]: a node has taken the snapshot at that index
               CBOR [node, "DSM3", is_question]: a node reads envelopes, and may ask who else does
-              CBOR [node, "retention", [when it was set, age, bytes]]: for all nodes of a URL
-              CBOR [node, "format", format]: of the snapshots, in a log that has published none
-              CBOR [node, "version", format]: of a custom machine, until the first version entry
-              CBOR [node, "awaits" or "offers", index]: the state before a version entry
+              CBOR [node, "retention", [when it was set, age, bytes]]: the limits on the history
+              CBOR [node, "format", format]: the snapshot format, while no snapshot is published
+              CBOR [node, "version", format]: a custom machine's version at the log's beginning
+              CBOR [node, "awaits", index]: an upgraded node waits for the snapshot at that index
+              CBOR [node, "offers", index]: the same, and it offers to continue from its own state
               CBOR ["", "header", [name, place, origin]]: see `_header.py`
               CBOR [node, "skipped", [index, ...]]: a node takes no snapshot at these marks
               CBOR [node, "extra", null]: the next mark is for a stop, an upgrade or a slow replay
               CBOR [node, "duty", [format, activity]]: what a custom machine's host is doing
-              CBOR [node, "answers/1", [[first, last, checksum, has_values], ...]]: how it answered
+              CBOR [node, "answers/1", [[first, last, checksum, has_values], ...]]: the checksums of
+              a host's answers to ranges of entries
               CBOR [node, "erased", index]: no host may append checksums of answers up to there
               CBOR [node, "raised", index]: its machine has raised there, and has given no answer
     barrier   a record that the store writes for itself, and that nodes ignore
@@ -25,32 +30,37 @@
 The store numbers records, each of which may have many commands, so an entry's index is known only
 by counting on from a `Position`.
 
-Nodes ignore the records of other programs. The CRC-32 covers neither the magic nor the kind, so a
-record with a matching CRC-32 and commands is damaged, and not foreign, if either of those is wrong.
+Nodes ignore the records of other programs. The CRC-32 covers neither the record's kind nor its
+*magic*, the first four bytes. So a record may have commands and a matching CRC-32, but a wrong kind
+or magic. That record counts as damaged, and not as another program's.
 
 The rules of these records, in which "mark" stands for a snapshot mark:
 
     DSM3        Written only once a session was used; 0.3.0 refuses it. Before the first session, a
-                node asks with true, and each live node has to answer with false.
-    DSM5        Release 0.4.0 stops there.
+                node begins a roll call with `is_question` true, and each live node has to answer
+                with `is_question` false.
+    DSM5        A node of release 0.4.0 stops at this record.
     DSM0        These four bytes seal a log whose data has moved. Nodes stop there, as at any
                 unknown version, and tools that read a log without a node take it as the end.
     mark        The 9 bytes are a zero and the usual 8, since 0.6.0. Earlier releases read the same
                 number, and take a snapshot there. The second 0.1 preview wrote empty marks.
-    state       A release ignores the kinds that it does not know.
-    retention   The latest time counts, in nanoseconds. Each published snapshot repeats it.
-    version     The first one names the version at the beginning of the log.
-    offers      A new node has reached the entry. Unless old nodes publish a snapshot, the first
-                live node that offers its state continues.
+    state       A release ignores the forms of this record that it does not know.
+    retention   The record that was set last counts; its time is in nanoseconds. The node that
+                publishes a snapshot repeats the record.
+    version     Only the first of these records counts.
+    offers      An upgraded node has reached a version entry. Unless a node with the old code
+                publishes a snapshot there, the first live node that has offered continues from its
+                own state.
     skipped     For example, the node still writes the previous snapshot, or has failed to write
-                this one. The uploader then stops waiting for its checksum; it waits only if the
-                replicas are compared.
+                this one. The node that uploads the snapshot then stops waiting for this node's
+                checksum. It waits for checksums only if the snapshots can be compared.
     extra       The snapshot at that mark does not shorten the history.
     duty        "serves", "saves" or "stops", since 0.6.0. A host repeats it after each mark, and
                 hosts save in the order of these records. Since 0.8.0, a third item describes the
                 difference of answers that the host has found, for tools without the machine's code.
     answers/1   Since 0.8.0; `_answer_comparison.py` has the checksum. No range spans a mark.
-    erased      A purge appends it, because a checksum can reveal a short secret.
+    erased      A purge appends it, because the checksum of an answer can reveal a short secret
+                that the purge has erased.
 """
 
 from __future__ import annotations
@@ -87,9 +97,9 @@ _MARK_BYTES = 8
 _MARKS_KEPT = 8
 _FOREIGN = "record %d of the log is not from dengine-sm: ignored"
 _CLOCKS_DIFFER_MS = 100
-"""The disagreement between two nodes' elapsed times that is tolerated as normal. A record's elapsed
-time may be this much further ahead before `RecordDecoder._limit` treats it as a jump and cuts it
-back.
+"""The disagreement between two nodes' elapsed times that is tolerated as normal. The next record
+may be this much further ahead before `RecordDecoder._limit` treats its elapsed time as a jump, and
+lowers it.
 """
 _STORED_BYTES = 100
 """About how many bytes the servers store with each record, beside its data."""
@@ -124,7 +134,7 @@ class Position:
 
 
 class Retention(NamedTuple):
-    """The limits on how much history a shared log keeps, as a service has stored them in it.
+    """The limits on how much history a shared log keeps, as a service has stored them in the log.
 
     The first field is the time at which the limits were set, so `max` picks the newest limits.
     """
@@ -156,7 +166,7 @@ class Duty(NamedTuple):
 
 
 class Origin(StrEnum):
-    """What has created a shared log: a node, a seed, or an earlier release."""
+    """What has created a shared log: a node, `move` or `cluster seed`, or an earlier release."""
 
     NODE = auto()
     SEED = auto()
@@ -195,7 +205,9 @@ def pack_commands(
 
 
 def unpack_commands(record: Record) -> tuple[int, int, int, list[bytes]] | None:
-    """Return the key, the times and the commands of a record; None if it is not from dengine-sm.
+    """Return a `log` record's key, wall-clock time, elapsed time and commands.
+
+    The result is None, with a warning, if the record is not from dengine-sm.
 
     Raises:
         CorruptionError: the record arrived damaged.
@@ -250,8 +262,9 @@ def pack_state(node: str, index: int, checksum: bytes) -> bytes:
 
 
 def pack_roll_call(node: str, *, is_question: bool) -> bytes:
-    """Return the `state` record of a roll call, which says that a node reads envelopes.
+    """Return the `state` record that begins a roll call (`is_question`), or answers it.
 
+    Either way, the record says that the node can read envelopes.
     Release 0.3.0 ignores this record, and so does not answer it.
     """
     return encode([node, _ENVELOPES_MAGIC.decode(), is_question])
@@ -317,17 +330,17 @@ def pack_duty(node: str, duty: Duty, difference: str = "") -> bytes:
 
 
 def pack_answers(ranges: Sequence[Told]) -> bytes:
-    """Return a `state` record of how one host has answered some entries; 0.7.0 ignores it."""
+    """Return a `state` record with checksums of one host's answers; release 0.7.0 ignores it."""
     return encode([ranges[0].node, "answers/1", [[*told[:4]] for told in ranges]])
 
 
 def pack_raised(node: str, index: int) -> bytes:
-    """Return a `state` record of the entry at which a node's machine has raised."""
+    """Return the `state` record that says that a node's machine has raised at a log index."""
     return encode([node, "raised", index])
 
 
 def pack_erased(node: str, index: int) -> bytes:
-    """Return a `state` record of a purge that erases the entries up to an index."""
+    """Return the `state` record that says that a purge erases the entries up to a log index."""
     return encode([node, "erased", index])
 
 
@@ -461,7 +474,7 @@ class RecordDecoder:
         comes from the first `version` record, and is None until such a record is read.
         """
         self.changes: dict[int, Change] = {}
-        """The version entries, by the index of the entry before each."""
+        """The changes of a custom machine's version, by the log index just before each change."""
         self.format: str | None = None
         """The snapshot format in the latest `format` record; a log of 0.4.0 names its version only
         there.
@@ -472,7 +485,8 @@ class RecordDecoder:
         of these nodes may be gone.
         """
         self.differences: dict[str, str] = {}
-        """For each node, the difference of answers that its latest duty record describes, if any.
+        """For each node, the text in its latest duty record that says where two hosts have answered
+        a command differently; empty if the node has found no difference.
         """
 
         self.on_answers: Callable[[Told], None] = lambda told: None
@@ -542,18 +556,22 @@ class RecordDecoder:
         self._clock.observe(*times, has_paused=is_cut_back or lead_ms != before.lead_ms)
         batch = self._sent.pop(number, None)
         if batch is not None and is_cut_back:
-            # The record may be read late, and a clock that lags would begin its delays in the past.
+            # This node's clock was ahead, so it is set back to the record's time. The record may be
+            # read late, so the time since the batch began is added. Otherwise the clock would lag,
+            # and the delays that this node sets would begin in the past.
             self._clock.set_back(elapsed_ms + int((time.perf_counter() - batch.began_s) * 1000))
 
         if is_cut_back:
             self._clock.note_cut(stamped_ms, elapsed_ms)
 
-        new = commands[max(0, self._first_index - 1 - before.index) :]
-        if not new:
+        new_commands = commands[max(0, self._first_index - 1 - before.index) :]
+        if not new_commands:
             return None
 
-        first_index = self.position.index + 1 - len(new)
-        return Committed(EntryBlock(first_index, self._term, [times] * len(new), new), batch)
+        first_index = self.position.index + 1 - len(new_commands)
+        return Committed(
+            EntryBlock(first_index, self._term, [times] * len(new_commands), new_commands), batch
+        )
 
     def _limit(self, stamped_ms: int, stored_ms: int) -> tuple[int, int]:
         """Return the elapsed time that counts for a record, and the record's `Position.lead_ms`.
@@ -594,7 +612,10 @@ class RecordDecoder:
         )
 
     def difference_among(self, nodes: Iterable[str]) -> str:
-        """Return a difference of answers that any of `nodes` has found; empty if none has."""
+        """Return where two hosts have answered differently, if any of `nodes` has reported that.
+
+        Otherwise the result is empty.
+        """
         return next(filter(None, map(self.differences.get, nodes)), "")
 
     def bytes_since(self, index: int) -> int:
@@ -679,8 +700,8 @@ class RecordDecoder:
                 mark.awaited_by.add(node)
                 mark.offered_by += [node] * (topic == "offers")
         elif topic == "skipped":
-            for skipped in self.marks.keys() & value:
-                self.marks[skipped].skipped_by.add(node)
+            for skipped_index in self.marks.keys() & value:
+                self.marks[skipped_index].skipped_by.add(node)
         elif mark := self.marks.get(~topic if type(topic) is int and topic < 0 else topic):
             mark.told[node] = value
             mark.uploader = mark.uploader or node
@@ -695,9 +716,9 @@ class RecordDecoder:
 
 
 def _refuse_newer(record: Record) -> None:
-    """Raise `CommitLogError` at the seal of a log, or at a record of an unknown version.
+    """Raise `CommitLogError` at a record of an unknown version, or at `SEAL`, which ends a log.
 
-    Skipping that record would be wrong, because nodes that can read it would apply it.
+    Skipping a record of an unknown version would be wrong, because newer nodes would apply it.
     """
     magic = record.data[:4]
     if record.data == SEAL:
@@ -711,7 +732,11 @@ def _refuse_newer(record: Record) -> None:
 
 
 def _refuse_mislabelled(record: Record) -> None:
-    """Raise `CorruptionError` if a record has commands, although its kind or magic denies that."""
+    """Raise `CorruptionError` if a record holds commands, but is not labelled as holding any.
+
+    The caller passes only records with another kind than `log`, or with an unknown magic. If the
+    checksum matches and the body has commands, that label was damaged.
+    """
     try:
         fields = decode_any(bytes(_checked_body(record)))
     except (CorruptionError, ValueError):  # also for an empty body, whose checksum is 0
@@ -729,7 +754,7 @@ def _add(items: list[Committed | SnapshotMark], new: Committed) -> None:
     """Append newly decoded entries to `items`, merging them into the last item if possible.
 
     Larger chunks are applied faster. Entries that this node has proposed are never merged, because
-    their batch needs its own results.
+    the callers in their `Batch` must get the results of exactly these entries.
     """
     if items and new.batch is None and isinstance(last := items[-1], Committed):
         block = last.entries

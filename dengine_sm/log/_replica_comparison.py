@@ -20,7 +20,8 @@ def checksum_to_tell(metadata: SnapshotMetadata, reproducible_format: str | None
 
     It is empty if equal states may give different checksums in this format (SNAP-3).
     """
-    # Nodes of 0.4.0 append and compare the bare checksums of the newest built-in formats.
+    # For the newest version of a built-in format, the format's name is not added, because nodes of
+    # release 0.4.0 append and compare such checksums without it.
     if (format := metadata.format) == newest_built_in(format):
         return metadata.checksum
     if format == reproducible_format or is_built_in(format):
@@ -29,9 +30,10 @@ def checksum_to_tell(metadata: SnapshotMetadata, reproducible_format: str | None
 
 
 def comparable(checksum: bytes, told: Mapping[str, bytes]) -> list[bytes]:
-    """Return the nodes' checksums that can be compared with `checksum`, having the same format.
+    """Return those checksums in `told` that are for the same snapshot format as `checksum`.
 
-    During an upgrade, the nodes' formats differ.
+    `told` has the checksum of each node. During an upgrade the nodes' formats differ, and checksums
+    of different formats cannot be compared.
     """
     kind = bool(checksum), checksum[CHECKSUM_BYTES:]
     return [other for other in told.values() if (bool(other), other[CHECKSUM_BYTES:]) == kind]
@@ -43,8 +45,8 @@ def divergence_in(checksums: Mapping[LogId, Mapping[str, bytes]]) -> str:
         peers = {
             node: comparable(checksum, told) for node, checksum in sorted(told.items()) if checksum
         }
-        if differing := [node for node, theirs in peers.items() if len({*theirs}) > 1]:
-            listed = ", ".join(f"{node} {told[node].hex()[:12]}" for node in differing)
+        if differing_nodes := [node for node, theirs in peers.items() if len({*theirs}) > 1]:
+            listed = ", ".join(f"{node} {told[node].hex()[:12]}" for node in differing_nodes)
             return f"the replicas have diverged: their checksums at {log_id} are {listed}"
         if any(len(theirs) > 1 for theirs in peers.values()):
             break

@@ -1,4 +1,4 @@
-"""Computes how many snapshots are kept, each with the log after it.
+"""Computes how many snapshots to keep. The log entries after a kept snapshot are kept too.
 
 A *retention* is the limit on the age and the size of the history: a `HistorySection`.
 """
@@ -17,13 +17,13 @@ LEAST = 2
 
 def covering(*retentions: HistorySection) -> HistorySection:
     """Return the shortest retention that keeps everything that any of `retentions` keeps."""
-    given = {*retentions} - {HistorySection()}
-    if len(given) < 2:
-        return next(iter(given), HistorySection())
+    set_limits = {*retentions} - {HistorySection()}
+    if len(set_limits) < 2:
+        return next(iter(set_limits), HistorySection())
 
     # In both limits, 0 means that there is no limit.
-    sizes = [retention.max_bytes for retention in given]
-    age_s = max(retention.max_age_s or math.inf for retention in given)
+    sizes = [retention.max_bytes for retention in set_limits]
+    age_s = max(retention.max_age_s or math.inf for retention in set_limits)
     return HistorySection(age_s, max(sizes) if all(sizes) else 0)
 
 
@@ -54,7 +54,9 @@ def published_count(
 ) -> int:
     """Return how many published snapshots of a shared log are retained; see `kept_count`.
 
-    The manifest has only the snapshots' times, so their sizes are estimated.
+    The manifest has only the snapshots' times, `times_ms`, with the newest first. So each snapshot
+    is assumed to have `snapshot_bytes`. The log after each is assumed to have the same size, or
+    `min_log_bytes` if that is more.
     """
     bytes_per_start = snapshot_bytes + max(snapshot_bytes, min_log_bytes)
     ages_s = [*(time.time() - time_ms / 1000 for time_ms in times_ms), 0]

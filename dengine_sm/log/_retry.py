@@ -1,4 +1,4 @@
-"""Repeats the calls of a `LogStore` while its servers elect a leader."""
+"""Repeats the calls of a `LogStore` while its servers are unavailable, as during an election."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ class UnreadableError(CommitLogError):
 
 
 def is_outage(error: BaseException) -> bool:
-    """Tell whether a running node waits until an error of its log's store has passed.
+    """Tell whether a running node should wait for an error of the log's store to pass, not stop.
 
-    This includes lasting errors, because an operator can take every refusal back. It excludes a log
-    that is lost, damaged or not readable.
+    It waits even for a lasting error, because an operator can remove the cause of any refusal. It
+    does not wait if the log is lost, damaged or not readable.
     """
     is_data_error = isinstance(error, MissingLogError | UnreadableError)
     return isinstance(error, CommitLogError) and not is_data_error

@@ -1,16 +1,16 @@
 """Stores the snapshots that nodes publish to each other as blobs, and lists them in a manifest.
 
 The manifest names the retained snapshots, the newest first. It names a snapshot only when all of
-that snapshot is stored. Until a seed publishes the first snapshot, the manifest says that the log
-is being filled. After history was deleted from a full store, the manifest's oldest items may name
-deleted snapshots until the store takes writes again.
+that snapshot is stored. After history was deleted from a full store, the manifest's oldest items
+may name deleted snapshots until the store takes writes again.
 
 The manifest is a CBOR array, with this item for each snapshot:
 
     [log id, [checksum, format], position, origin, the store's reference to the blob]
 
-A snapshot with a session table has `true` as a sixth item, and the array then begins with
-`_WITH_SESSIONS`. While `move` or `cluster seed` fills a log, the manifest is `_FILLING`.
+The first four values are the fields of `Published`. If a snapshot includes a table of client
+sessions, its item has `true` as a sixth value, and the array begins with `_WITH_SESSIONS`. While
+`move` or `cluster seed` fills a new log with its first snapshot, the manifest is `_FILLING`.
 """
 
 from __future__ import annotations
@@ -121,7 +121,11 @@ class SnapshotManifest:
             await self._end_at(oldest)
 
     async def forget_deleted(self) -> list[Published]:
-        """Drop the items whose snapshots `delete_before` has deleted, and return the others."""
+        """Remove from the manifest the oldest snapshots whose blobs are gone; return the others.
+
+        `delete_before` leaves such items if the full store refuses to change the manifest. The two
+        newest snapshots are never removed.
+        """
 
         async def is_deleted(one: Published) -> bool:
             with suppress(PurgedError):
@@ -152,7 +156,7 @@ class SnapshotManifest:
             await self._swap("delete old snapshots", _pack(kept), version)
 
     async def size_of(self, published: Published) -> int:
-        """Read a snapshot to count its bytes, which the manifest does not have."""
+        """Return a snapshot's size by downloading it, because the manifest has no sizes."""
 
         async def count() -> int:
             async with aclosing(self._store.read_blob(published.blob)) as chunks:
@@ -182,7 +186,7 @@ class SnapshotManifest:
         return _unpack(data)
 
     async def newest_at(self) -> int:
-        """Return the number of the record at the newest published snapshot; -1 if there is none."""
+        """Return the record position of the newest published snapshot; -1 if there is none."""
         published, _ = await self._read()
         return published[0].position.sequence if published else -1
 
@@ -253,9 +257,12 @@ class SnapshotManifest:
 
         Return whether the uploaded snapshot is now the newest in the manifest.
 
+        With `only_as_first`, `new` is added only if the manifest lists no snapshot yet.
+
         `follows` is what `newest_at` has returned before the upload. If another snapshot has been
-        published since, `new` is not added. Its upload may have begun first, and `trim_blobs` then
-        deletes its blob together with everything that was written before the other blob.
+        published since, `new` is not added. The reason is that the upload of `new` may have begun
+        before the other upload. `trim_blobs` deletes everything that was written before the other
+        blob began, and so would damage `new`.
         """
         while True:
             published, version = await self._read()

@@ -40,9 +40,10 @@ class StoresKeys(Protocol):
 def share_warning(
     store: LogStore, space: Space | None, snapshot_bytes: int, key_bytes: int = 0
 ) -> str:
-    """Return the warning for a snapshot that exceeds its share of the store; otherwise empty.
+    """Return a warning if a snapshot is larger than its store allows for one; otherwise empty.
 
-    `key_bytes` is the size of the state's idempotency keys.
+    The allowed size is the part `snapshot_share` of the limit in `space`. `key_bytes` is the size
+    of the state's idempotency keys, which the warning mentions if they are a large part.
     """
     sharing = offered(store, SharesSpace)
     if sharing is None or space is None:

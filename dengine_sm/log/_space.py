@@ -3,7 +3,8 @@
 History is usually deleted after a new snapshot. A full store has no room for a snapshot, and may
 not even accept a lower retention or a shorter manifest. So this module deletes first, and needs no
 write. It keeps the retained history, the two newest published snapshots, and the log after the
-older one; `StoreFullError.is_of_records` describes the one exception.
+older of the two. The one exception is a store whose records have reached `max_bytes`; see
+`StoreFullError.is_of_records`. A *retention* is the limit on the age and the size of the history.
 """
 
 from __future__ import annotations
@@ -123,13 +124,17 @@ class StoreSpace:
         return _ratio(self.measured)
 
     async def room_bytes(self) -> float:
-        """Return how much the store could take at most, if it deleted all of its history."""
+        """Return how many more bytes the store could take, if it deleted all of its history.
+
+        The records after the newest published snapshot have to stay. The result is infinite if the
+        store's limit is not known.
+        """
         space = await measure(self._client.store)
         published = self._follower.published
-        needed = self._follower.decoder.stored_since(
+        needed_bytes = self._follower.decoder.stored_since(
             published[0].position.index if published else 0
         )
-        return max(0, _USABLE_RATIO * space.limit_bytes - needed) if space else math.inf
+        return max(0, _USABLE_RATIO * space.limit_bytes - needed_bytes) if space else math.inf
 
     async def watch(self) -> None:
         """Measure the store periodically; if it is nearly full, delete history or else warn."""
@@ -150,7 +155,7 @@ class StoreSpace:
                 measured_s = time.monotonic()
                 measured_at = progress
                 self._is_refused = False
-                with suppress(DEngineError):  # an outage has its own warning
+                with suppress(DEngineError):  # an outage is logged elsewhere
                     await self._look()
 
             await self._warn_of_share()
@@ -161,7 +166,7 @@ class StoreSpace:
             return ""
 
         key_bytes = 0
-        # The warning is also due while the state cannot be read, as during a start.
+        # The state may be unreadable, as during a start. The warning then omits the keys' size.
         with suppress(DEngineError, TimeoutError):
             async with asyncio.timeout(_ANSWER_S):
                 key_bytes = await self.key_bytes()
@@ -194,7 +199,13 @@ class StoreSpace:
         self._may_list_deleted = self.used_ratio >= 1
 
     async def free(self, refusal: StoreFullError | None = None, is_upload: bool = False) -> bool:
-        """Delete the history that may be deleted; tell whether that may have made room."""
+        """Delete the history that may be deleted; tell whether that may have made room.
+
+        Args:
+            refusal: the store's error, if a write has just failed because the store is full.
+            is_upload: whether that write was for publishing a snapshot. Retained history is never
+                deleted to make room for a snapshot.
+        """
         is_for_record = refusal is not None and refusal.is_of_records and not is_upload
         self._is_refused |= refusal is not None
         freed_to = self._freed_to
@@ -253,11 +264,14 @@ class StoreSpace:
         oldest = kept[-1]
         if len(kept) >= LEAST:
             await self._keep_only(kept)
-        else:  # trim anyway, as the store may have no room even for another snapshot mark
+        else:
+            # Only the newest snapshot is left. The records before it are deleted anyway, because
+            # the store may have no room even for the snapshot mark that a new snapshot needs.
             await self._client.manifest.trim_log(oldest)
             self._freed_to = oldest.position.sequence
 
-        # Records precede the oldest listed snapshot only if that is the log's first.
+        # Warn only if history was really lost. That is so if a listed snapshot is gone, or if the
+        # oldest snapshot is the log's first, because only then were there still records before it.
         if is_retained and (kept != published or oldest.metadata.last_included == oldest.origin):
             logger.warning(
                 "%s is full, so the retained history before position %d was dropped to make room "
@@ -274,13 +288,13 @@ class StoreSpace:
         """
         follower = self._follower
         if self.is_opening:
-            stored = await self._read_retention(Place(newest.position.sequence))
+            stored_retention = await self._read_retention(Place(newest.position.sequence))
         elif follower.has_caught_up and follower.decoder.position.index >= newest.position.index:
-            stored = follower.decoder.retention
+            stored_retention = follower.decoder.retention
         else:
             return None
 
-        wanted = self.wanted(HistorySection(*stored[1:]))
+        wanted = self.wanted(HistorySection(*stored_retention[1:]))
         if wanted.snapshot_bytes or not wanted.limits.max_bytes:
             return wanted
         if self._fetched_size is None or self._fetched_size[0] != newest:
@@ -309,7 +323,7 @@ class StoreSpace:
 
 
 async def measure(store: LogStore) -> Space | None:
-    """Ask how full a store is; None if it does not tell."""
+    """Ask a store how full it is; None if it knows no limit, fails, or does not answer in time."""
     with suppress(Exception):  # also a bug of the store, which must not stop the node
         if (measuring := offered(store, SupportsSpace)) is not None:
             async with asyncio.timeout(_ANSWER_S):
@@ -319,7 +333,10 @@ async def measure(store: LogStore) -> Space | None:
 
 
 def with_space(described: dict[str, Any], space: Space | None, of_share: str) -> dict[str, Any]:
-    """Add the used space to a store's description, with its warning and any `share_warning`."""
+    """Return a store's status `described`, with the used space and any warnings added.
+
+    `of_share` is the warning that a snapshot is too large for the store, or empty.
+    """
     if space is None:
         return described
     warning = ". ".join(filter(None, [of_share, _warning(space), described.get("warning")]))

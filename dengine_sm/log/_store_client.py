@@ -54,14 +54,14 @@ class StoreClient:
         self.identity = Identity("", 0)
         self.outage = Outage()
         self.send_files = send_files
-        """Yields the archive of a snapshot, and verifies it. A node replaces this default by the
-        method of its snapshot store.
+        """The function that packs a snapshot's files into an archive for an upload, and verifies
+        them. A node replaces this default by the method of its snapshot store.
         """
 
     async def begin(
         self, store: LogStore, clock: LogClock, count_retained: Callable[[Sequence[int]], int]
     ) -> None:
-        """Prepare for a new run of the log, before its store is opened.
+        """Prepare this object each time that the log is opened, before its store is opened.
 
         This resets the attributes that the parts of `SharedLog` share. It also reads from the
         node's directory which log the node has used, and how far it has read.
@@ -79,7 +79,11 @@ class StoreClient:
         self.is_open = True
 
     async def call(self, what: str, call: Callable[[], Awaitable[T]]) -> T:
-        """Call the store; make room if it is full, and stop the node if it has lost records."""
+        """Call the store with retries; `what` names the action in error messages.
+
+        If the store is full, delete history and try again. If the store has lost records, raise the
+        error that stops the node.
+        """
         try:
             try:
                 return await self.retry.call(what, call)
@@ -90,7 +94,10 @@ class StoreClient:
             raise self.lost(exc) from exc
 
     async def with_room(self, write: Callable[[], Awaitable[T]], *, is_upload: bool = False) -> T:
-        """Repeat a write that a full store refuses, as long as something can be deleted."""
+        """Call `write`; while a full store refuses it, delete some history and call it again.
+
+        The store's refusal is raised once nothing more can be deleted.
+        """
         while True:
             try:
                 return await write()

@@ -1,15 +1,15 @@
 """The entry that changes the version of a custom state machine.
 
-A version entry is a command with a reserved prefix, so every log and backup carries it, also a
-third party's. A client's command may have any bytes, so a command that begins with the prefix is
-stored escaped.
+A version entry is a command with a reserved prefix, so every log and backup can store it, including
+those of plugins. A client's command may have any bytes, so a command that begins with the prefix is
+stored escaped. In this table, `old` and `new` are values of the machine's `snapshot_format`:
 
     version entry     the prefix of 28 bytes, "version/1", CBOR [old, new]
     strict entry      the same with the CBOR map {old: null, new: "strict/1"}
     escaped command   the prefix, "=", the command
 
-A strict entry also closes the sessions. Releases 0.5.0 and 0.6.0 iterate over the CBOR, so they
-read the same two versions from both forms, and stop there.
+A strict entry also closes the sessions. Releases 0.5.0 and 0.6.0 iterate over the CBOR value, which
+gives them `old` and `new` for the map as for the array. So they stop at both kinds of entry.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ def reserved_in(stored: Sequence[bytes]) -> list[int]:
 
 
 def change_in(stored: bytes) -> Change | None:
-    """Return what a version entry says; None for a command."""
+    """Return the change of version that a stored entry records; None for an ordinary command."""
     if stored.startswith(_CHANGE) and type(stored) is not Envelope:
         old, new = formats = decode(stored[len(_CHANGE) :])
         return Change(old, new, is_strict=isinstance(formats, dict))

@@ -33,9 +33,9 @@ class Batch:
     def __init__(self) -> None:
         self.commands: list[bytes] = []
         self.callers: list[asyncio.Future[ApplyResult] | None] = []
-        """One for each command; None where a range of commands has one caller."""
+        """The future for each command's result; None for the commands that `add_many` has added."""
         self.envelopes: Sequence[int] = ()
-        """Positions of the commands of the node's sessions; only the built-in logs get any."""
+        """The positions in `commands` of those with a session id; only built-in logs get any."""
         self.size_bytes = 0
         self.error: BaseException | None = None
         self.began_s = time.perf_counter()

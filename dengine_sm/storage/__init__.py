@@ -6,15 +6,15 @@ _optional.py        the optional members that only bundled engines have
 _closable.py        a read view that may be closed while another thread still reads
 _model.py           compares an engine with a dict
 _scenarios.py       short series of calls that show an engine's ordinary mistakes
-_machine.py         the base class of both machines: starting, stopping, resetting and snapshots
+_machine.py         the machines' base class: starting, stopping, resetting and snapshots
 _storage.py         a machine's store, whether it is open, and the error of a failed write
 _store.py           an engine with checksums, a cache, and translated errors
-_server_store.py    the same for an engine on a server, which can go back in time
+_server_store.py    the same for an engine on a server, which may lose its latest writes
 _write_numbers.py   numbers the writes to a server, so that a lost write can be noticed
 _catalog.py         a second list of all keys, which tells an absent key from a lost row
 _pages.py           the pages in which the catalog stores its keys
 _journal.py         the catalog's new keys, until they are written into their pages
-_seal_and_scrub.py  finds lost rows: a seal over the files at a start, a scrub after it
+_seal_and_scrub.py  finds lost rows: by checksums of the files at a start, then in the background
 _shared.py          verifies checksums and catalog for a reader outside the node
 _descriptors.py     opens an engine's files without releasing its locks
 _replacement.py     installs a snapshot over a machine that has rows

@@ -9,12 +9,15 @@ journal's oldest, or when it loses a key, so that scans never step over deleted 
 The pages and the journal together are the *catalog*. Format 2 stores it in these rows, which
 machines do not see:
 
+    Key (hex)           Value
     00 00 00 high       the page of the keys before `high`: its lower bound and its keys, packed
     00 00 02            the last page
-    00 00 03            [first, end], the journal's numbers; written last when a catalog is built
-    00 00 03 number     [names of pages, packed keys for each]; no keys: the page was written
+    00 00 03            [first, end]: the journal has the rows with `first <= number < end`. This
+                        row is written last when a catalog is built
+    00 00 03 number     a row of the journal: [names of pages, the packed new keys of each page].
+                        A page without keys was rewritten, and its earlier keys leave the journal
 
-Each of these rows ends with a checksum that is computed differently from those of other rows, so a
+Each of these rows ends with a checksum that is computed differently from those of other rows. So a
 release without a catalog takes the state for damaged, and rebuilds it. Format 1 is marked by the
 row 00 00 01. A release that does not find the row which marks its own format checks all rows,
 deletes any other catalog in one write, and builds its own.
@@ -85,7 +88,10 @@ def _longest_bound(engine: Engine) -> int | None:
 
 
 def _follow_all_keys(rows: Mapping[bytes, bytes | None], find: _Find, added: Added) -> bool:
-    """Tell whether a write only adds keys after the catalog's last, as an install's blocks do."""
+    """Tell whether a write deletes nothing, and all its keys sort after the catalog's last key.
+
+    That is the usual case while a snapshot is installed.
+    """
     first = min(rows)
     page = find(first)
     if page.high is not None or None in rows.values():
@@ -94,7 +100,7 @@ def _follow_all_keys(rows: Mapping[bytes, bytes | None], find: _Find, added: Add
 
 
 def has_catalog(rows: Reader) -> bool:
-    """Tell whether a catalog of this format was built."""
+    """Tell whether the rows include a complete catalog in this release's format."""
     return rows.get(HEAD) is not None
 
 
@@ -234,7 +240,8 @@ class Cataloged:
             added = self._version.added
             page = self._cache.get(key)
             if page is None or page.lists(key, added_to(page.name, added)):
-                # A view decides, because a write may have added the key since the `get` above.
+                # Read again from a view, whose rows and catalog are of the same moment. The key may
+                # be listed only because a write has added it since the `get` above.
                 with closing(self.view()) as view:
                     return view.get(key)
         return value
@@ -244,16 +251,16 @@ class Cataloged:
         values = self._engine.get_many(keys)
         if None in values:
             with self._pages() as (find, added):
-                absent = self._absent
+                absent_keys = self._absent
                 for key in [key for key, row in zip(keys, values, strict=True) if row is None]:
                     page = find(key)
                     if page.lists(key, added_to(page.name, added)):
                         raise _lost(key)
-                    absent[key] = page.name
+                    absent_keys[key] = page.name
         return values
 
     def view(self) -> CatalogView:
-        """Pin the present state."""
+        """Return a view of the present rows, whose reads are checked against the catalog."""
         # The version is read before the view is opened, because `added_in` can only search forward
         # from it to the version that the view shows.
         version = self._version
@@ -270,11 +277,12 @@ class Cataloged:
             new, deleted = self._changes(rows, find, added)
             journaled = dict(zip(new, map(pack_all, new.values()), strict=True))
             max_added_bytes = _ADDED_BYTES if len(new) <= _JOURNALED_PAGES else 0
-            due = [keys[0] for keys in deleted.values()]  # a key of each page to write
-            due += [unpack_all(added_to(name, added))[0] for name in self._journal.overdue()]
+            # This list gets one key of each page that has to be rewritten now.
+            due_keys = [keys[0] for keys in deleted.values()]
+            due_keys += [unpack_all(added_to(name, added))[0] for name in self._journal.overdue()]
             for name, packed in journaled.items():
                 if len(packed) + len(added_to(name, added)) > max_added_bytes:
-                    due.append(new[name][0])
+                    due_keys.append(new[name][0])
 
             def take_keys(page: Page) -> list[bytes]:
                 """Return the new list of a page's keys, and take its keys out of the journal."""
@@ -290,7 +298,7 @@ class Cataloged:
                 return keys
 
             stored = {**rows}
-            rewritten = [*self._rewrite(sorted(due), find, take_keys)]
+            rewritten = [*self._rewrite(sorted(due_keys), find, take_keys)]
 
         for pages in rewritten:
             stored.update(map(Page.row, pages))
@@ -316,14 +324,14 @@ class Cataloged:
 
         Each dict groups its keys by the name of the catalog page that covers them.
         """
-        absent, self._absent = self._absent, {}
-        if not absent and len(rows) >= _APPENDED_ROWS and _follow_all_keys(rows, find, added):
+        absent_keys, self._absent = self._absent, {}
+        if not absent_keys and len(rows) >= _APPENDED_ROWS and _follow_all_keys(rows, find, added):
             return {LAST_PAGE: [*rows]}, {}
 
         new: dict[bytes, list[bytes]] = {}
         deleted: dict[bytes, list[bytes]] = {}
         for key, value in rows.items():
-            name = absent.get(key)
+            name = absent_keys.get(key)
             if name is None:
                 page = find(key)
                 name = page.name

@@ -50,7 +50,8 @@ class Deadlines:
 class DuePage:
     """Finds the first deadline of an index repeatedly, while the due deadlines are being deleted.
 
-    Opening a scan costs more than most timers do, so this reads a page of due deadlines at a time.
+    Opening a scan costs more than running most timers. So this reads up to 64 due deadlines at a
+    time, and keeps their keys, which are called the page.
     """
 
     def __init__(self, index: Deadlines, rows: Rows) -> None:
@@ -59,25 +60,32 @@ class DuePage:
         self._keys: list[bytes] = []
 
     def first(self, now: int, due: int, owner: bytes) -> tuple[int, bytes]:
-        """Return the first item of `Deadlines.scan`, or the time `NEVER` if there is none."""
+        """Return the time and the owner of the earliest deadline; the time is `NEVER` without one.
+
+        `due` and `owner` say where the search begins, as in `Deadlines.scan`. Only deadlines up to
+        the time `now` are kept for later calls.
+        """
         keys = self._keys
         while keys and self._rows.get(keys[0]) is None:
             del keys[0]
 
         if not keys:
-            later = NEVER, b""
+            first_not_due = NEVER, b""
             for deadline in islice(self._index.scan(self._rows, due, owner), _PAGE):
                 if deadline[0] > now:
-                    later = deadline
+                    first_not_due = deadline
                     break
                 keys.append(self._index.key(*deadline))
             if not keys:
-                return later
+                return first_not_due
 
         return int.from_bytes(keys[0][2:10], "big"), keys[0][10:]
 
     def note_written(self, written: Iterable[bytes]) -> None:
-        """Add the deadlines that belong into the page, given the keys of any rows that were set."""
+        """Add newly written deadlines to the page, if they come before its last deadline.
+
+        `written` may have the keys of any rows; those of other indexes or data are ignored.
+        """
         if keys := self._keys:
             prefix = keys[-1][:2]
             last = keys[-1]
@@ -94,14 +102,14 @@ class _Front(NamedTuple):
     rows: list[_Row]
 
     def after(self, changes: Mapping[bytes, bytes | None]) -> _Front:
-        """Return this front as it is after a write."""
+        """Return these rows with a write's `changes` applied, cut to at most `_FRONT_ROWS`."""
         low, high, rows = self
-        inside = {key: changes[key] for key in changes if low <= key < high}
-        if not inside:
+        own_changes = {key: changes[key] for key in changes if low <= key < high}
+        if not own_changes:
             return self
 
-        rows = [row for row in rows if row[0] not in inside]
-        rows += [(key, value) for key, value in inside.items() if value is not None]
+        rows = [row for row in rows if row[0] not in own_changes]
+        rows += [(key, value) for key, value in own_changes.items() if value is not None]
         rows.sort()
 
         if len(rows) > _FRONT_ROWS:
@@ -112,9 +120,9 @@ class _Front(NamedTuple):
 class Fronts:
     """Remembers the first rows of some indexes, so that scans pass each deleted row only once.
 
-    A lower bound of the deadlines is not enough for that. The deleted rows of cancelled deadlines
-    lie in the future, so the search for the next deadline would pass them again after each earlier
-    deadline.
+    An engine may be slow to skip deleted rows. Starting each scan at the last known deadline does
+    not avoid them all, because the deleted rows of cancelled deadlines lie in the future. The
+    search for the next deadline would pass those rows again after each earlier deadline.
 
     An instance describes the rows between two writes, and `after` returns its successor. So one
     thread may go on using an instance with a view of those rows, while another thread writes.
@@ -133,7 +141,10 @@ class Fronts:
         return successor
 
     def scan(self, rows: Rows, start: bytes, stop: bytes | None) -> Iterator[_Row]:
-        """Do what `rows.scan` does; `rows` must be the rows that this object describes."""
+        """Do what `rows.scan` does, but take the first rows of an index from memory.
+
+        `rows` must show the state that this instance describes, and no later write.
+        """
         for index in self._indexes:
             if index.key(0, b"") <= start < index.stop == stop:
                 return self._scan_index(rows, start, index.stop)

@@ -1,7 +1,8 @@
 """Opens an engine's files without releasing the engine's locks.
 
 A process loses all its POSIX locks on a file when it closes any descriptor of that file. The node
-reads and syncs the files of a closed engine, while a shared reader in this process may have locks.
+reads and syncs the files of a closed engine. A shared reader in the same process may hold locks on
+those files meanwhile, so the node must not close its descriptors until that reader is done.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Empties a state's directory so that a kill leaves all of its files, or none.
 
 An engine might take a subset of its files for an older or a partial state. So the directory is
-renamed before any file is deleted. Where that is refused, as by an overlay file system for a
-directory of an image, the directory gets a *mark* instead: the file `_MARK`, which makes the next
-start delete what a kill has left.
+renamed before any file is deleted. The rename may be refused, as an overlay file system does for a
+directory of a container image. The directory then gets a *mark* instead: the file `_MARK`, which
+makes the next start delete the files that a kill has left.
 """
 
 from __future__ import annotations
@@ -21,7 +21,9 @@ _MARK = ".dengine-sm-emptying"
 
 
 def empty_directory(directory: Path, keep: Path | None = None) -> None:
-    """Empty a directory, if it exists. The next call deletes what a kill has left beside it.
+    """Empty a directory, if it exists.
+
+    A kill may leave the old files beside it, in `.NAME.deleted`. The next call deletes those.
 
     Args:
         directory: the directory of a closed engine.
@@ -75,7 +77,10 @@ def _empty_in_place(directory: Path, keep: Path | None) -> None:
 
 
 def finish_emptying(directory: Path) -> None:
-    """Delete the files of a directory that has the mark, and then the mark."""
+    """Complete the emptying of a directory that has the file `_MARK`; otherwise do nothing.
+
+    This deletes everything except the folder that `_MARK` names, and then `_MARK` itself.
+    """
     mark = directory / _MARK
     if not os.path.lexists(mark):
         return

@@ -1,4 +1,7 @@
-"""The journal of the key catalog: the keys that were added, and are not in their pages yet."""
+"""The journal of the key catalog, which holds new keys until they are written into their pages.
+
+The catalog is a second list of all keys, stored in rows that are called pages; see `_catalog.py`.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ def added_to(name: bytes, added: Added) -> bytes:
 
 
 def _add(changes: Iterable[tuple[bytes, bytes]], added: Added) -> None:
-    """Add each page's new keys to `added`; empty keys remove that page's entry."""
+    """Add each page's new keys to `added`; if they are `b""`, remove that page from `added`."""
     for name, keys in changes:
         shard = added[hash(name) % _SHARDS]
         if keys:
@@ -63,7 +66,7 @@ def _row(name: bytes, value: object) -> bytes:
 
 
 def _read(reader: Reader, name: bytes) -> tuple[Any, int]:
-    """Return the value of a row, and its size."""
+    """Verify and decode the journal's row with the key `name`; return its value and its size."""
     row = reader.get(name)
     if row is None or row[-4:] != checksum(name, row[:-4]):
         raise CorruptionError(f"the row {name!r} of the list of new keys is damaged or lost")
@@ -190,7 +193,9 @@ class FollowedJournal:
 
     def __init__(self) -> None:
         self._versions: list[Version] = []
-        """Recent versions of the journal, newest first; threads hold views of different ages."""
+        """Recent versions of the journal, newest first. Several are kept, because threads may hold
+        views of different ages.
+        """
 
     def added_in(self, view: View) -> Added:
         """Return the journal's keys as a view shows them.

@@ -146,7 +146,9 @@ class MachineOnEngine(BaseStateMachine):
         """
         if self.__handover.incoming is None:
             await super().reset()
-        else:  # a later base class could delete the incoming snapshot with its own files
+        else:
+            # Skip the base classes that a subclass has mixed in after this class. Their `reset`
+            # could delete the snapshot that is being installed, together with their own files.
             await BaseStateMachine.reset(self)
 
     def __erase__(self) -> None:
@@ -163,7 +165,8 @@ class MachineOnEngine(BaseStateMachine):
     def __disown_rows(self) -> None:
         """Delete the row `STATE`, so that a half-destroyed state reports `LogId.ZERO`.
 
-        Without checksums of the engine's own, a start counts the rows, and refuses such a state.
+        Only an engine with `has_checksums` needs this. For any other engine, a start counts the
+        rows, and so refuses a half-destroyed state.
         """
         engine = self.storage_engine
         if engine.has_checksums:
@@ -229,7 +232,8 @@ class MachineOnEngine(BaseStateMachine):
 
         def install() -> None:
             self._install(metadata, snapshot_path)
-            self._read_state()  # in the thread, which goes on if the call is cancelled
+            # This runs in the thread, so that it still happens if the call is cancelled.
+            self._read_state()
 
         replacement = Replacement(self, self._storage, self.__handover, self.__fill)
         with self._storage.errors("install a snapshot"):
@@ -243,7 +247,9 @@ class MachineOnEngine(BaseStateMachine):
         self.__fill(Snapshot(metadata, directory))
 
     def __fill(self, snapshot: Snapshot) -> None:
-        store = self._storage.store  # a cancelled install must not reach a later store
+        # The store is looked up only once. An install that goes on after a cancellation must not
+        # write into a store that has replaced this one.
+        store = self._storage.store
 
         def write(rows: Mapping[bytes, bytes | None]) -> None:
             with self._storage.errors("install a snapshot", rows):
@@ -263,7 +269,11 @@ class MachineOnEngine(BaseStateMachine):
 
 
 def take_hashed(machine: object) -> Hashed | None:
-    """Return the checksum and CRC of a built-in machine's new snapshot, once; otherwise None."""
+    """Return the checksum and CRC of the snapshot that a machine has just written, and forget them.
+
+    The node passes them on when it publishes the snapshot. The result is None if they were already
+    taken, or if the machine is no `MachineOnEngine`.
+    """
     if not isinstance(machine, MachineOnEngine):
         return None
 

@@ -181,10 +181,10 @@ class MemoryEngine(Engine):
         return [*map(self._rows.get, keys)]
 
     def write(self, rows: Mapping[bytes, bytes | None]) -> None:
-        """Set rows, for every reader at once."""
+        """Set rows, and delete those whose value is None; all readers see that as one step."""
         live = self._rows
         with self._lock:
-            absent = () if all(rows.values()) else [key for key in rows if rows[key] is None]
+            removed_keys = () if all(rows.values()) else [key for key in rows if rows[key] is None]
             for view_ref in [*self._views]:
                 if (view := view_ref()) is None:
                     continue
@@ -192,9 +192,9 @@ class MemoryEngine(Engine):
                 for key in rows:
                     if key not in overwritten:
                         overwritten[key] = live.get(key)
-                if gone := [key for key in absent if key in live]:
+                if deleted_keys := [key for key in removed_keys if key in live]:
                     view.deleted = view.deleted or SortedList()
-                    view.deleted.update(gone)
+                    view.deleted.update(deleted_keys)
 
             for key in rows:
                 if key >= DATA:
@@ -204,7 +204,8 @@ class MemoryEngine(Engine):
                 elif key not in live:
                     self._bookkeeping.add(key)
 
-            # `map` is faster, and holds the interpreter lock until it ends.
+            # `map` is faster, but holds the interpreter lock until it ends. So a large write uses a
+            # generator, which lets other threads run.
             old_values = map(live.get, rows) if len(rows) < RUN else (live.get(key) for key in rows)
             self._value_bytes -= sum(map(len, filter(None, old_values)))
             self._value_bytes += sum(map(len, filter(None, rows.values())))
@@ -217,8 +218,10 @@ class MemoryEngine(Engine):
             with self._updating:
                 live.update(rows)
 
-            untracked(live)  # Python 3.14 tracks every dict
-            for key in absent:
+            # Hide the dict from the garbage collector, whose passes over it would pause the
+            # program. Python 3.14 tracks every dict, even one that holds only bytes.
+            untracked(live)
+            for key in removed_keys:
                 del live[key]
 
     def write_in_steps(self, rows: Mapping[bytes, bytes | None]) -> None:
@@ -227,16 +230,17 @@ class MemoryEngine(Engine):
         For `value` and views, all rows change at once. `get` and `get_many` may find a deleted row
         until this returns. The caller must not change `rows` afterwards.
         """
-        present = {key: value for key, value in rows.items() if value is not None}
-        absent = (key for key, value in rows.items() if value is None)
+        set_rows = {key: value for key, value in rows.items() if value is not None}
+        removed_keys = (key for key, value in rows.items() if value is None)
         with self._lock:
             self._in_steps = rows
-            self.write(present)
+            self.write(set_rows)
 
-        while step := dict.fromkeys(islice(absent, _STEP)):
+        while step := dict.fromkeys(islice(removed_keys, _STEP)):
             self.write(step)
             if self._order is not None:
-                # Each step updates the sorted keys, or the next scan would have to do it for all.
+                # Remove each step's keys from the sorted list now. Otherwise the next scan would
+                # have to remove all of them at once.
                 with self._ordering:
                     self._update_order()
 
@@ -246,7 +250,7 @@ class MemoryEngine(Engine):
         """Do nothing: the node's log and snapshots keep this state."""
 
     def view(self) -> MemoryView:
-        """Pin the present state."""
+        """Return a view of the present rows, which later writes do not change."""
         with holding(self._lock):
             rows, written = self._rows, self._in_steps
             view = MemoryView(self, rows) if written is None else _ViewInSteps(self, rows, written)
@@ -270,8 +274,9 @@ class MemoryEngine(Engine):
     ) -> tuple[list[bytes], bool]:
         """Return the first 1,024 keys of a range in order, and whether the range has no more.
 
-        `deleted` has the keys that were deleted after the caller's view was opened. The view still
-        has to show them, so those in the returned part of the range are added.
+        `deleted` has the keys that were deleted after the caller's view was opened, or is that
+        view. The view still has to show those keys, so the result also has those that lie in its
+        part of the range.
         """
         if stop is not None and stop <= DATA:
             with holding(self._lock):
@@ -290,9 +295,9 @@ class MemoryEngine(Engine):
         is_last = len(keys) < _PAGE
         end = stop if is_last else keys[-1]
         with holding(self._lock):
-            gone = list(deleted.irange(start, end, (True, False)))
+            deleted_keys = list(deleted.irange(start, end, (True, False)))
 
-        return (sorted({*keys, *gone}) if gone else keys), is_last
+        return (sorted({*keys, *deleted_keys}) if deleted_keys else keys), is_last
 
     def _update_order(self) -> SortedList[bytes]:
         """Bring the sorted list of keys up to date, and return it; the caller holds `_ordering`."""
@@ -309,10 +314,11 @@ class MemoryEngine(Engine):
         return order
 
     def _drop_outdated_order(self) -> None:
-        """Drop `_order` once `_unordered` has more keys than it; the caller holds `_lock`.
+        """Stop maintaining the sorted keys if more keys have changed than the sorted list has.
 
-        The next scan would sort all keys anew in any case. Until then, `_unordered` would grow with
-        every key that comes and goes, as those of timers and tasks do.
+        The next scan would sort all keys anew in any case. Until then, the set of changed keys,
+        `_unordered`, would grow with every key that comes and goes, as those of timers and tasks
+        do. This does nothing while a scan uses the sorted keys. The caller holds `_lock`.
         """
         is_outdated = len(self._unordered or ()) > len(self._order or ())
         # A scan takes the two locks in the opposite order, so a write must not wait here.

@@ -53,7 +53,10 @@ def expect_rows(read: str, expected: Iterable[Any], rows: Iterable[Any], view: V
 
 
 def _differs(expected: Any, row: Any, is_strict: bool) -> bool:
-    """Tell whether a row or a value differs; `is_strict` also refuses buffers other than bytes."""
+    """Tell whether a row or a value differs from the expected one.
+
+    With `is_strict`, an equal buffer that is not `bytes`, such as a `bytearray`, differs too.
+    """
     if isinstance(expected, tuple) and row:  # a database driver may have its own class for rows
         row = tuple(row)
     parts = row if isinstance(row, tuple) else (row,)
@@ -125,7 +128,9 @@ class ModelledEngine:
         """The line that `note` got for the method that was called last."""
         self.restarts = 0
         self.suspects: Sequence[bytes] = ()
-        """Unless this is empty, `reopen` compares these keys and all rows before and afterwards."""
+        """Keys that a restart is suspected to change. If there are any, `reopen` compares them and
+        all rows both before and after the restart.
+        """
         self._create = create
         self._is_strict = is_strict
         self._unclosed: dict[object, Any] = {}
@@ -210,7 +215,7 @@ class ModelledEngine:
                 raise
 
     def write(self, rows: Changes) -> None:
-        """Write to the engine, and then to the model."""
+        """Write rows to the engine, and then to the dict of expected rows."""
         deleted = [key for key, value in rows.items() if value is None]
         self.written.update(rows)
         self.method(self.engine, "write", _shown(rows), written=rows)(given := dict(rows))
@@ -228,7 +233,7 @@ class ModelledEngine:
         self.method(self.engine, "flush")()
 
     def view(self, reader: SharedReader | None = None) -> ModelledView:
-        """Pin the present state, through the engine or through a shared reader."""
+        """Open a view of the engine, or of the shared `reader`, with the rows that it must show."""
         view = ModelledView(self, self.method(self.engine if reader is None else reader, "view")())
         if not hasattr(view.view, "scan"):
             observed = brief(view.view) + defined_at(*self.called)
@@ -239,7 +244,10 @@ class ModelledEngine:
         return view
 
     def opening_of(self, view: object) -> str | None:
-        """Return the line object that `note` got when a view was opened; None if it is not open."""
+        """Return the line of the call history that has opened a view; None if it is not open.
+
+        The result is the very object that `note` got, so the caller can find it by identity.
+        """
         models = (model for model, unclosed in self._unclosed.items() if unclosed is view)
         return next((model.opening for model in models if isinstance(model, ModelledView)), None)
 
@@ -259,7 +267,7 @@ class ModelledEngine:
         self.expect("a row of Engine.get_many()", expected, zip(keys, values, strict=True))
 
     def compare(self, keys: Sequence[bytes]) -> None:
-        """Read some keys in every way, and scan all rows."""
+        """Check `keys` with `get`, `get_many` and a view's `get`, and check a scan of all rows."""
         self.get(keys)
         self.get_many(keys[:MOST_KEYS])
         with self.view() as view:

@@ -16,7 +16,7 @@ _ABSENT: Any = object()
 
 
 class Patched:
-    """Rows with changes on top; None stands for a deleted row."""
+    """Reads stored rows as if `changes` were applied to them; a change to None deletes a row."""
 
     def __init__(self, rows: Rows, changes: dict[bytes, bytes | None]) -> None:
         self._rows = rows
@@ -113,12 +113,15 @@ class Overlay(Patched):
             raise self.fail(exc) from None
 
     def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the rows of a range with all deferred writes; nothing may change meanwhile."""
+        """Run the deferred writes, and then yield the rows of a range in key order.
+
+        No row may change during the scan.
+        """
         self.settle()
         return super().scan(start, stop)
 
     def get_from(self, key: bytes, start: int) -> bytes | None:
-        """Return a row from an offset on, or None.
+        """Return a row's value from the byte offset `start` on; None if the row is absent.
 
         A subclass that records reads overrides this to record only that part of the row.
         """
@@ -126,7 +129,7 @@ class Overlay(Patched):
         return None if row is None else row[start:]
 
     def fail(self, error: Exception) -> Exception:
-        """Remember an error of the storage, and return it."""
+        """Keep an error of the storage in `failure`, unless that is set, and return the error."""
         self.failure = self.failure or error
         return error
 
@@ -149,7 +152,7 @@ class Overlay(Patched):
             del self.deferred[name]
 
     def savepoint(self) -> int:
-        """Begin a savepoint, for `release` or `rollback`; the outermost one is 1."""
+        """Begin a savepoint; return its depth, from 1 on, to pass to `release` or `rollback`."""
         if self.deferred:
             self.settle()
         self._undo.append({})
@@ -177,7 +180,8 @@ class Overlay(Patched):
                     if key not in overwritten:
                         overwritten[key] = self.get(key)
                 if old is _ABSENT:
-                    self._changes.pop(key, None)  # an `update` may have failed
+                    # The key may be missing, if an `update` has failed before it set the row.
+                    self._changes.pop(key, None)
                 else:
                     self._changes[key] = old
 
@@ -187,9 +191,10 @@ class Overlay(Patched):
         return len(self._undo) > 1
 
     def has_changed(self, key: bytes | None = None) -> bool:
-        """Tell whether the row `key` has changed in any open savepoint.
+        """Tell whether the row `key` has been written in any open savepoint.
 
-        Without a key, tell whether any row has changed in the innermost savepoint.
+        Without a key, tell whether any row has been written in the innermost savepoint. If no
+        savepoint is open, both questions are about the writes that were made outside savepoints.
         """
         if key is None:
             return bool(self._undo[-1])
@@ -206,8 +211,8 @@ class Overlay(Patched):
     def pin(self) -> Pinned:
         """Return a view of the rows as they are now, in constant time."""
         pinned = Pinned(self)
-        # The callback is a built-in method. A Python function there would swallow the exception of
-        # a signal handler that interrupts it.
+        # The weak reference's callback is a built-in method on purpose. A signal handler could
+        # interrupt a Python function, and an exception in a callback is swallowed.
         self._pins[ref(pinned, self._pins.pop)] = pinned.overwritten
         return pinned
 

@@ -1,4 +1,7 @@
-"""The pages of the catalog: keys packed so that a lookup is a search for a substring."""
+"""The pages of the catalog, which is a stored second list of all keys; see `_catalog.py`.
+
+A page packs its keys into one `bytes`, so that looking up a key is a search for a substring.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,9 @@ from dengine_sm.storage.engine import View
 PAGES = b"\0\0\0"
 LAST_PAGE = b"\0\0\2"
 END = b"\xfe"
-"""The byte that follows each packed key. Within keys, FD becomes FD 00, and FE becomes FD 01."""
+"""The byte that follows each packed key. Within a key, the bytes FD and FE (hex) are escaped as
+FD 00 and FD 01.
+"""
 
 _PAGE_KEYS, _PAGE_BYTES = 64, 2048
 """The target size of a page of the key catalog, as a number of keys and as their total bytes.
@@ -32,7 +37,7 @@ def packed(key: bytes) -> bytes:
 
 
 def pack_all(keys: list[bytes]) -> bytes:
-    """Pack several keys."""
+    """Return the concatenation of the `packed` forms of several keys."""
     plain = b"".join(keys)
     if 0xFD in plain or 0xFE in plain:
         return b"".join(map(packed, keys))
@@ -111,7 +116,10 @@ def _separator(before: bytes, key: bytes) -> bytes:
 
 
 def is_sparse(keys: list[bytes]) -> bool:
-    """Tell whether keys are too few for a page of their own, which each scan would have to read."""
+    """Tell whether a page with these keys is so small that it should be merged with the next.
+
+    Small pages make scans slow, because a scan has to read every page in its range.
+    """
     return 2 * len(keys) < _PAGE_KEYS and 2 * sum(map(len, keys)) < _PAGE_BYTES
 
 

@@ -48,7 +48,7 @@ class Replaceable(Protocol):
 class Handover:
     """What a `Replacement` shares with the `start`, `stop` and `reset` of its machine.
 
-    It does not refer to the machine, because a shallow copy of the machine has the same object.
+    This object does not refer to the machine, because a shallow copy of the machine shares it.
     """
 
     def __init__(self) -> None:
@@ -91,11 +91,16 @@ class Replacement:
         self._fill = fill
 
     def is_needed(self) -> bool:
-        """Tell whether the engine has any row; a partly installed state reports `LogId.ZERO`."""
+        """Tell whether the machine has a state to replace: an applied entry, or any row.
+
+        The log id alone cannot tell, because a partly installed state reports `LogId.ZERO`.
+        """
         if self._machine.last_applied() != LogId.ZERO:
             return True
         if isinstance(store := self._storage.store, MemoryEngine):
-            return store.size_bytes > 0  # after a scan, each write would keep the keys sorted
+            # A scan is avoided, because from then on the engine would maintain a sorted list of
+            # keys.
+            return store.size_bytes > 0
         with closing(store.view()) as view:
             return any(view.scan(b"", None))
 
@@ -107,7 +112,9 @@ class Replacement:
         machine = self._machine
         is_async = iscoroutinefunction(machine.start) or iscoroutinefunction(machine.stop)
         if is_async and not isinstance(self._storage.store, MemoryEngine):
-            await self._reset_to(snapshot)  # a subclass's tasks belong to this event loop
+            # A subclass's async `start` or `stop` has to run on this event loop, to which its tasks
+            # belong.
+            await self._reset_to(snapshot)
         else:
             await in_thread(self._replace, snapshot)
 
@@ -132,7 +139,8 @@ class Replacement:
 
     def _replace(self, snapshot: Snapshot) -> None:
         with self._handover.lock:
-            self._machine.last_applied()  # a stop may have come during the verification
+            # This raises if the machine was stopped while the snapshot was being verified.
+            self._machine.last_applied()
             if isinstance(self._storage.store, MemoryEngine):
                 self._overwrite(snapshot)
             else:
@@ -142,16 +150,19 @@ class Replacement:
         self._handover.incoming = snapshot
         try:
             await self._machine.reset()
-            if self._handover.incoming is not None:  # a subclass resets without a start
+            # `start` takes the snapshot and installs it. If the snapshot is still there, a
+            # subclass's `reset` has not called `start`.
+            if self._handover.incoming is not None:
                 self._fill(snapshot)
                 self._machine._read_state()
         finally:
             self._handover.incoming = None
 
     def _overwrite(self, snapshot: Snapshot) -> None:
-        """Replace the rows in memory by one write.
+        """Replace the rows of a `MemoryEngine` by those of a snapshot, in one write.
 
-        A reset would empty the engine during reads that have begun, since nothing waits for those.
+        A reset is not used, because nothing waits for running reads of this engine. They would find
+        the engine empty.
         """
         machine = self._machine
         storage = self._storage

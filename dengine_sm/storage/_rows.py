@@ -42,7 +42,7 @@ class Rows(Protocol):
         ...
 
     def scan(self, start: bytes, stop: bytes | None, /) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the rows with `start <= key < stop` in key order; None: to the end."""
+        """Yield the rows with `start <= key < stop` in key order; None means no upper bound."""
         ...
 
 
@@ -55,7 +55,7 @@ class SupportsScanAhead(Protocol):
 
 
 def scan_all(rows: Rows, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-    """Scan a range for a caller that reads all of it."""
+    """Scan a range for a caller that reads all of it, so that the view may read ahead in blocks."""
     if (view := offered(rows, SupportsScanAhead)) is not None:
         return view.scan_ahead(start, stop)
     return rows.scan(start, stop)
@@ -104,7 +104,8 @@ def look_up_all(
 ) -> None:
     """Raise `CorruptionError` unless a lookup by key finds each data row that a scan has found.
 
-    Damage can hide a row from lookups alone, and a later read would take that row for absent.
+    Damage can hide a row from lookups while scans still find it. A later read would then take that
+    row for absent.
     """
     progress = ProgressLog(logger)
     row_count = 0

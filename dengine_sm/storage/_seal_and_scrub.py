@@ -7,10 +7,11 @@ time of reading all rows.
 A node that has accepted the files keeps the empty file `SEAL.open` locked. A kill leaves that file
 behind, and then only the engine can tell whether its files are as it left them.
 
-A start compares the seal only for a state of 16 MiB or more; after a kill, `sqlite` compares the
-database's inode and times at its last checkpoint. A background check, the *scrub*, then counts all
-rows and looks up every key, and on `sqlite` it also checks every page. No snapshot is published
-until the scrub has passed, and each snapshot counts all rows.
+A start compares the seal only for a state of 16 MiB or more. After a kill, the engine `sqlite`
+instead compares its file's inode and times with those at its last checkpoint. If they match, the
+node serves at once. A background check, the *scrub*, then counts all rows and looks up every key,
+and on `sqlite` it also checks every page. No snapshot is published until the scrub has passed, and
+each snapshot counts all rows.
 
 Any other start makes all these checks before the state is used. That includes `sqlite` if it was
 killed during a checkpoint, an engine without `is_as_written` and `check_pages`, and `lmdb` after a
@@ -96,7 +97,8 @@ class SealAndScrub:
     def open(self) -> None:
         """Open the store, build the engine's catalog if it has none, and check all rows.
 
-        If the files are unchanged since the last stop or kill, a background thread checks the rows.
+        If `may_check_later` allows it, the rows are checked in a background thread. A state without
+        a catalog is always checked before this returns.
         """
         sealing = offered(self._engine, SupportsSealing)
         checks_later = False
@@ -151,7 +153,10 @@ class SealAndScrub:
             logger.info("%s: the background check has found all rows", self._directory)
 
     def close(self) -> None:
-        """Close the store, and seal the files unless a check or a write has failed."""
+        """Close the store, and write the file `SEAL` if the engine supports that.
+
+        No seal is written after a failed check or write, or for a small state.
+        """
         self._store.end_use()
         # The scrub may still find damage, so the decision to seal has to wait for its end.
         if self._scrubbing is not None:
@@ -185,7 +190,8 @@ def seal(directory: Path, engine: Engine) -> None:
 def unseal(directory: Path) -> None:
     """Delete the files `SEAL` and `SEAL.open`, so that the next start checks all rows."""
     for name in (_SEAL, _OPEN):
-        with suppress(OSError):  # a seal that cannot be deleted stops matching at the next write
+        # A seal that cannot be deleted does no harm, because it stops matching at the next write.
+        with suppress(OSError):
             (directory / name).unlink()
 
 
@@ -229,10 +235,11 @@ def may_read_unchecked(directory: Path, engine: Engine) -> bool:
     """Tell whether a shared reader may use a state's files without checking all rows itself.
 
     It may if a running node has accepted the files, or if they are unchanged since a node left
-    them.
+    them. It always may if the engine has its own checksums, or does not support sealing.
     """
     if engine.has_checksums or offered(engine, SupportsSealing) is None:
-        # Such an engine gets no seal, so only SHARE-1 and the checks of each read apply.
+        # No seal is ever written for this engine. The reader relies on the guarantee SHARE-1, and
+        # on the checks that each read makes.
         return True
 
     try:

@@ -1,9 +1,10 @@
 """Wraps an engine on a server, so that no row is used before the server has confirmed it.
 
-The server can go back in time at any instant. To *confirm* reads is to check afterwards that it has
-lost no write; see `_write_numbers.py`. One confirmation covers all reads before it. A single read
-is confirmed at once, a view when it is closed, and a batch of reads at its end or by the write that
-follows. The cache of recent rows holds only what this process wrote, and needs no confirmation.
+The server can lose its latest writes at any instant, and then shows older rows. To *confirm* reads
+is to check afterwards that it has lost no write; see `_write_numbers.py`. One confirmation covers
+all reads before it. A single read is confirmed at once, a view when it is closed, and a batch of
+reads at its end or by the write that follows. The cache of recent rows holds only what this process
+wrote, and needs no confirmation.
 
 To be confirmed, a view and a batch wait for a write that is under way, because they may have seen a
 part of it. A single read does not wait.
@@ -34,7 +35,7 @@ class _Batch(threading.local):
 
 
 class ServerStore(StoredEngine):
-    """The `StoredEngine` of an engine with `destroy_state`.
+    """The `StoredEngine` for an engine on a server, which is one that has `destroy_state`.
 
     Once the server has lost a write, `damage` is set, and all reads of the server and all writes
     raise `CorruptionError`. That includes `close` of a view, so a caller has to close its view
@@ -42,7 +43,8 @@ class ServerStore(StoredEngine):
     """
 
     step_keys = 256
-    """Each step is a round trip."""
+    """How many keys `get_leading` reads at a time; more than on disk, as each read is a round trip.
+    """
 
     def __init__(self, directory: Path, engine: Engine) -> None:
         self._directory = directory
@@ -78,7 +80,10 @@ class ServerStore(StoredEngine):
             return super()._read_into(rows, keys, places)
 
     def view(self) -> View:
-        """Pin the present state; closing the view confirms its reads."""
+        """Return a view of the present rows; closing it checks that the server has lost no write.
+
+        Within a batch of reads, the batch's confirmation covers the view instead.
+        """
         is_in_batch = self._batch.is_open
         written = self._numbered.written
         with self.confirmed_later():
@@ -91,18 +96,20 @@ class ServerStore(StoredEngine):
         return ConfirmedView(self._directory, view, confirm)
 
     def write(self, rows: Mapping[bytes, bytes | None]) -> None:
-        """Set rows, and confirm all reads so far."""
+        """Write rows, and check that the server has lost no write, which confirms earlier reads."""
         try:
             super().write(rows)
         except CorruptionError:
-            # The catalog mistakes outdated rows for damage. A confirmation raises the real cause.
+            # If the server has lost a write, the catalog reports the outdated rows as damage. The
+            # confirmation then raises an error that names the real cause.
             self._confirm(self._numbered.confirm)
             raise
 
     def confirmed_later(self) -> AbstractContextManager[None]:
-        """Leave this thread's reads in the block unconfirmed, because a write will confirm them.
+        """Leave this thread's reads in a `with` block unconfirmed; a later write confirms them.
 
-        If the block raises, they are confirmed at once, since older rows can cause any error.
+        If the block raises, the reads are confirmed at once, since outdated rows can cause any
+        error. That is left out if the error itself says that the storage is unavailable.
         """
         return self._batch_of_reads(self._numbered.confirm)
 

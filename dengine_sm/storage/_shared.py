@@ -37,8 +37,9 @@ class CheckedReader:
         self._seen_write = 0
         self._open: tuple[SharedReader, StateFiles] | None = None
         with engine_errors(directory, "open the state for reading"):
-            # This comes before the engine takes its POSIX locks, so that no descriptor of these
-            # files is closed while it holds them.
+            # Closing any descriptor of a file releases the process's POSIX locks on it.
+            # `StateFiles` prevents such closing, so it is created before the reader takes its
+            # locks.
             files = StateFiles(directory)
             self._open = open_reader(), files
             try:
@@ -50,18 +51,19 @@ class CheckedReader:
                 raise
 
     def view(self) -> View:
-        """Pin the present state; any thread may call it.
+        """Return a checked view of the present rows; any thread may call this.
 
         The engine's errors are raised as `Exception`s, but are not translated into storage errors,
         because an exception may also come from a signal handler.
 
         Raises:
-            StorageError: the reader is closed, or the engine's server has gone back.
+            StorageError: the reader is closed, or the engine's server has lost a write.
         """
         if (opened := self._open) is None:
             raise StorageError(f"{self._directory}: the reader is closed", path=self._directory)
 
-        # This is read before the view is opened, as another thread may open a newer view meanwhile.
+        # This is read before the view is opened. Another thread may open a newer view meanwhile,
+        # and this view would wrongly seem to lack the write that the newer view shows.
         seen_write = self._seen_write
         try:
             view = opened[0].view()
@@ -76,12 +78,12 @@ class CheckedReader:
         return self._confirmed(checked, view, seen_write) if self._is_on_server else checked
 
     def _confirmed(self, checked: View, stored: View, seen: int) -> View:
-        """Refuse a view of a server that has gone back, and repeat the check when it is closed.
+        """Check that the server has lost no write; return a view whose `close` checks again.
 
         Args:
             checked: the view that the caller will read.
-            stored: the engine's own view below it.
-            seen: the number of a write that an earlier view has shown.
+            stored: the engine's own view, which `checked` wraps.
+            seen: the number of a write that an earlier view has shown; it must still be there.
         """
         try:
             with catchable():

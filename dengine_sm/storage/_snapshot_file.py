@@ -50,7 +50,7 @@ def size_of_rows(directory: Path) -> int:
 
 
 def encoded_blocks(blocks: Iterable[Block]) -> Iterator[bytes]:
-    """Yield the blocks of the file, given `blocks_of` all rows in key order."""
+    """Encode the blocks of `rows.cbor`; the argument is `blocks_of` all rows in key order."""
     for block in blocks:
         yield encode_large(block, sum(map(len, chain(*block))))
 
@@ -61,9 +61,10 @@ async def write_snapshot(
     release: Callable[[], None] = lambda: None,
     room: NeededRoom | None = None,
 ) -> Hashed:
-    """Write `encoded_blocks` as `write_blocks` does; return the checksum and the file's CRC.
+    """Write `rows.cbor` from the result of `encoded_blocks`; return the checksum and the CRC.
 
-    A caller that retries on a full disk passes the same `room` each time.
+    The writing thread calls `release` at the end, whatever happens. A caller that retries on a full
+    disk passes the same `room` each time.
     """
     return await write_hashed(directory / SNAPSHOT_FILE, blocks, release, room=room or NeededRoom())
 

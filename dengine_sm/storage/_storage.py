@@ -35,8 +35,8 @@ class Storage:
     Args:
         directory: the machine's private directory.
         engine: the storage engine, which is not open yet.
-        blame: gets the rows of a failed write, and returns an error if they caused the failure, as
-            a key does that is too long for the engine.
+        blame: gets the rows of a failed write, and returns an error if they caused the failure, for
+            example with a key that is too long for the engine.
     """
 
     def __init__(self, directory: Path, engine: Engine, blame: Blame = lambda rows: None) -> None:
@@ -91,9 +91,10 @@ class Storage:
         return checks is not None and checks.is_scrubbing
 
     def run_confirmed(self, work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
-        """Call `work`, and raise `CorruptionError` if a server has given it rows that are too old.
+        """Call `work`, and then check that the engine's server has not shown it outdated rows.
 
-        The rows of any other engine cannot go back in time, and need no confirmation.
+        If the server has lost a write, this raises `CorruptionError`. An engine without a server
+        cannot lose writes that way, and needs no check.
         """
         if not isinstance(self.store, ServerStore):
             return work(*arguments)
@@ -101,9 +102,11 @@ class Storage:
             return work(*arguments)
 
     def run_before_write(self, work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
-        """Call `work`, whose reads of a server the next write confirms, which saves a round trip.
+        """Call `work`, and leave it to the next write to check that its reads were up to date.
 
-        The caller must not pass on any result of `work` before that write.
+        Each write checks that the engine's server has lost no earlier write, so this saves the
+        round trip of `run_confirmed`. The caller must not pass on any result of `work` before that
+        write.
         """
         if not isinstance(self.store, ServerStore):
             return work(*arguments)
@@ -135,7 +138,7 @@ class Storage:
             raise cause
 
     def require_sound(self) -> None:
-        """Refuse a chunk while stopped, or after a write that failed (APPLY-3)."""
+        """Raise an error if the machine is stopped, or if an earlier write has failed (APPLY-3)."""
         if self.failure is not None:
             raise StorageError(f"stopped by an earlier failure: {self.failure}") from self.failure
         if not self.is_open:

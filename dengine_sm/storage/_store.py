@@ -66,7 +66,9 @@ class _RecentRows:
         self._older: dict[bytes, bytes | None] = {}
         self._bytes = 0
         self.is_paused = False
-        """Whether `add` empties the cache, because the rows would not stay in it anyway."""
+        """Whether `add` empties the cache instead of adding to it. This is set while more rows are
+        loaded than the cache could keep.
+        """
 
     @property
     def generations(self) -> _Generations:
@@ -87,7 +89,8 @@ class _RecentRows:
 
         When the newer rows fill half of the cache, they replace the older rows, which are dropped.
         """
-        # A copy of very many rows would hold the interpreter lock.
+        # Very many rows empty the cache instead, because copying them would hold the interpreter
+        # lock for long.
         if self.is_paused or _OVERHEAD_BYTES * len(rows) > _RECENT_BYTES:
             self.is_complete, self._older, self._rows, self._bytes = False, {}, {}, 0
             return
@@ -184,16 +187,19 @@ class StoredEngine:
         self._get = refuse
         self._readable = None
         for waited_ms in count():
-            for dead in [key for key in [*self._views] if key() is None] if waited_ms else ():
-                # A signal has interrupted the weak reference's callback, which releases the view.
-                _release(self._views, dead)
+            for dead_ref in [key for key in [*self._views] if key() is None] if waited_ms else ():
+                # This view was dropped without `close`. Its weak reference's callback should have
+                # released it, but a signal has interrupted the callback.
+                _release(self._views, dead_ref)
             if not (self._users or self._views):
                 break
             if waited_ms == _COLLECT_AFTER_MS:
                 gc.collect()
             time.sleep(0.001)
 
-        self._readable, self._recent = None, _RecentRows()  # a write may have ended meanwhile
+        # The cache is dropped after the wait, because a write that has ended meanwhile has refilled
+        # it.
+        self._readable, self._recent = None, _RecentRows()
 
     def is_closing(self) -> bool:
         """Tell whether the engine is closed, or about to be."""
@@ -226,7 +232,7 @@ class StoredEngine:
         return self.value(key, 0)
 
     def value(self, key: bytes, start: int) -> bytes | None:
-        """Return the value of a key from an offset on."""
+        """Return a key's value without its first `start` bytes; None if the key is absent."""
         if readable := self._readable:
             newer, older = readable
             row = newer.get(key, older.get(key))
@@ -264,17 +270,21 @@ class StoredEngine:
         return rows
 
     def get_leading(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Do what `get_many` does, but only for the first keys if their values are large."""
+        """Return the values of `keys`, or of only the first keys if their values are large.
+
+        Reading from the engine stops once it has returned more than `_LEADING_BYTES`, so the result
+        may be shorter than `keys`.
+        """
         rows = self._recent.get_many(keys)
         if self._recent.is_complete or all(rows):
             return rows
 
-        missing = [position for position, row in enumerate(rows) if row is None]
+        missing_positions = [position for position, row in enumerate(rows) if row is None]
         size = 0
-        for first in range(0, len(missing), self.step_keys):
+        for first in range(0, len(missing_positions), self.step_keys):
             if size > _LEADING_BYTES:
-                return rows[: missing[first]]
-            size += self._read_into(rows, keys, missing[first : first + self.step_keys])
+                return rows[: missing_positions[first]]
+            size += self._read_into(rows, keys, missing_positions[first : first + self.step_keys])
 
         return rows
 
@@ -302,7 +312,7 @@ class StoredEngine:
         return all(self.engine.get_many(keys))
 
     def view(self) -> View:
-        """Pin the present state."""
+        """Return a view of the present rows; `close` waits until the view is closed or dropped."""
         self.require_sound()
         view = _StoredView(self._adds_checksums, self._views)  # from now on, `close` waits for it
         try:
@@ -315,7 +325,7 @@ class StoredEngine:
         return view
 
     def write(self, rows: Mapping[bytes, bytes | None]) -> None:
-        """Set rows, with their checksums."""
+        """Write rows to the engine and the cache; add checksums unless the engine has its own."""
         stored = rows
         if self._adds_checksums:
             stored = {
@@ -337,7 +347,7 @@ class StoredEngine:
 
     @contextmanager
     def loading(self, size_bytes: int) -> Iterator[None]:
-        """Cache none of the rows that a `with` block writes, if they exceed the cache's size."""
+        """Cache no rows during a `with` block, if the `size_bytes` that it writes would not fit."""
         recent = self._recent
         recent.is_paused = size_bytes > _RECENT_BYTES
         try:
@@ -416,8 +426,9 @@ class _StoredView(CheckedView):
     def __init__(self, has_added_checksums: bool, views: _OpenViews) -> None:
         self._has_added_checksums = has_added_checksums
         self._views = views
-        # A weak reference releases a dropped view. A `__del__` would also run after `close`, and
-        # could swallow a signal handler's exception.
+        # If the view is dropped without `close`, the weak reference's callback releases it. A
+        # `__del__` method would run for closed views too, and would swallow the exception of a
+        # signal handler that interrupts it.
         self._key: ref[_StoredView] | None = ref(self, partial(_release, views))
         views[self._key] = None
 
@@ -485,14 +496,14 @@ def engine_errors(directory: Path, action: str) -> Iterator[None]:
     except BaseException as exc:
         if not is_error(exc):
             raise
-        refused = isinstance(exc, (OSError, MemoryError)) or is_full_disk(exc)
-        if isinstance(exc, CorruptionError) or not (refused or isinstance(exc, DEngineError)):
+        is_refused = isinstance(exc, (OSError, MemoryError)) or is_full_disk(exc)
+        if isinstance(exc, CorruptionError) or not (is_refused or isinstance(exc, DEngineError)):
             raise_if_shortage(exc, directory)
         if isinstance(exc, DEngineError):
             raise
 
         advice = missing_feature_in(str(exc))
-        error_class = StorageError if refused or advice else CorruptionError
+        error_class = StorageError if is_refused or advice else CorruptionError
         type_name = "" if isinstance(exc, LibraryError) else f"{type(exc).__name__}: "
         text = f"{directory}: cannot {action}: {type_name}{exc}{advice}"
         raise error_class(text, path=directory) from exc

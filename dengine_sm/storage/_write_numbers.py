@@ -6,6 +6,7 @@ would put a new log id on top of them.
 
 So each write stores its number in one of two rows, in turn. Machines do not see these rows:
 
+    Key (hex)           Value
     00 00 04 00         the number of the latest even write
     00 00 04 01         the number of the latest odd write
 
@@ -52,9 +53,13 @@ def _row_of(number: int) -> dict[bytes, bytes]:
 
 
 def _number_of_new_run(stored: int) -> int:
-    """Return a number that is higher than those of all copies that earlier runs have left."""
-    # A skip beyond a sound clock would put quick restarts ahead of it. A later run on an older copy
-    # would then get lower numbers than they had.
+    """Return the write number with which a newly opened engine goes on; `stored` is its latest.
+
+    The number is meant to exceed those in all copies of the data from before this opening.
+    """
+    # The clock is used as it is, without a further skip. With a skip, quick restarts would push the
+    # numbers ahead of the clock. A later start on an older copy would then get lower numbers than
+    # those restarts had.
     clock_us = time.time_ns() // 1000
     if clock_us > stored:
         return clock_us
@@ -64,10 +69,10 @@ def _number_of_new_run(stored: int) -> int:
 
 
 def latest_write(get: Get, at_least: int = 0) -> int:
-    """Return the number of the latest write in some rows; 0 if no write has a number.
+    """Return the number of the latest write in the rows that `get` reads; 0 if none has a number.
 
     Raises:
-        CorruptionError: the write before it is missing, or the number is below `at_least`.
+        CorruptionError: the previous write is missing, or the number is below `at_least`.
     """
     earlier, latest = sorted(_number_in(get(key)) for key in _ROWS)
     if latest and earlier != latest - 1:
@@ -127,10 +132,12 @@ class NumberedEngine(Engine):
             raise
 
     def _skip_forward(self) -> None:
-        """Set both rows in one write, so that they are consecutive even after a kill.
+        """Raise the write number far ahead; the module's docstring says why.
 
-        This hides an earlier gap, so a confirmed write has to precede it. It needs no confirmation
-        itself: no caller has read a row yet, and the next confirmation notices its loss.
+        Both rows are set in one write, so that their numbers are consecutive even after a kill.
+        That would hide an earlier lost write, so a confirmed write has to come first. This write
+        needs no confirmation itself: no caller has read a row yet, and the next confirmation
+        notices its loss.
         """
         number = _number_of_new_run(self.written)
         self._engine.write(_row_of(number - 1) | _row_of(number))
@@ -186,7 +193,8 @@ class NumberedEngine(Engine):
     def confirm_finished(self) -> None:
         """Do what `confirm` does for a single read, without waiting for a write that is under way.
 
-        One row cannot mix two states, and that write leaves the row of `written` alone.
+        Waiting is needless, because a single row cannot mix two states. And the running write does
+        not change the row that holds the number `written`, which is the row that is checked.
         """
         self._expect(self._engine.get, self.written)
 
@@ -200,17 +208,19 @@ class NumberedEngine(Engine):
         try:
             self._expect(get, written_before)
         except CorruptionError:
-            # A catalog mistakes an empty table for damage. A confirmation raises the real cause.
+            # If the server has lost all rows, the catalog reports that as damage. The confirmation
+            # then raises an error that names the real cause.
             self.confirm()
             raise
 
-        # After a write, a view may take the number from the old values that it keeps in this
-        # process, while it still reads the unchanged rows from the server.
+        # If there was a write since the view was opened, the server has to be asked too. The view
+        # may take the write number from the old values that it keeps in this process, while it
+        # still reads the unchanged rows from the server.
         if self._settled() != written_before:
             self.confirm()
 
     def _settled(self) -> int:
-        """Return `written` after the write that is under way, which a read may have seen."""
+        """Wait for any running write, because a read may have seen it; then return `written`."""
         with self._writing:
             self._require_no_loss()
             return self.written
@@ -227,7 +237,10 @@ class NumberedEngine(Engine):
 
 
 class _WithoutNumbers:
-    """A view whose scans skip the two rows, so that a new catalog does not delete them."""
+    """A view whose scans skip the two rows with write numbers.
+
+    `build_catalog` deletes all rows in their part of the key space that a scan finds.
+    """
 
     def __init__(self, view: View) -> None:
         self._view = view

@@ -145,14 +145,17 @@ class Engine(Reader, Protocol):
         ...
 
     def flush(self) -> None:
-        """Make all earlier writes survive the declared crash. This may run during a `write`.
+        """Make all earlier writes survive a crash. This may run during a `write`.
+
+        The backend declares with `survives` which kind of crash that is.
 
         With `Survives.KILL`, an engine needs this method if its database buffers writes in the
         process. It passes them to the operating system, and the node syncs the files after `close`.
 
-        With `Survives.POWER_LOSS`, the method has to sync the writes too. If the database syncs
-        only with a write, delete the empty key for that. Directory entries count too: LevelDB, for
-        example, needs a sync of its directory after it opens.
+        With `Survives.POWER_LOSS`, the method has to sync the writes too. If the database can sync
+        only as part of a write, force a sync with a write that changes nothing: delete the empty
+        key, which no row has. Directory entries count too: LevelDB, for example, needs a sync of
+        its directory after it opens.
         """
 
 
@@ -245,14 +248,18 @@ def shared_reader_method(engine: object) -> Callable[[], SharedReader] | None:
         if "open_shared_reader" in vars(cls):
             return cast("SupportsSharedReaders", engine).open_shared_reader
 
-        # An inherited reader would bypass what the `view` of this class does to the rows.
+        # This subclass overrides `view`, but not `open_shared_reader`. The inherited reader would
+        # bypass whatever the new `view` does to the rows.
         if "view" in vars(cls):
             return None
     return None
 
 
 class ExternalEngine(Engine):
-    """An engine whose storage no node manages, so it may hold another format. It is not public."""
+    """An engine whose storage no node manages, so it may hold data in another format.
+
+    This class is not public.
+    """
 
     @abstractmethod
     def other_format(self) -> str | None:

@@ -89,7 +89,7 @@ class Tail:
         self._segment: Segment | None = None
 
     def has_news(self) -> bool:
-        """Tell whether `read` has anything to do."""
+        """Tell whether the file SYNCED has changed since the last `read`; True before the first."""
         return self._synced.read() != self._seen
 
     def read(self, after: int = 0) -> Generator[EntryBlock, None, None]:
@@ -129,18 +129,24 @@ class Tail:
         self._segment, self._seen, self.index = segment, synced, segment.next_index - 1
 
     def _may_be_too_old(self, newest: int, end: int) -> bool:
-        """Tell whether a power failure may have left acknowledged entries after the end in SYNCED.
+        """Tell whether SYNCED may be out of date, so that acknowledged entries follow its offset.
 
-        A node corrects SYNCED when it opens the log. While a node runs, the frames after the end in
-        SYNCED are not synced yet, and must not be read.
+        A power failure can cause that, until a node opens the log and corrects SYNCED. While a node
+        runs, the frames after that offset are not synced yet, and must not be read.
+
+        Args:
+            newest: the first log index of the newest file, according to SYNCED.
+            end: the offset up to which that file is synced, according to SYNCED.
         """
         if self._synced.status.st_mtime_ns < time.time_ns() - boot_time_ns():
             return True
         if self._has_node:
             return False
 
-        # The files of a copy have new times, so the check above misses a copy that was made after a
-        # power failure. The lock is tried last, because no node can start while it is held.
+        # The check above misses a directory that was copied after a power failure, because copied
+        # files have new times. So look for data after the offset, and then test by the directory's
+        # lock that no node runs. The lock is tried last, because no node can start while it is
+        # held.
         with suppress(OSError, StorageLockedError), FileIO(self._path_of(newest)) as file:
             has_more = any(os.pread(file.fileno(), FRAME.size, end))
             if has_more or segment_paths(self._directory)[-1] != self._path_of(newest):
@@ -151,13 +157,14 @@ class Tail:
 
     def _read_synced(self) -> tuple[bytes, int, int]:
         """Return the bytes of SYNCED, the first index of the newest file, and its synced end."""
-        torn = None
+        bad_content = None
         while synced := self._synced.read():
             try:
                 return synced, *unpack_synced(synced, self._directory)
             except DataLossError:
-                # Only the same bad content twice is damage; once may be a concurrent write.
-                if torn == (torn := synced):
+                # A read during a write may return a mix of old and new bytes. So SYNCED counts as
+                # damaged only if two reads in a row return the same invalid content.
+                if bad_content == (bad_content := synced):
                     raise _lost(Path(self._synced.path), "damaged") from None
                 time.sleep(_LOOK_S)
         raise PurgedError("the log was replaced")
@@ -181,7 +188,10 @@ class Tail:
         return segment
 
     def _read_to(self, segment: Segment, end: int | None, after: int) -> Iterator[EntryBlock]:
-        """Yield the entries of a file that were not read yet, up to an offset."""
+        """Yield a file's unread entries up to the offset `end`, or all of them if that is None.
+
+        Entries up to the log index `after` are left out.
+        """
         try:
             with FileIO(segment.path) as file:
                 fd, (head_offset, head), base = file.fileno(), self._frame, segment.end

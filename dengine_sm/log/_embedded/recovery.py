@@ -149,11 +149,14 @@ def _unfinished_bytes(segment: Segment) -> int:
 
 
 def read_sound(directory: Path, needed: int = 1) -> Iterator[EntryBlock]:
-    """Yield the entries of a log up to the first that is damaged or missing; for `recover`.
+    """Yield the entries of a log up to the first that is damaged or missing.
+
+    Damage raises no error, so that tools such as `dengine-sm recover` can use what is left.
 
     Args:
         directory: holds the files of the log.
-        needed: files that end before this index are skipped, with their damage.
+        needed: the first log index that the caller needs. Files that end before it are not read, so
+            damage in them does not matter.
     """
     expected: LogId | None = None
     paths = segment_paths(directory)

@@ -6,13 +6,18 @@
            | payload size, 0, crc, a piece of a large command
     SYNCED = first index of the newest file, end of its newest synced frame, crc
 
+Here `*` means any number, and `|` begins an alternative. `time` and `elapsed` are the wall-clock
+and the elapsed time of entries, and `entries` is their number. The bracket in the header describes
+the entry before the file's first. `salt` is a random number that goes into the `crc` of each frame.
+
 A frame is written and synced before the next one, so a crash leaves at most one frame unfinished,
 after the end in SYNCED. Everything before that end was synced, so if any of it is missing, data was
 lost, and the log refuses to open. Files are filled with zeros ahead of the frames, because a sync
 is faster when the file does not grow.
 
-A frame with envelopes has their positions as a fourth item. Before the first such frame of a file,
-the version in its header is raised from 3 to 4.
+If some commands of a frame are envelopes, which have a session id, the payload lists their
+positions as a fourth item. Before a file gets the first frame with envelopes, the version in the
+file's header is raised from 3 to 4.
 
 A large command is written in pieces first. Frames of small commands may come between the pieces, so
 a small command waits for one piece at most. The frame with the large command's entry follows in the
@@ -58,7 +63,7 @@ Frame = tuple[int, int, memoryview]
 
 @attrs.define(eq=False)
 class Segment:
-    """A file of the log, and its extent as far as it has been read."""
+    """Describes one file of the log: its header, and how far it has been read or written."""
 
     path: Path
     salt: int
@@ -122,19 +127,19 @@ def create_log(
         # have other programs' files.
         exists = os.path.lexists(directory)
         temporary = directory.with_name(f"{directory.name}-{secrets.token_hex(4)}.new")
-        make_directory(filled := directory if exists else temporary)
-        for path in segment_paths(filled):
+        make_directory(target := directory if exists else temporary)
+        for path in segment_paths(target):
             path.unlink()
 
         try:
-            last, times = _write_segments(filled, last, times, iter(blocks))
+            last, times = _write_segments(target, last, times, iter(blocks))
         except BaseException:
-            for path in segment_paths(filled):
+            for path in segment_paths(target):
                 path.unlink()
             raise
 
-        _create_file(filled / "SYNCED", pack_synced(last.index + 1, HEADER.size))
-        create_segment(filled, last.term + 1, last, times)
+        _create_file(target / "SYNCED", pack_synced(last.index + 1, HEADER.size))
+        create_segment(target, last.term + 1, last, times)
         if not exists:
             os.replace(temporary, directory)
             sync_path(directory.parent)
@@ -182,6 +187,9 @@ def time_at(directory: Path, index: int) -> int:
     """Return the wall-clock time of the entry at `index`.
 
     If the log does not have that time, return the time of the next entry, or 0 without one.
+
+    Raises:
+        PurgedError: the log begins later than with the entry after `index`.
     """
     paths = segment_paths(directory)
     following = bisect_right(paths, directory / f"{index + 1:020}.log")
@@ -267,15 +275,15 @@ def decode_frames(
     block = None
     block_offset = 0
     for offset, count, payload in frames:
-        skipped = max(0, first_index - index)
+        skip_count = max(0, first_index - index)
         index += count
-        if skipped >= count:
+        if skip_count >= count:
             continue
 
         time_ms, elapsed_ms, parts, *envelopes = decode_prefix(payload)
         commands = [part if type(part) is bytes else _join(fd, segment, part) for part in parts]
-        if envelopes or skipped:
-            commands = with_envelopes(commands, *envelopes)[skipped:]
+        if envelopes or skip_count:
+            commands = with_envelopes(commands, *envelopes)[skip_count:]
 
         times = [(time_ms, elapsed_ms)] * len(commands)
         entries = EntryBlock(index - len(commands), segment.term, times, commands)
@@ -297,7 +305,7 @@ def decode_frames(
 
 
 def _join(fd: int, segment: Segment, offsets: list[int]) -> bytes:
-    """Return a large command, whose pieces are at these offsets."""
+    """Read and join the pieces of a large command, whose frames are at these file offsets."""
     pieces = []
     for offset in offsets:
         size = int.from_bytes(os.pread(fd, 4, offset), "big")
@@ -342,7 +350,11 @@ def _checksum(payload: bytes | memoryview, salt: int, offset: int, count: int) -
 
 
 def check_version(path: Path) -> None:
-    """Refuse a file of another version, whose header may have another size."""
+    """Raise `StorageFormatError` if a log file has a format version that this release cannot read.
+
+    The header of another version may have another size, so its checksum need not match. A file that
+    seems merely damaged passes, and `read_header` reports it.
+    """
     with open(path, "rb") as file:
         header = file.read(HEADER.size)
 

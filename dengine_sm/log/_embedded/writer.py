@@ -51,8 +51,10 @@ from dengine_sm.log.contract import Batch, Coming, Committed, PurgedError
 
 _RESERVE_BYTES = 1 << 20
 _ZEROS = bytes(1 << 16)
-"""The block of zeros with which a file is filled ahead of its frames. It is small, because Linux
-caches a file in pieces as large as its writes, and each sync looks at a whole piece.
+"""The block of zeros with which a file is filled ahead of its frames.
+
+It is small, because Linux caches a file in pieces that are as large as the writes. After a small
+change, a sync has to go through the whole cached piece.
 """
 _LOOK_S = 0.002
 """The least time between two checks of the disk's free space; a check takes 4 % of an append to a
@@ -108,8 +110,8 @@ class FileLog:
         meanwhile.
         """
         self._is_beginning = False
-        """Whether an attempt to begin a new file has failed. The new file may exist, so the old
-        file must not grow.
+        """Whether an attempt to begin a new file is under way or has failed. The new file may
+        exist, so the old file must not grow.
         """
 
         self._worker: Worker | None = None
@@ -121,8 +123,8 @@ class FileLog:
 
         self.syncs = Durations()
         self.may_block = False
-        """Whether the event loop does brief syncs itself, because handing them to a thread costs as
-        much as a sync on a fast disk.
+        """Whether the event loop may do brief syncs itself. On a fast disk, handing a sync to a
+        thread costs as much as the sync.
         """
         self._sync_s = 0.0
 
@@ -216,7 +218,7 @@ class FileLog:
 
     @property
     def last_log_id(self) -> LogId:
-        """Id of the newest entry that was handed to `follow`, or will be read by it."""
+        """Id of the newest committed entry: one that `follow` has yielded, or can yield now."""
         return self._last_id
 
     @property
@@ -235,14 +237,14 @@ class FileLog:
     def require_in_place(self) -> None:
         """Raise `StorageError` if the log's open file was deleted, moved or replaced."""
         # After a `stat` of a file, Linux records the next write's time exactly, which makes that
-        # write a third slower. So the file is checked only if the directory's entries have changed.
-        path, opened = self._place
+        # write a third slower. So the file is checked only if the directory's listing has changed.
+        path, opened_status = self._place
         try:
             folder = os.stat(self._folder)
             version = folder.st_dev, folder.st_ino, folder.st_ctime_ns
             if version == self._checked_version:
                 return
-            if os.path.samestat(os.stat(path), opened):
+            if os.path.samestat(os.stat(path), opened_status):
                 is_settled = time.time_ns() - folder.st_ctime_ns > _SETTLED_NS
                 self._checked_version = version if is_settled else None
                 return
@@ -326,16 +328,20 @@ class FileLog:
         Returns:
             The offset of the frame.
         """
-        stay_in(self._pid)  # under gevent, a request may fork in the middle of the loop's turn
+        # Under gevent, a request handler may fork while the event loop is in the middle of this
+        # work. The child must not write to its parent's log, so it blocks here.
+        stay_in(self._pid)
         if self._broken is not None:
             raise StorageError(f"the log refuses writes until a restart: {self._broken}")
 
         try:
             is_overwritten = os.pread(self._synced_fd, SYNCED.size, 0) != self._synced
         except OSError:
-            is_overwritten = False  # then the write fails, and says why
+            is_overwritten = False  # the write below will fail too, and report the cause
 
-        if is_overwritten:  # the log was overwritten in place, as by `cp`, which keeps inodes
+        # SYNCED differs from what this object wrote, so a program such as `cp` has overwritten the
+        # log in place. That keeps the inodes, so `require_in_place` would not notice it.
+        if is_overwritten:
             self._broken = _replaced(self.directory)
             raise self._broken
 
@@ -383,8 +389,9 @@ class FileLog:
             self._sync_s = time.perf_counter() - began_s
             self.syncs.add(self._sync_s)
             if self._sync_s >= _BRIEF_S and time.process_time() - began_cpu_s >= _BRIEF_S:
-                # Another thread has used the CPU, so the time includes waiting for the GIL. Handing
-                # the sync to the worker would cost the event loop more such waits than these two.
+                # Another thread has used the CPU, so the measured time includes waits for the GIL.
+                # Two such waits are subtracted, so that they do not move later syncs to the worker
+                # thread. That would cost the event loop even more waits for the GIL.
                 self._sync_s -= 2 * sys.getswitchinterval()
 
             segment.note_frame(offset, end, count)
@@ -436,7 +443,11 @@ class FileLog:
                 self._reserved = offset + len(_ZEROS)
 
     async def begin_file(self) -> None:
-        """Append to a new file from now on, so that a purge can delete all entries up to here."""
+        """Append to a new file from now on, so that a purge can delete all entries up to here.
+
+        This does nothing if the current file has no entries, if a large command is partly written,
+        or if the log is closed or refuses writes.
+        """
         if self._worker is not None:
             await self._worker.run(self._begin_file)
 
@@ -507,7 +518,7 @@ class FileLog:
         return blocks
 
     async def purge(self, up_to: int) -> None:
-        """Delete the files whose entries are all at or below an index."""
+        """Delete the files whose entries are all at or below an index, except the newest file."""
         if self._worker is not None:
             await self._worker.run(lambda: self._purge(up_to))
 
