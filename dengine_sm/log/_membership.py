@@ -56,7 +56,7 @@ class Membership:
         """
 
     async def join(self) -> asyncio.Task[None]:
-        """Announce this node, and return the task that goes on doing so."""
+        """Tell the store that this node is alive; return the task that repeats this heartbeat."""
         self._announce_now = asyncio.Event()  # the event loop may be a new one
         self._duty = None
         self._calling = None
@@ -94,7 +94,8 @@ class Membership:
     async def _store_duty(self, duty: Duty, store: Callable[[bytes], Awaitable[int]]) -> None:
         difference = self._difference
         stored_at = await store(pack_duty(self._client.metadata.node, duty, difference))
-        if difference == self._difference:  # otherwise the heartbeat stores the new one
+        # If a new difference was found during the append, the heartbeat has to store it later.
+        if difference == self._difference:
             self._duty_at = stored_at
 
     def repeat_duty(self) -> None:
@@ -109,8 +110,8 @@ class Membership:
     async def _beat(self) -> None:
         """Run the heartbeat: announce this node every second, and append the records that are due.
 
-        Each round also syncs how far the node has read, and fails the batches that were stored but
-        have not been read back in time.
+        Each heartbeat also syncs the file that says how far the node has read. And it fails the
+        batches that were stored, but have not been read back in time.
         """
         client = self._client
         store = self._appender.store
@@ -125,12 +126,12 @@ class Membership:
                     if self._is_asked(node):
                         await store("state", pack_roll_call(node, is_question=False))
 
-                    if skipped := self._awaited_in_vain(node):
-                        # An uploader of release 0.4.0 does not repeat the header after its
-                        # snapshot.
+                    if skipped_indexes := self._awaited_in_vain(node):
+                        # The node that uploads the snapshot may run release 0.4.0, which does not
+                        # repeat the log's header after a snapshot mark. So this node does it.
                         if self._keeper.header:
                             await store("state", pack_header(self._keeper.header))
-                        await store("state", pack_skipped(node, skipped))
+                        await store("state", pack_skipped(node, skipped_indexes))
 
                     # The duty record is repeated after each snapshot mark, because a node that
                     # begins at a snapshot reads no earlier record.
@@ -156,7 +157,7 @@ class Membership:
 
     def _is_asked(self, node: str) -> bool:
         """Tell whether there is a roll call to which `node` has not replied yet."""
-        return bool(answered := self._follower.decoder.roll_call) and node not in answered
+        return bool(participants := self._follower.decoder.roll_call) and node not in participants
 
     def _awaited_in_vain(self, node: str) -> list[int]:
         """Return the log indexes of the snapshot marks at which others wait for this node in vain.
@@ -178,7 +179,9 @@ class Membership:
         return await self._follower.tell(question, outlasts_apply=False)
 
     async def _repeat_after_mark(self, asked_at: int) -> int:
-        """Repeat a roll call if a snapshot mark has followed it; return its latest position.
+        """Repeat the roll call at the position `asked_at` if a snapshot mark has followed it.
+
+        The result is the position of the repetition, or else `asked_at`.
 
         A node that starts from that snapshot reads no earlier record, so it would never reply. The
         roll call may still be waiting for that node, because a restarted node keeps its name.
