@@ -56,13 +56,13 @@ class Commands:
         self._is_trusted = self._has_keys or self._evaluates
         """Whether clients' commands go to the machine without a check that it understands them.
 
-        That is so for a `Machine` and for a machine with key-value commands, which are expected to
+        This is true for a `Machine` and for a machine with key-value commands. Both are expected to
         reject a command that they do not know.
         """
         self._trial: asyncio.Future[bool] | None = None
 
     def submit(self, command: bytes) -> asyncio.Future[ApplyResult]:
-        """Propose a command, and return its future, which raises as `propose_many` does."""
+        """Propose a command, and return the future of its result; see `propose_many` for errors."""
         if self._has_keys:
             return self._node.submit(command)
         return asyncio.ensure_future(self.propose(command))
@@ -75,11 +75,12 @@ class Commands:
         """Commit commands, which may be key-value commands or in the machine's own format.
 
         Before a custom machine gets its first key-value command, a temporary instance is tested
-        with a few such commands. If it rejects them, clients' commands are still passed on, because
-        it may accept other keys than the test's.
+        with a few such commands. If that instance only rejects them, clients' commands are still
+        passed on, because the machine may accept other keys than the one in the test.
 
         Raises:
-            UnsupportedError: the machine would misunderstand a command, or has rejected them all.
+            UnsupportedError: the machine would misunderstand a command. Also raised if it has
+                rejected all commands, and each needs a feature that it is not known to have.
         """
         needs = [] if self._is_trusted else [*map(self._need, commands)]
         if any(needs) and self._refuses_keys:
@@ -103,6 +104,8 @@ class Commands:
         """Tell whether a compare-and-swap was rejected because its key holds another value.
 
         Such a rejection is a valid result, and no sign that the machine lacks key-value commands.
+        Only the first compare-and-swap whose key can be read is examined. For a `Machine`, the
+        result is always False.
         """
         for command in commands if not self._evaluates else ():
             with suppress(Exception):  # `get` may expect keys of another form
@@ -120,10 +123,11 @@ class Commands:
         The result, such as "key-value commands", completes the error "the state machine has no
         ...". It is empty if there is no such feature.
         """
-        if command == NO_USERS:  # `change_users` sends this command first
+        # `change_users` begins with this command, to read the stored users.
+        if command == NO_USERS:
             return "" if self._has_users else "users: log in with the root_token"
 
-        # These bytes begin a CBOR array of five or six items.
+        # A command for a `Machine` is a CBOR array of five or six items, which these bytes begin.
         if not self._evaluates and command.startswith((b"\x85", b"\x86")):
             with suppress(ValueError):
                 if names_machine(item := decode_any(command)) and item[3]:
@@ -140,7 +144,8 @@ class Commands:
         """Test on a temporary instance whether it is safe to send the machine key-value commands.
 
         It is safe if the machine executes or rejects them. It is unsafe if the machine raises, or
-        if it even accepts bytes that are not a command.
+        if it even accepts bytes that are not a command. If the test cannot be run at all, the
+        result is True, and the next key-value command repeats the test.
         """
         with suppress(Exception):
             return run_in_new_loop(self._try())

@@ -1,9 +1,13 @@
 """Hands the changes of the key-value store to watchers.
 
+The *feed* reads each new change once, and queues it for every watcher of its key. It reads a *page*
+at a time, which is the events of one or more whole revisions. A watcher is *behind* if it needs
+changes that the feed has already passed. It then *catches up*, by reading the store's history.
+
 One delete can have more previous values than fit in memory. So the feed gets that delete's events
 *abridged*: beyond a size limit, they lack those values. A watcher that wants the values reads them
-a part at a time, from a copy that is made before the watcher gets the first event; see
-`previous_values.py`.
+a part at a time, from a *copy* in a temporary file. The copy is made before the watcher gets the
+first event; see `previous_values.py`.
 """
 
 from __future__ import annotations
@@ -83,12 +87,15 @@ class Watcher:
         """The changes that wait to be sent, each as its revision and the bytes from `encode`."""
         self._unread_bytes = 0
         self.incomplete: deque[Event] = deque()
-        """The rest of a large revision, which follows `unread` once it has its previous values."""
+        """The remaining changes of a large revision, from the first that lacks its previous value.
+
+        `Feed.catch_up` reads the missing values, and moves these changes to `unread`.
+        """
         self.postponed: list[Event] = []
-        """The changes of the revisions after `incomplete`."""
+        """The changes of later revisions, which wait until `incomplete` is empty."""
         self._postponed_bytes = 0
         self.copies: dict[int, Copy] = {}
-        """The copy of the previous values for each revision that has abridged events here."""
+        """The copies from which this watcher reads missing previous values, by revision."""
 
         self.wake = wake
         self.with_previous = with_previous
@@ -103,7 +110,10 @@ class Watcher:
         return self.is_behind or bool(self.incomplete or self.postponed)
 
     def encode(self, event: Event) -> bytes:
-        """Return a change as the client gets it. This base class only waits, and sends nothing."""
+        """Encode a change for the client; a subclass that sends changes overrides this.
+
+        The base class returns empty bytes, for callers that only wait for a change to happen.
+        """
         return b""
 
     def wants(self, event: Event) -> bool:
@@ -114,8 +124,9 @@ class Watcher:
     def receive(self, event: Event, encoded: dict[object, bytes]) -> bool:
         """Queue a change for this watcher, and return whether it was queued.
 
-        If too much is unread already, the watcher falls behind instead. `encoded` caches the
-        change's encodings for all watchers.
+        The change is ignored if the watcher is behind or does not want it. If too much is unread
+        already, the watcher falls behind instead. `encoded` caches the change's encodings for all
+        watchers.
         """
         if self.is_behind or not self.wants(event):
             return False
@@ -143,8 +154,8 @@ class Watcher:
         self._unread_bytes += len(change)
 
     def _is_full_before(self, revision: int) -> bool:
-        # The incomplete revision does not count. Otherwise any later change would leave the watcher
-        # behind, and a compaction would end the watch after that revision.
+        # The size of `incomplete` does not count. Otherwise any change after a large revision would
+        # make the watcher fall behind, and a compaction of the history would then end its watch.
         if self.postponed:
             return self._postponed_bytes > _UNREAD_BYTES and revision > self.postponed[-1].revision
         if self.incomplete:
@@ -152,14 +163,14 @@ class Watcher:
         return self._unread_bytes > _UNREAD_BYTES and revision > self.unread[-1][0]
 
     def queue_postponed(self) -> None:
-        """Go on with the postponed changes, now that `incomplete` is empty."""
+        """Queue the postponed changes for sending. Call this once `incomplete` is empty."""
         events, self.postponed = self.postponed, []
         self._postponed_bytes = 0
         for event in events:
             self._queue(event, {})
 
     def hold(self, copy: Copy) -> None:
-        """Keep a copy open until this watcher has completed that revision, or is removed."""
+        """Keep a copy open until this watcher has read its values from it, or is removed."""
         copy.hold()
         self.copies[copy.revision] = copy
 
@@ -252,7 +263,10 @@ class Feed:
         self.revision = revision
 
     def _notice_purge(self) -> None:
-        """Close the copies of purged values. Call this before each advance of `revision`."""
+        """Close the copies of values that `dengine-sm purge` has erased from the history.
+
+        Call this before each advance of `revision`.
+        """
         self._copies.erase(_kv.last_purge(machine_of(self._node), self.revision))
 
     def _stop(self, failure: Exception | None) -> None:
@@ -260,7 +274,8 @@ class Feed:
         self._failure = failure
         if task is not None:
             task.cancel()
-        self._copies.close()  # a feed that has stopped would miss a purge
+        # A stopped feed does not notice a purge, so an open copy could keep erased values.
+        self._copies.close()
         for wake in self._users:
             wake()
 
@@ -274,10 +289,11 @@ class Feed:
         self._stop(NotRunningError("the server stops"))
 
     async def _pages(self, revision: int, watcher: Watcher | None) -> AsyncGenerator[_Page]:
-        """Do what `Node.events` does, but abridge the events of a large revision.
+        """Yield pages of events as `Node.events` does, but abridge those of a large revision.
 
-        The pages are for a watcher that catches up, or else for the feed itself. A page's copy is
-        released when the next page is requested, so a watcher has to call `hold` before then.
+        The pages have the range of `watcher`, which is catching up. If `watcher` is None, they have
+        all keys, for the feed itself. A page's copy is released when the next page is requested, so
+        a watcher has to call `hold` before then.
         """
         key = b"" if watcher is None else watcher.key
         end = b"\0" if watcher is None else watcher.end
@@ -340,7 +356,8 @@ class Feed:
         """Hand a large batch of events to the watchers, by a binary search for each one's range.
 
         A watcher with more than `_MANY_EVENTS` changes falls behind, and reads them from the
-        history. So does a watcher that lacks values, but came too late to share the page's copy.
+        history. A watcher also falls behind if it wants previous values that the page lacks, but
+        came too late to have them included in the page's copy.
         """
         revision, events, abridged = page
         keys, order = await asyncio.to_thread(_sorted_by_key, events)
@@ -389,7 +406,7 @@ class Feed:
             watcher.wake()
 
     def add(self, watcher: Watcher) -> None:
-        """Hand changes to a watcher from now on."""
+        """Register a watcher; it starts out behind if the feed has already passed its revision."""
         watcher.is_behind = watcher.revision <= self.revision
         watchers = self._of_ranges if watcher.end else self._of_keys.setdefault(watcher.key, [])
         watchers.append(watcher)
@@ -412,10 +429,11 @@ class Feed:
             del self._of_keys[watcher.key]
 
     async def catch_up(self, watcher: Watcher) -> None:
-        """Queue the next changes from the history for a watcher that needs them.
+        """Queue the next changes for a watcher whose `needs_history` is true.
 
-        If the watcher is within a large revision, queue the next part of that instead, and after
-        the last part the postponed changes. Otherwise it must have no unread changes.
+        If the watcher has `incomplete` changes, this queues the next part of them. Otherwise it
+        queues the `postponed` changes, if there are any. Otherwise it reads the next page from the
+        history, and in that case the watcher must have no unread changes.
 
         Raises:
             RevisionError: the history does not reach back so far.
@@ -551,7 +569,10 @@ def _lacking(
 
 
 def _is_late(watcher: Watcher, page: _Page, indexes: list[int]) -> bool:
-    """Tell whether a watcher lacks values of some events, and the page's copy is not for it."""
+    """Tell whether a watcher wants previous values that neither the page nor its copy has for it.
+
+    `indexes` are the positions in the page of the events in the watcher's range.
+    """
     if page.abridged is None or watcher in page.abridged.holders:
         return False
 

@@ -1,5 +1,8 @@
 """Copies of a large revision's previous values, which outlast a compaction of the history.
 
+A watcher may want the previous values of more deleted keys than fit in memory. Its events are then
+*abridged*, which means that they lack these values, and it reads the values from a copy.
+
 Each copy is an unnamed file, so even a killed process leaves none behind. The file is in the data
 directory, because the system's temporary directory may be in memory. A watcher whose copy could not
 be made, or is closed, reads the history instead.
@@ -40,10 +43,11 @@ class Copies:
         self._erased_to: float = 0
 
     def admit(self, copy: Copy) -> bool:
-        """Register a copy that is about to be written; return False if its revision is erased.
+        """Register a copy that is about to be written; False if `erase` has covered its revision.
 
         Raises:
-            OSError: the copies would take more than half of the room, which the node needs too.
+            OSError: all copies together would be larger than the free disk space that remains,
+                which the node needs too.
         """
         room_bytes = free_bytes(self.directory) - KEPT_FREE_BYTES
         with self._lock:
@@ -80,10 +84,11 @@ class Copies:
 
 
 class Copy:
-    """The previous rows of some abridged events of one revision.
+    """A temporary file with the previous rows of some abridged events of one revision.
 
-    Threads call `fill` and `read`, and the event loop counts the holders. The creator is the first
-    holder, so it can close the file even if it was cancelled while its thread went on.
+    The file stays open while it has *holders*, which are the users that have not called `release`
+    yet. Threads call `fill` and `read`, and the event loop counts the holders. The creator is the
+    first holder, so it can close the file even if it was cancelled while its thread went on.
     """
 
     def __init__(self, copies: Copies) -> None:
@@ -103,7 +108,8 @@ class Copy:
         """Write the previous rows of events; after an `OSError`, close the copy instead."""
         self.revision = events[0].revision
         self.size_bytes = sum(event.row_bytes for event in events)
-        self._offsets = {}  # a read is repeated after a repair of the state
+        # `fill` may be called twice, because the node repeats a read after it has repaired a state.
+        self._offsets = {}
 
         try:
             if self._copies.admit(self):
@@ -117,7 +123,8 @@ class Copy:
     def _write(self, events: Sequence[AbridgedEvent], read: ReadPrevious) -> None:
         with self._lock:
             if self._file is None and not self._is_closed:
-                uninherited(self._create_file)  # a forked child would keep erased values
+                # A forked child that inherited the file would keep its values after a purge.
+                uninherited(self._create_file)
 
         for event in events:
             row = read(event)
@@ -167,7 +174,7 @@ class Copy:
             self.close()
 
     def close(self) -> None:
-        """Refuse reads and writes at once, and close the file in a thread, since that is slow."""
+        """Refuse reads and writes at once, and close the file in a thread, as closing is slow."""
         self._is_closed = True
         if not self.revision:  # a `fill` that begins after this point opens no file
             return

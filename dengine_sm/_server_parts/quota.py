@@ -85,7 +85,8 @@ class Space:
         """Count a write of `size_bytes` against the quota, and refuse it if there is no room.
 
         Raises:
-            RpcError: the alarm NOSPACE is active, or this write has raised it.
+            RpcError: the alarm NOSPACE was raised earlier, or this write exceeds the quota and has
+                raised it. The alarm for a full disk, which `note` reports, refuses no write here.
         """
         if any(kind == NOSPACE for _, kind in self._raised):
             raise RpcError(Status.RESOURCE_EXHAUSTED, NO_SPACE_TEXT)
@@ -97,7 +98,9 @@ class Space:
         used_bytes = self._node.state_bytes()
         self._measured_s = time.monotonic()
         room_bytes = self.quota_bytes - used_bytes - size_bytes
-        self._room_bytes = room_bytes // 8  # the state grows by more than the size of a request
+        # The state grows by more than the size of a request, so measure it again as soon as
+        # requests have used an eighth of the room.
+        self._room_bytes = room_bytes // 8
         if self.quota_bytes and room_bytes < 0:
             logger.error(
                 "writes are refused: the state has %d bytes, and quota_bytes is %d; delete keys, "
@@ -109,7 +112,10 @@ class Space:
             raise RpcError(Status.RESOURCE_EXHAUSTED, NO_SPACE_TEXT)
 
     def note(self, problem: Exception) -> None:
-        """Report NOSPACE until the next commit, if a call failed because the disk is full."""
+        """If a call failed because the log's disk is full, report the alarm NOSPACE.
+
+        That alarm ends when the node applies its next log entry.
+        """
         if is_disk_full(problem):
             self._full_at = self._node.last_applied.index
 

@@ -1,4 +1,4 @@
-"""The rights of a request, for the handlers of all services."""
+"""Helpers with which the handlers of all services check the rights of a request's user."""
 
 from collections.abc import Awaitable, Callable, Iterable
 from contextvars import ContextVar
@@ -11,7 +11,8 @@ check_again: ContextVar[Callable[[], Awaitable[None] | None]] = ContextVar(
 )
 """A function that checks the current call's rights again.
 
-Lock and Campaign use it, because the user's rights may change while they wait for their turn.
+etcd's calls `Lock` and `Campaign` use it, because the user's rights may change while such a call
+waits for the lock or the leadership.
 """
 
 

@@ -77,7 +77,7 @@ class Auth:
         )
 
     async def AuthStatus(self, _: Any) -> Any:
-        """Tell whether clients have to log in."""
+        """Report whether clients have to log in, and the revision of the users and roles."""
         revision = (await self._users()).revision + 1
         enabled = self._logins.needs_login()
         return await self._answer(pb.AuthStatusResponse, enabled=enabled, authRevision=revision)
@@ -121,7 +121,7 @@ class Auth:
         return await self._answer(pb.AuthUserGetResponse, roles=user.roles)
 
     async def UserList(self, _: Any) -> Any:
-        """Name all users."""
+        """Return the names of all users."""
         return await self._answer(pb.AuthUserListResponse, users=(await self._users()).users)
 
     async def UserDelete(self, request: Any) -> Any:
@@ -196,7 +196,7 @@ class Auth:
         return await self._answer(pb.AuthRoleGetResponse, perm=permissions)
 
     async def RoleList(self, _: Any) -> Any:
-        """Name all roles."""
+        """Return the names of all roles."""
         return await self._answer(pb.AuthRoleListResponse, roles=(await self._users()).roles)
 
     async def RoleDelete(self, request: Any) -> Any:
@@ -256,6 +256,9 @@ def _others(users: Users, role: str, key: bytes, end: bytes) -> list[Permission]
 
 
 def _keep_root(users: Users, name: str) -> None:
-    """Refuse to change the user or role `root` while clients have to log in."""
+    """Raise an error if `name` is `root` while authentication is enabled.
+
+    Callers use this to keep the user `root`, the role `root`, and that user's grant of the role.
+    """
     if users.is_enabled and name == "root":
         raise error(Status.INVALID_ARGUMENT, "invalid auth management")

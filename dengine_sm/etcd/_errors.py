@@ -1,4 +1,4 @@
-"""Errors with the codes and texts of etcd, which its clients compare."""
+"""Builds errors with exactly the codes and texts of etcd, because its clients compare both."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _REASONS = {
 
 
 def error(status: Status, text: str) -> RpcError:
-    """Return an error of etcd's server, given its text without the prefix."""
+    """Return an error in etcd's form, whose message is "etcdserver: " followed by `text`."""
     return RpcError(status, f"etcdserver: {text}")
 
 

@@ -110,7 +110,7 @@ class _JsonCall:
         raise StopAsyncIteration
 
     async def send(self, message: bytes) -> None:
-        """Hand a message to the HTTP response."""
+        """Queue a message for the HTTP response, once the previous message has been taken."""
         await self.responses.put(message)
 
 
@@ -121,8 +121,8 @@ class Gateway:
         unary: handlers of gRPC calls by path, as `dengine_sm.rpc.Server` takes them.
         streaming: handlers of streaming gRPC calls by path.
         is_ready: tells whether the node can commit commands now.
-        space: has the alarms.
-        pages: answers the paths that are not etcd's.
+        space: has the alarms, which `/health` reports.
+        pages: handles the HTTP requests whose paths are not etcd's.
     """
 
     def __init__(
@@ -294,7 +294,8 @@ def _json_parts(kind: Any, data: memoryview) -> Iterator[bytes]:
     while offset < len(data):
         field_start = offset
         tag, offset = _varint(data, offset)
-        number, offset = _varint(data, offset)  # etcd's messages have only varints and lengths
+        # etcd's messages have only two wire types, so this is a varint's value or a field's length.
+        number, offset = _varint(data, offset)
         start = offset
         offset = offset + (number if tag & 7 else 0)
         if kind.fields_by_number[tag >> 3].message_type is None:

@@ -157,13 +157,14 @@ def _fill(message: Any, one: KeyValue) -> Any:
     message.create_revision = one.create_revision
     message.mod_revision = one.mod_revision
     message.version = one.version
-    if one.lease > 0:  # a negative lease is internal: it holds one key's own time to live
+    # A negative lease id is internal, and only implements one key's own time to live.
+    if one.lease > 0:
         message.lease = one.lease
     return message
 
 
 def encode_entry(one: KeyValue | None) -> bytes:
-    """Return the `RangeResponse` for one key, encoded and without a header."""
+    """Return the `RangeResponse` for one key, encoded and without a header; None is no key."""
     if one is None:
         return b""
     response = pb.RangeResponse(count=1)
@@ -177,7 +178,7 @@ def _key_values(entries: Iterable[KeyValue]) -> list[Any]:
 
 
 def range_chunk(answer: RangeAnswer, header: Any = None) -> Any:
-    """Return an answer as a message of RangeStream."""
+    """Convert a `RangeAnswer` to one message of etcd's call `RangeStream`."""
     return pb.RangeStreamResponse(range_response=range_response(answer, header))
 
 
@@ -202,7 +203,10 @@ def encode_answer(answer: Answer, header: Any) -> bytes:
 
 
 def _parts(answer: Answer, header: Any) -> list[bytes]:
-    """Encode an answer in parts, since a long nested message would be copied at each level."""
+    """Encode an answer as a list of byte strings, which the caller has to join.
+
+    If nested answers were joined at once, a long one would be copied at each level of nesting.
+    """
     match answer:
         case RangeAnswer():
             rest = pb.RangeResponse(header=header, more=answer.more, count=answer.count)
@@ -239,5 +243,5 @@ def _cut(entries: Sequence[KeyValue]) -> Iterator[list[Any]]:
 
 
 def _as_field(number: int, parts: list[bytes]) -> list[bytes]:
-    """Put the tag and the length before an encoded message."""
+    """Turn an encoded message into the protobuf field `number`, by prefixing its tag and length."""
     return [field_head(number, sum(map(len, parts))), *parts]

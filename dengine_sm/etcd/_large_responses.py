@@ -155,10 +155,12 @@ async def transact_and_read(
 ) -> TransactionAnswer | None:
     """Execute a transaction that returns more than the result of a log entry can hold.
 
-    It is logged without its reads, which are then answered from the history.
+    The transaction is committed in a form that returns fewer keys; see `_without_reads`. The
+    missing keys are then read from the store's history.
 
     Returns:
-        None, with nothing written, if the reads exceed `most_bytes` or none can be dropped.
+        The whole answer. The result is None, and nothing is written, if either branch would return
+        more than `most_bytes`, or if no read can be moved out of the transaction.
     """
     logged = _without_reads(transaction)
     if logged == transaction:
@@ -167,7 +169,8 @@ async def transact_and_read(
     for branch in (transaction.success, transaction.failure):
         bytes_left = most_bytes
         for wanted in _reads(branch):
-            # If this branch is taken, the logged transaction reports the bad revision.
+            # A revision that cannot be read is an error only if its branch is taken. In that case,
+            # the committed transaction reports it.
             with suppress(RevisionError):
                 range_answer = await store.node.range(wanted, max_bytes=bytes_left)
                 if range_answer.more and not range_answer.entries:
@@ -199,7 +202,12 @@ def _without_reads(
 ) -> Transaction:
     """Return a transaction without the reads that the history can answer after the commit.
 
-    A read between two writes stays, because the history has no state from inside a transaction.
+    Such a range only counts its keys, and such a delete returns no previous values. A range between
+    two writes stays as it is, and so does a delete after a write, because the history has no state
+    from inside a transaction.
+
+    For a nested transaction, `writes_before` and `writes_after` tell whether the enclosing ones
+    write before and after it.
     """
 
     def branch(operations: tuple[Operation, ...]) -> Iterator[Operation]:

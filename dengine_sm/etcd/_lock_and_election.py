@@ -1,7 +1,7 @@
 """etcd's services Lock and Election.
 
-Callers queue up under a prefix. The caller whose key was created first holds the lock, or leads.
-Every other caller waits until the key before its own is deleted.
+Each caller puts a key under the prefix `name/`, and these keys form a queue. The caller whose key
+was created first holds the lock, or leads. Every other caller waits until all older keys are gone.
 """
 
 # ruff: noqa: N802 - the names are those of the calls
@@ -84,7 +84,11 @@ class Recipes:
     async def _wait_changed(
         self, key: bytes, end: bytes, revision: int, woken: asyncio.Event, *, puts: bool
     ) -> None:
-        """Wait until a key in a range is deleted or, with `puts`, is written."""
+        """Wait until a key in a range is deleted or, with `puts`, is written, from `revision` on.
+
+        This also returns if the history no longer has that revision, so the caller has to check the
+        keys again in any case.
+        """
         feed = self._store.feed
         watcher = Watcher(key, end, revision, woken.set, puts=puts)
         feed.add(watcher)
@@ -98,7 +102,7 @@ class Recipes:
     # Lock
 
     async def Lock(self, request: Any) -> Any:
-        """Return when the lock is held."""
+        """Join the queue of a lock, and return once the caller holds the lock."""
         mine, _ = await self._join(request.name, request.lease, b"")
         revision = await self._wait_for_turn(request.name, mine)
         return pb.LockResponse(header=self._store.header(revision), key=mine.key)
@@ -112,7 +116,7 @@ class Recipes:
     # Election
 
     async def Campaign(self, request: Any) -> Any:
-        """Return when the caller leads."""
+        """Join an election as a candidate, and return once the caller is the leader."""
         mine, lease = await self._join(request.name, request.lease, request.value)
         leader = pb.LeaderKey(
             name=request.name, key=mine.key, rev=mine.create_revision, lease=lease

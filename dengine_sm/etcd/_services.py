@@ -63,7 +63,7 @@ VERSION = "3.7.0"
 """The version of etcd that this server imitates and reports. Clients choose features by it."""
 _SHORT_RANGE_BYTES = 64 << 10
 _PAGE_KEYS = 16
-"""A range with at least this limit counts as a page of a list."""
+"""A range with at least this limit is taken for one page of a client's paginated listing."""
 _TRANSACTION_BYTES = 32 << 20
 """A read-only transaction may return this many bytes, even if the configured limits are lower. A
 transaction that writes may return as much.
@@ -75,7 +75,7 @@ _PIECE_BYTES = 256 << 10
 _LONGEST_TTL_S = 9_000_000_000
 _SHORTEST_TTL_S = 2
 _MEMBERS_S = 1.0
-"""The time limit for the shared log to list the nodes, if an earlier list can be used instead."""
+"""How long to wait for the shared log's list of nodes, if an earlier list can be used instead."""
 _EVENTUAL = ReadConsistency.EVENTUAL
 
 
@@ -116,7 +116,10 @@ class Etcd(Recipes, Auth):
     # KV
 
     def Range(self, request: Any) -> Any:
-        """Read keys. A request for one key without options takes a fast path without a task."""
+        """Read keys.
+
+        A request for one key without options takes a fast path, which starts no asyncio task.
+        """
         key = request.key
         is_eventual = request.serializable
         consistency = consistency_for(is_eventual)
@@ -146,7 +149,8 @@ class Etcd(Recipes, Auth):
         max_bytes = self._max_range_bytes
         make = self._long.make
 
-        # A page of a list is usually long, so a short attempt at it would be wasted.
+        # A read is normally tried with a small limit in bytes first. The response to a paginated
+        # listing usually exceeds that limit, so it skips this attempt if it need not wait.
         if wanted.limit >= _PAGE_KEYS and await self._can_begin_long(consistency):
             encode = partial(self._encode_range, wanted, _EVENTUAL)
             if encoded := await make(encode, self._max_answer_bytes):
@@ -167,9 +171,13 @@ class Etcd(Recipes, Auth):
         raise RpcError(Status.RESOURCE_EXHAUSTED, text)
 
     async def _can_begin_long(self, consistency: ReadConsistency) -> bool:
-        """Tell whether a long answer can be read at once, without a queue or another barrier."""
-        # Wait for the barrier before taking a turn in the queue, so that an unreachable log delays
-        # no serializable read.
+        """Tell whether `LongAnswers.make` would begin a read without waiting for its turn.
+
+        If so, and the read is linearizable, the node has also caught up with the shared log, so the
+        caller can read the local state.
+        """
+        # Wait for the shared log before taking a turn in the queue. Otherwise an unreachable log
+        # would also delay the serializable reads that wait in the queue.
         if consistency is not _EVENTUAL and self._long.is_idle:
             await core_of(self._node).reads.barrier()
         return self._long.is_idle
@@ -188,7 +196,7 @@ class Etcd(Recipes, Auth):
             header.revision = answer.revision
             response = pb.RangeResponse(header=header, more=answer.more, count=answer.count)
             entries = [*answer.entries]
-            del answer  # see `encode_long`
+            del answer  # `encode_range` frees the entries in parts, unless another reference stays
             return encode_range(response, entries)
 
         return await core_of(self._node).reads.run(consistency, read_and_encode)
@@ -214,7 +222,8 @@ class Etcd(Recipes, Auth):
 
             rest = attrs.evolve(rest, key=page.entries[-1].key + b"\0")
             if more := count == wanted.limit:
-                # Unlike `count_only`, a read with a limit can reuse the count of earlier pages.
+                # The last message has to count the keys beyond the limit too. They are counted by a
+                # read with the limit 1, since `count_only` cannot reuse the count of earlier pages.
                 uncounted = Range(rest.key, rest.end, 1, rest.revision, keys_only=True)
                 count += (await self._node.range(uncounted, consistency=_EVENTUAL)).count
                 break
@@ -421,7 +430,7 @@ class Etcd(Recipes, Auth):
         ]
 
     async def MemberList(self, _: Any) -> Any:
-        """Name all nodes."""
+        """List all nodes of the cluster as etcd's members."""
         members = await self._members()
         return pb.MemberListResponse(header=await self._store.local_header(), members=members)
 
@@ -455,7 +464,7 @@ class Etcd(Recipes, Auth):
         )
 
     async def Alarm(self, request: Any) -> Any:
-        """List, raise or disarm the alarms of this node; they end with the process."""
+        """List, raise or disarm the alarms of this node. Alarms do not outlast the process."""
         requested = request.memberID, request.alarm
         reported = []
         if request.action == pb.AlarmRequest.GET:
@@ -485,7 +494,7 @@ class Etcd(Recipes, Auth):
         async with self._hashing:
             answer = await self._node.range(everything)
             revision, entries = answer.revision, [*answer.entries]
-            del answer  # see `encode_long`
+            del answer  # `encode_range` frees the entries in parts, unless another reference stays
             data = await asyncio.to_thread(encode_range, pb.RangeResponse(), entries)
 
         _, compacted = await self._node.revisions()

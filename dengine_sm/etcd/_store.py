@@ -1,4 +1,4 @@
-"""The node as etcd's services see it."""
+"""Gives etcd's services their access to the node: commands, transactions and response headers."""
 
 from __future__ import annotations
 
@@ -73,7 +73,10 @@ class Store:
         return header
 
     def encoded_header(self, revision: int) -> bytes:
-        """Return an encoded header that can begin any response, since it is field 1 in all."""
+        """Return a response's encoded header, to which the caller appends the other fields.
+
+        It fits every kind of response, because all of them have the header as field 1.
+        """
         self._fill(self._answer_header, revision)
         encoded: bytes = self._answer.SerializeToString()
         return encoded
@@ -89,7 +92,8 @@ class Store:
     async def _header_at(self, revisions: Awaitable[tuple[int, int]]) -> Any:
         try:
             return self.header((await revisions)[0])
-        except UnsupportedError:  # users, members and alarms exist without revisions
+        except UnsupportedError:
+            # A machine without revisions still answers the calls about users, members and alarms.
             return self.header(0)
 
     async def execute(self, command: Change) -> bytes | None:
@@ -100,7 +104,7 @@ class Store:
         """
         try:
             encoded = encode_command(command)
-        except ValueError as exc:  # etcd allows the number, but the command set does not
+        except ValueError as exc:  # etcd's API allows a number that the commands cannot encode
             raise error(Status.UNKNOWN, str(exc)) from exc
         if self.space.is_limited and adds_data(command):
             self.space.admit(len(encoded))

@@ -1,4 +1,8 @@
-"""etcd's service Watch: many watches on one stream."""
+"""etcd's service Watch: many watches on one stream.
+
+The *feed* of `_server_parts/feed.py` queues new changes for each watch. A *fragment* is one of
+several responses into which etcd's protocol splits a response that is too long.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +47,10 @@ class _Watch(Watcher):
     asked.
     """
     is_idle = False
-    """Whether nothing was sent for this watch since the last round of progress notifications."""
+    """Whether nothing was sent for this watch since `_notify` last looked at it.
+
+    Progress notifications themselves do not count. Only an idle watch gets one from `_notify`.
+    """
     _compacted = 0
 
     def start_at_compacted(self) -> None:
@@ -143,11 +150,11 @@ class WatchStream:
         """Return the store's current and compacted revisions, for creating a watch.
 
         A node that is cut off from the log uses its local revisions, so that it can create watches
-        too.
+        too. The exception is a watch with all of `start_revision`, `prev_kv` and `progress_notify`.
         """
         if create.start_revision and create.prev_kv and create.progress_notify:
-            # `Client` resumes a watch with these options. It would mistake a stale revision for a
-            # restore, so this read is linearizable.
+            # `Client` resumes a watch with these options. If it got a lower revision than it has
+            # seen before, it would assume a restore from a backup. So this read is linearizable.
             return await self._node.revisions()
         return await core_of(self._node).known_revisions()
 
@@ -206,7 +213,11 @@ class WatchStream:
         self._answer(revision, watch_id=watch_id, created=True)
 
     def _wake(self, watch_id: int) -> None:
-        """Send a watch's changes at once if the stream is idle, and leave the rest to `_send`."""
+        """React to new changes of a watch, by sending them or by waking the task in `_send`.
+
+        The next response is sent at once if that task is idle, the connection has room, and the
+        watch needs nothing from the history.
+        """
         watch = self._watches[watch_id]
         is_idle = self._is_waiting and not self._woken.is_set()
         if is_idle and self._call.has_room and not watch.needs_history:
@@ -277,7 +288,8 @@ class WatchStream:
                 self._answer(exc.revision, watch_id=watch_id, **fields)
             return
 
-        if watch.incomplete:  # the client has cancelled the watch
+        # `_complete_revision` leaves changes incomplete only if the client has cancelled the watch.
+        if watch.incomplete:
             return
 
         for response in self._responses(watch):
@@ -286,10 +298,11 @@ class WatchStream:
             self._ready[watch_id] = watch
 
     async def _complete_revision(self, watch_id: int, watch: _Watch) -> None:
-        """Read the previous values of a large revision, and send all but its end as fragments.
+        """Read the missing previous values of a large revision, one part at a time.
 
-        No other response may come between fragments. A client that accepts no fragments gets the
-        revision in one response, so all its values are then in memory at once.
+        If the client accepts fragments, all parts but the last are sent here, because no other
+        response may come between fragments. Any other client gets the revision in one response, so
+        all its values are then in memory at once.
         """
         while watch.incomplete and self._watches.get(watch_id) is watch:
             while watch.takes_fragments and watch.unread:
@@ -325,7 +338,7 @@ class WatchStream:
 
 
 def _parts(changes: list[bytes]) -> Iterator[list[bytes]]:
-    """Split changes into fragments."""
+    """Split encoded changes into lists of about `_RESPONSE_BYTES`, one for each fragment."""
     part: list[bytes] = []
     size = 0
     for change in changes:

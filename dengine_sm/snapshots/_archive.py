@@ -28,14 +28,14 @@ from dengine_sm.snapshots._metadata import content_of
 from dengine_sm.snapshots._published import own_files
 
 _LEAST_OPEN_FILES = 16
-"""The least limit on the files that `send_files` keeps open, even if the system reports none."""
+"""`send_files` may keep at least this many files open, whatever limit the system reports."""
 
 
 class ByteStream(Protocol):
     """A source of bytes from which a snapshot's archive is read, such as a file."""
 
     def read(self, size: int, /) -> bytes:
-        """Return at most `size` bytes; none at the end."""
+        """Return at most `size` bytes, or empty bytes at the end of the stream."""
         ...
 
 
@@ -66,7 +66,10 @@ def send_files(directory: Path, *, checksum: bytes | None = None) -> Iterator[by
 
 
 def send_hashed(directory: Path, hashed: Hashed) -> Iterator[bytes]:
-    """Do what `send_files` does with a checksum, but compare the CRC of the snapshot's file."""
+    """Yield a snapshot of one file as a tar archive, and verify it by its CRC on the way.
+
+    This is `send_files` with a checksum, except that the CRC in `hashed` replaces the SHA-256.
+    """
     return _send(directory, combined_checksum([hashed.crc]), Crc32)
 
 

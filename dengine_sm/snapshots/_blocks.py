@@ -48,7 +48,7 @@ async def write_hashed(
     """Do what `write_blocks` does, and also return the file's CRC.
 
     With `room`, a full disk makes this function delete the file, and raise an error that says how
-    much room the snapshot needs. To find that out, it may read the remaining blocks.
+    much room the snapshot needs. To measure that room, it may read the remaining blocks.
     """
     begun, cancelled = threading.Event(), threading.Event()
 
@@ -98,7 +98,9 @@ def _write(
                         synced = size
         except OSError as exc:
             if room is not None and exc.errno == errno.ENOSPC:
-                path.unlink(missing_ok=True)  # the log needs this room while the rest is counted
+                # Delete the file first, because the commit log needs the disk space while the
+                # remaining blocks are being measured.
+                path.unlink(missing_ok=True)
                 needed = room.describe(path.parent, size, framed)
                 exc.strerror = f"{os.strerror(errno.ENOSPC)}; {needed}"
             raise
@@ -109,7 +111,7 @@ def _write(
 
 
 def _framed(path: Path, blocks: Iterable[bytes], cancelled: threading.Event) -> Iterator[bytes]:
-    """Yield each block with its length before it, until the snapshot is cancelled."""
+    """Yield each block with its length before it; raise `SnapshotError` once `cancelled` is set."""
     for data in blocks:
         if cancelled.is_set():
             raise SnapshotError("cancelled", path=path)

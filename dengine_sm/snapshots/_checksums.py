@@ -22,7 +22,7 @@ _MAX_SEARCHED_FILES = 12
 
 
 class FileDigest(NamedTuple):
-    """What the checksum of a snapshot covers of one file."""
+    """The name, size and digest of one file, from which a snapshot's checksum is computed."""
 
     name: str
     size_bytes: int
@@ -75,7 +75,8 @@ def digest_of(path: Path, copy: IO[bytes] | None = None) -> FileDigest:
 def covered_names(directory: Path, checksum: bytes) -> set[str] | None:
     """Find the files in a directory whose combined checksum is `checksum`, and return their names.
 
-    The result is None if no set of files matches.
+    The result is None if no set of files matches. Among more than `_MAX_SEARCHED_FILES` files, not
+    every subset is tried.
 
     A snapshot has no list of its files, so only the checksum tells them from files added later.
     """
@@ -88,7 +89,8 @@ def covered_names(directory: Path, checksum: bytes) -> set[str] | None:
             if is_file_name(path.name):
                 files.append(digest_of(path))
 
-    # Names such as `.DS_Store` are the likeliest to be added, but a machine may use them too.
+    # Files such as `.DS_Store` are the likeliest to have been added by another program, so they are
+    # left out first. But a machine may use such names too, so their subsets are tried as well.
     hidden = [file for file in files if is_clutter(file.name)]
     visible = [file for file in files if not is_clutter(file.name)]
     with_hidden = ([*visible, *subset] for subset in _subsets(hidden))

@@ -2,7 +2,7 @@
 
 The SHA-256 identifies a snapshot among hosts. To detect a damaged disk, a CRC-32 is enough, as it
 is for the log, and it is many times as fast. A CRC comes only from the pass that has computed the
-SHA-256 of the same bytes, and is never saved. A node does this only for the built-in machines,
+SHA-256 of the same bytes, and is never saved. A node uses CRCs only for the built-in machines,
 whose snapshots have one file.
 """
 
@@ -27,7 +27,7 @@ from dengine_sm.snapshots._checksums import (
 
 @attrs.frozen
 class Hashed:
-    """The result of one pass over the only file of a snapshot."""
+    """The checksum of a snapshot that has one file, and that file's CRC, from the same pass."""
 
     checksum: bytes
     crc: FileDigest
@@ -67,10 +67,13 @@ class BothHashes:
 
 
 def match_only_file(directory: Path, checksum: bytes, earlier: Hashed | None) -> Hashed | None:
-    """Read the only file of a snapshot, and compare it with `earlier`, or else with `checksum`.
+    """Verify a snapshot that has one file, and return its checksum and CRC.
 
-    The result is None unless the snapshot is one readable file that matches. The caller then
-    verifies it by the general rules, which ignore added files and name the cause of a failure.
+    If `earlier` is the result of an earlier pass with the same `checksum`, only the file's CRC is
+    computed and compared. Otherwise its SHA-256 has to match `checksum`.
+
+    The result is None unless the snapshot is one readable file that matches. The caller then uses
+    `PublishedSnapshot.verify`, which ignores added files and names the cause of a failure.
     """
     with suppress(OSError, SnapshotError):
         paths = written_files(directory)

@@ -1,4 +1,7 @@
-"""Reads the file SNAPSHOT, and reserves its name; the package's docstring has its format."""
+"""Reads a snapshot's metadata file, SNAPSHOT, and keeps state machines from using that name.
+
+The docstring of this package describes the file's format.
+"""
 
 from __future__ import annotations
 

@@ -44,7 +44,8 @@ class PublishedSnapshot:
             with storage_errors(self.directory, "read the snapshot"):
                 if covered_names(self.directory, self.metadata.checksum) is not None:
                     return
-                checksum_of(self.directory)  # raises an error that names any unreadable file
+                # If a file is unreadable, this raises an error that names it.
+                checksum_of(self.directory)
         except StorageError as exc:
             if is_shortage(exc):
                 raise

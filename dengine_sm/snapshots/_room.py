@@ -14,14 +14,17 @@ _MIB = 1 << 20
 class NeededRoom:
     """Measures a built-in machine's snapshot that does not fit, and keeps the size for the retries.
 
-    Counting the size reads the whole state, and a node retries for as long as the disk is full.
+    The size is kept because measuring it reads the whole state, and a node retries the snapshot for
+    as long as the disk is full.
     """
 
     def __init__(self) -> None:
         self._counted_bytes = 0
 
     def describe(self, directory: Path, reached_bytes: int, rest: Iterable[bytes]) -> str:
-        """Say how much free space a snapshot needs. The caller must have deleted its files.
+        """Return a text that says how much free space a snapshot needs.
+
+        The caller must have deleted the snapshot's files, so that their space counts as free.
 
         Args:
             directory: where the snapshot was being written.
@@ -46,7 +49,11 @@ class NeededRoom:
 
 
 def least_room_needed(directory: Path, previous_bytes: int) -> str:
-    """Say what is known of the size of a snapshot that a custom machine has left half written."""
+    """Return a text about the space that a custom machine's half-written snapshot needs.
+
+    Its full size is unknown. So the text gives the free space, which was too little, and the size
+    of the previous snapshot, `previous_bytes`, unless that is 0.
+    """
     written_bytes = sum(path.stat().st_size for path in directory.rglob("*") if path.is_file())
     free_mib = (free_bytes(directory) + written_bytes) // _MIB
 

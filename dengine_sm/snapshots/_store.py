@@ -1,4 +1,9 @@
-"""Publishes, lists and deletes the snapshots of a node."""
+"""Publishes, lists and deletes the snapshots of a node.
+
+A snapshot is written into a directory whose name ends with `.new`. To *publish* it is to sync and
+verify it, and to rename that directory. A *stamp* is the inodes, sizes and times of its files,
+which show without a read whether the files have changed.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +73,7 @@ class _Unpublished(PublishedSnapshot):
     """A written snapshot, whose checksum has to cover every file; no added file is ignored."""
 
     hashed: Hashed | None = attrs.field(default=None, kw_only=True)
-    """What the writer has computed, if it is a built-in machine."""
+    """The checksum and CRC that a built-in machine has computed while writing; otherwise None."""
 
     def files(self) -> list[Path]:
         return sorted(self.directory.iterdir())
@@ -94,7 +99,8 @@ def _complete(directory: Path, metadata: SnapshotMetadata, sessions: bytes) -> s
         refuse_reserved_names(directory)
     except SnapshotError as exc:
         # If the node had a session table, release 0.7.0 overwrote a machine's own file named
-        # SNAPSHOT. A machine that never reads that file worked, so it gets only a warning.
+        # SNAPSHOT. A machine that never reads that file worked with that release. So this case
+        # gets only a warning.
         if not sessions or exc.path != directory / METADATA:
             raise
         logger.warning("%s. Until then, the node overwrites that file", exc)
@@ -127,7 +133,7 @@ class SnapshotStore:
         """What this store has verified, by the name of each finished snapshot's directory."""
 
     def open(self) -> None:
-        """Create the directory, and delete what a crash left unfinished."""
+        """Create the store's directory, and delete the snapshots that a crash left unfinished."""
         self._verified.clear()  # a node that starts again verifies anew
         with storage_errors(self.directory, "open"):
             make_directory(self.directory)
@@ -150,7 +156,9 @@ class SnapshotStore:
         return path
 
     def stage(self, directory: Path, metadata: SnapshotMetadata, sessions: bytes) -> _Staged:
-        """Put a written snapshot into an empty scratch store, for a trial that verifies it.
+        """Move a written snapshot into this store without verifying it.
+
+        This store must be an empty scratch store, on which a trial then verifies the snapshot.
 
         Raises:
             SnapshotError: the directory has something else than regular files.
@@ -166,7 +174,10 @@ class SnapshotStore:
         return _Staged(described.metadata, target, described.size_bytes, stamp)
 
     def note_verified(self, staged: PublishedSnapshot) -> None:
-        """Note that a snapshot was verified by a trial, or by a machine that has loaded it."""
+        """Record a snapshot as verified, because a trial or a machine has loaded it.
+
+        `verify` then need not read it again, if its argument `skip` allows that.
+        """
         stamp = staged.stamp if isinstance(staged, _Staged) else None
         self._verified[staged.directory.name] = _Verified(staged.metadata.checksum, stamp)
 
@@ -198,7 +209,10 @@ class SnapshotStore:
         self._verified[name] = attrs.evolve(earlier, hashed=hashed)
 
     def send_files(self, directory: Path, *, checksum: bytes | None = None) -> Iterator[bytes]:
-        """Do what the function `send_files` does, with the CRC if `verify` has one."""
+        """Yield a snapshot as a tar archive, as the function `send_files` does.
+
+        If `verify` has computed a CRC for this `checksum`, the faster CRC is compared instead.
+        """
         verified = self._verified.get(directory.name)
         if verified and verified.hashed and verified.checksum == checksum:
             return send_hashed(directory, verified.hashed)
@@ -265,8 +279,9 @@ class SnapshotStore:
             undamaged snapshots, nothing is deleted and the result is 0.
         """
         for place, snapshot in enumerate(self.list()):
-            # The newest snapshot has just been verified. The last of the `count` is read again,
-            # because a rebuild falls back on it once the log before it is purged.
+            # The newest snapshot has just been verified, so it is read only if it has changed. But
+            # the oldest one to keep is read even if it is also the newest, because a rebuild falls
+            # back on it once the log before it is purged.
             skip = Skip.IF_UNCHANGED if place == 0 and count > 1 else Skip.NEVER
             try:
                 self.verify(snapshot, Skip.IF_VERIFIED if trusts_verified else skip)

@@ -34,7 +34,10 @@ from dengine_sm_lmdb._long_keys import AFTER_RESERVED, LIMIT, RESERVED
 _MAP_BYTES = 1 << 40
 """The address space to map for the file, which grows as needed; less if the system has less."""
 _WRITES_PER_CHECK = 16
-"""How often the writer frees the slots of killed readers, which keep pages from being reused."""
+"""The number of writes between two sweeps of LMDB's table of readers.
+
+A killed reader leaves its entry in that table, and the entry keeps old pages from being reused.
+"""
 
 
 @retired(durability=Retired("on_flush", "the commit log makes every write durable"))
@@ -51,7 +54,7 @@ class LMDBOptions(KeyValueOptions):
 
 
 class LMDBView:
-    """A read transaction."""
+    """A view of the rows at one point in time, which is a read transaction of LMDB."""
 
     def __init__(self, lease: Lease) -> None:
         self._transaction = lease.environment.begin()
@@ -86,13 +89,16 @@ class LMDBView:
 
 
 class LMDBReader:
-    """A shared reader; the environment stays open until it and its views are closed or dropped."""
+    """Reads the state while a writer, in any process, has it open.
+
+    The environment stays open until this reader and its views are closed or dropped.
+    """
 
     def __init__(self, lease: Lease) -> None:
         self._lease: Lease | None = lease
 
     def view(self) -> LMDBView:
-        """Pin the present state."""
+        """Return a view of the present rows, which later writes do not change."""
         if (lease := self._lease) is None:
             raise lmdb.Error("the shared reader is closed")
         return LMDBView(lease)
@@ -103,7 +109,7 @@ class LMDBReader:
 
 
 class LMDBEngine(Engine):
-    """Rows in the main database of an environment."""
+    """A storage engine that keeps its rows in the main database of an LMDB environment."""
 
     lock_files = ("lock.mdb",)
 
@@ -115,7 +121,7 @@ class LMDBEngine(Engine):
         self._writes = 0
 
     def skip_next_check(self) -> None:
-        """Note that the file is as `close` left it."""
+        """Let the next `open` skip its check of the pages, as the file is as `close` left it."""
         self._skips_check = True
 
     def open(self) -> None:
@@ -128,8 +134,9 @@ class LMDBEngine(Engine):
         with ExitStack() as on_failure:
             self._lease = self._open_environment(on_failure)
             self._environment = self._lease.environment
-            # If readers have kept the lock file in use since a writer was killed in a commit, only
-            # taking the write lock makes that commit visible; the next write would build on it.
+            # A writer may have been killed during a commit, while readers kept the lock file in
+            # use. That commit becomes visible only when someone takes the write lock. So take the
+            # lock now, or the next write would build on a commit that reads have not shown.
             with self._environment.begin(write=True) as transaction:
                 if transaction.id() != self._environment.info()["last_txnid"] + 1:
                     raise CorruptionError(f"{self._file}: does not match the lock file in use")
@@ -146,7 +153,8 @@ class LMDBEngine(Engine):
                 lease = self._open_environment(on_failure)
                 pages = lease.environment.info()["last_pgno"] + 1
                 if self._file.stat().st_size < pages * lease.environment.stat()["psize"]:
-                    raise CorruptionError(f"{self._file}: was cut")  # a read would get SIGBUS
+                    # Reading a mapped page beyond the end of the file would raise SIGBUS.
+                    raise CorruptionError(f"{self._file}: was cut")
                 self._check_format(lease.environment)
                 on_failure.pop_all()
             return LMDBReader(lease)
@@ -192,7 +200,7 @@ class LMDBEngine(Engine):
         return [*map(self._environment.begin().get, keys)]
 
     def view(self) -> LMDBView:
-        """Pin the present state."""
+        """Return a view of the present rows, which later writes do not change."""
         return LMDBView(self._lease)
 
     def write(self, rows: Mapping[bytes, bytes | None]) -> None:
@@ -229,7 +237,7 @@ def _write_short(transaction: lmdb.Transaction[bytes], rows: Mapping[bytes, byte
 
 @hookimpl
 def dengine_sm_backends() -> list[Backend]:
-    """Return the backend."""
+    """Register the backend `lmdb`."""
     summary = "on disk, mapped into memory: the fastest reads"
     return [
         key_value_backend(

@@ -1,4 +1,8 @@
-"""Shares one environment for each file within a process, as LMDB's locks allow no second one."""
+"""Shares one LMDB environment for each file within a process.
+
+LMDB's locks do not allow a process to open a file twice. So each user of a file holds a `Lease` on
+the shared environment. That class has nothing to do with the leases of keys.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +45,10 @@ class Lease:
             process.leases[id(self)] = _identity(file), self.environment
 
     def close(self) -> None:
-        """Close the environment if no other lease has it."""
+        """Give up this lease, and close the environment if no other lease has it.
+
+        In a forked child, an inherited lease does nothing.
+        """
         process = self._process
         if process is _processes.get(os.getpid()):
             with process.lock:

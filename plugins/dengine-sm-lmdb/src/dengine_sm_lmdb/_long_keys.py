@@ -1,11 +1,13 @@
 """Keys over LMDB's limit of 511 bytes, stored as a trie that preserves their order.
 
-A long key is split into segments, one row each. `PREFIX` carries the version of this layout:
+A long key is split into segments, and each segment gets one row. The key of such a row has one of
+two forms, where 00 is a zero byte and `PREFIX` carries the version of this layout:
 
-    PREFIX parent segment 00    a branch: a full segment that longer keys continue
-    PREFIX parent segment       the last segment, with the value
+    PREFIX parent segment 00    a *branch*: a full segment that longer keys continue
+    PREFIX parent segment       the last segment; this row has the value
 
-`parent` is the SHA-256 of the branch above, or zeros, so a point read needs one lookup.
+`parent` is the SHA-256 of the key of the branch above, or zeros for the first segment. So the key
+of the last row can be computed from the long key alone, and a point read needs one lookup.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ def _row(parent: bytes, key: bytes, offset: int) -> bytes:
 
 
 def path(key: bytes) -> list[bytes]:
-    """Return the branches that lead to a long key, and last the row with its value."""
+    """Return the row keys of a long key's segments, in order. The last row has the value."""
     rows = [_row(_ROOT, key, 0)]
     for offset in range(_SEGMENT, len(key), _SEGMENT):
         rows.append(_row(_below(rows[-1]), key, offset))
@@ -43,17 +45,17 @@ def path(key: bytes) -> list[bytes]:
 
 
 def row_of(key: bytes) -> bytes:
-    """Return the row that holds the value of a key of any length."""
+    """Return the LMDB key under which the value of a key of any length is stored."""
     return key if len(key) <= LIMIT else path(key)[-1]
 
 
 def are_among(keys: Iterable[bytes]) -> bool:
-    """Tell whether any of these keys is long."""
+    """Tell whether any of these keys is longer than LMDB's limit."""
     return max(map(len, keys), default=0) > LIMIT
 
 
 def _children(transaction: lmdb.Transaction[bytes], first: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Return the rows with the parent of `first`, from that row on."""
+    """Return the trie's rows from the row key `first` on, as far as they have the same parent."""
     cursor = transaction.cursor()
     parent = first[: len(_ROOT)]
     return takewhile(
@@ -62,12 +64,12 @@ def _children(transaction: lmdb.Transaction[bytes], first: bytes) -> Iterator[tu
 
 
 def exist(transaction: lmdb.Transaction[bytes]) -> bool:
-    """Tell whether there is any long key."""
+    """Tell whether the database has any key that is longer than LMDB's limit."""
     return any(_children(transaction, _ROOT))
 
 
 def other_version(transaction: lmdb.Transaction[bytes]) -> str | None:
-    """Return the name of a layout other than this one, if the database has one."""
+    """Return the name of the layout, if the database has long keys in one other than `PREFIX`."""
     cursor = transaction.cursor()
     for start in (RESERVED, PREFIX[:-1] + b"0"):
         row = cursor.key() if cursor.set_range(start) else b""

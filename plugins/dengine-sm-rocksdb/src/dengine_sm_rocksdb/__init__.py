@@ -4,8 +4,13 @@ RocksDB's write-ahead log is turned off, because the node has a log of its own. 
 memory until 16 MiB of them become a table file, which RocksDB syncs. After a kill or a power loss,
 the state is that of the latest table file, and the node replays the entries after it.
 
-This module is the engine, its views and its hook. `on_python_rocksdb.py` and `on_rocksdict.py` have
-the calls of RocksDB's two bindings, and the version of Python and `use_rocksdict` select one.
+This module has the engine, its views and its hook. The calls of RocksDB's two Python bindings are
+in `on_python_rocksdb.py` and `on_rocksdict.py`. The version of Python and the option
+`use_rocksdict` select the binding.
+
+RocksDB keeps a marker for each deleted row until it compacts them, and an iterator has to walk over
+these *deleted rows*. A *bound* is an upper limit that stops an iterator at the end of a range, so
+that it does not walk over the deleted rows beyond.
 """
 
 from __future__ import annotations
@@ -51,9 +56,15 @@ _Row = tuple[bytes, bytes]
 """A key and its value."""
 
 _MOST_LATER_KEYS = 32_768
-"""The most keys of later writes that a view of `rocksdict` keeps; then its scans are unbounded."""
+"""The most keys of later writes that a `_BoundingView` records.
+
+After more writes than that, the view scans with an iterator that has no bound.
+"""
 _BYTES_AFTER_PREFIX = (2, 3, 5, 7, 9)
-"""The lengths by which the parts of a scan divide its range; each part costs a seek."""
+"""Where `_ends_of_parts` divides a range: so many bytes after the common prefix of its ends.
+
+Each part costs a seek.
+"""
 _BYTES_PER_ITERATOR = 8 << 20
 """After so many bytes of values, a scan takes a new iterator. An iterator keeps the table files
 that it began with, so a long scan would double the size of a state that RocksDB compacts meanwhile.
@@ -77,7 +88,7 @@ class _BoundingCursor(Protocol):
 
 
 class _SeekingCursor(Protocol):
-    """The cursor of python-rocksdb, which cannot bound an iterator without a leak."""
+    """The cursor of python-rocksdb, which uses seeks because a bound would leak memory there."""
 
     def first_row(self, start: bytes) -> _Row | None: ...
 
@@ -87,7 +98,7 @@ class _SeekingCursor(Protocol):
 
 
 class RocksDBView:
-    """The rows at one point in time, which a snapshot of RocksDB keeps from its creation on.
+    """A view of the rows at one point in time, which is based on a snapshot of RocksDB.
 
     An iterator that looks for the next row walks over all deleted rows on its way, until RocksDB
     has compacted them. So a scan moves only when its caller asks for a row. The engine returns a
@@ -147,7 +158,11 @@ class RocksDBView:
 
 
 class _BoundingView(RocksDBView):
-    """Scans the present rows with a bound, and takes those that have changed from its snapshot."""
+    """The view for `rocksdict`, whose iterators can have a bound only on the present rows.
+
+    So a scan reads the present rows. For the keys that were written after the view was opened, it
+    takes the values from the view's snapshot instead.
+    """
 
     def __init__(self, cursor: Cursor, writing: threading.Lock) -> None:
         super().__init__(cursor)
@@ -159,7 +174,7 @@ class _BoundingView(RocksDBView):
         """The iterators of the unfinished scans."""
 
     def note_write(self, keys: Collection[bytes]) -> None:
-        """Note the keys of a later write. The caller holds the lock `writing`."""
+        """Record the keys of a write that this view must not show. The caller holds `writing`."""
         if self._later_keys is None or len(self._later_keys) + len(keys) > _MOST_LATER_KEYS:
             self._later_keys = None
         else:
@@ -175,7 +190,7 @@ class _BoundingView(RocksDBView):
         super().close()
 
     def _scan_up_to(self, start: bytes, stop: bytes) -> Iterator[_Row]:
-        # The iterator has to show exactly the writes whose keys were noted.
+        # The lock keeps writes out, so that the new iterator shows exactly those in `changed`.
         with self._writing:
             changed = self._changed_keys(start, stop)
             present = cast("_BoundingCursor", self._cursor).present_range(stop)
@@ -194,7 +209,10 @@ class _BoundingView(RocksDBView):
             present.close()
 
     def _changed_keys(self, start: bytes, stop: bytes) -> list[bytes] | None:
-        """Return the later keys in a range, in order and with repeats; None if they are unknown."""
+        """Return the keys in a range that were written after the view was opened, in order.
+
+        A key may occur several times. The result is None if there were too many writes to record.
+        """
         keys = self._later_keys
         if keys is None:
             return None
@@ -205,7 +223,10 @@ class _BoundingView(RocksDBView):
         return keys[bisect_left(keys, start) : bisect_left(keys, stop)]
 
     def _undo(self, changed: list[bytes], present: Iterator[_Row]) -> Iterator[_Row]:
-        """Yield the present rows, with the snapshot's rows in place of the changed ones."""
+        """Yield the rows `present`, but give each key in `changed` its value from the snapshot.
+
+        A changed key that the snapshot lacks is left out.
+        """
         old = ((key, self._cursor.get(key)) for key, _ in groupby(changed))
 
         # Of two rows with the same key, `merge` yields the old one first.
@@ -217,7 +238,9 @@ class _BoundingView(RocksDBView):
 
 
 class _SeekingView(RocksDBView):
-    """Finds the last row of a range by a seek backwards, and walks only up to that row.
+    """The view for python-rocksdb, whose iterators cannot have a bound.
+
+    Instead, a scan finds the last row of a range by a seek backwards, and walks only up to it.
 
     If a range has no row, the first seek still walks over the deleted rows that follow the range.
     """
@@ -236,7 +259,8 @@ class _SeekingView(RocksDBView):
         last_yielded, _ = first
         few_deleted_until = self._deletes.after_a_few(last_yielded)
         for end in _ends_of_parts(last_yielded, stop):
-            # In the memtable, a step backwards costs over ten times as much as a step forwards.
+            # The seek backwards would pass many deleted rows. In the memtable, a step backwards
+            # costs over ten times as much as a step forwards, so walk the rest forwards instead.
             if few_deleted_until is not None and few_deleted_until < end:
                 yield from self._walk_forwards(last_yielded, stop)
                 return
@@ -246,7 +270,8 @@ class _SeekingView(RocksDBView):
             if last == last_yielded:
                 continue
 
-            # The iterator is always one row ahead, so the walk has to end one row early.
+            # When the iterator yields a row, it has already moved to the next. So the walk ends at
+            # `before_last`, and `last` is read by its key; otherwise the iterator would pass it.
             before_last = next(backwards)
             if before_last != last_yielded:
                 for row in self._walk(last_yielded + b"\0", None):
@@ -261,24 +286,31 @@ class _SeekingView(RocksDBView):
             yield from self._walk(last_yielded + b"\0", None)
 
     def _walk_forwards(self, done: bytes, stop: bytes | None) -> Iterator[_Row]:
-        """Yield the rest of a range with many deleted rows; skip only a few beyond its end."""
+        """Yield the rows after the key `done` and before `stop`, among many deleted rows.
+
+        The walk passes only a few of the recently deleted rows beyond `stop`.
+        """
         fence = None if stop is None else self._deletes.after_a_few(stop)
         if fence is None:
             return self._walk(done + b"\0", stop)
 
-        # A row between `stop` and `fence` ends both this seek and the walk. Without such a row,
-        # only the seek backwards can find the end of the range without passing all that follows.
+        # `fence` lies a few deleted rows beyond `stop`, and the seek finds the last row before it.
+        # If that row is beyond `stop`, the walk ends at the first row beyond `stop`. Otherwise it
+        # is the range's last row, and the walk ends there, before all deleted rows that follow.
         cursor = cast("_SeekingCursor", self._cursor)
         last = next(cursor.keys_before(fence))
         return self._walk(done + b"\0", stop, partial(cursor.rows_through, last=last))
 
 
 def _ends_of_parts(first: bytes, stop: bytes | None) -> Iterator[bytes]:
-    """Divide the range from its first key on into parts, and yield the end of each.
+    """Divide the range from `first` to `stop` into parts, and yield the upper bound of each.
 
-    A seek backwards walks over the deleted rows at the end of its part. Each part has the keys that
-    share a shorter prefix with `first`, so a caller that wants a few rows does not pay for the end
-    of the whole range. Keys tend to differ in their last bytes, or soon after the range's prefix.
+    A seek backwards walks over the deleted rows at the end of its part. With several parts, a
+    caller that wants only a few rows does not pay for the deleted rows at the end of the range.
+
+    Each part has the keys that share a prefix with `first`, and each further part uses a shorter
+    prefix. The lengths of the prefixes assume that keys tend to differ in their last bytes, or soon
+    after the common prefix of `first` and `stop`.
     """
     lengths = {len(first) - 1, len(first) - 2}
     if stop is not None:
@@ -313,9 +345,9 @@ class RocksDBEngine(Engine):
 
         self.__can_bound = hasattr(cursor_class, "present_range")
         self.__writing = threading.Lock()
-        """Keeps a write and its notes in the views together, if the binding can bound."""
+        """With `rocksdict`, makes a write and the views' `note_write` calls one atomic step."""
         self.__deletes = RecentDeletes()
-        """Guides the scans, if the binding cannot bound."""
+        """With python-rocksdb, tells scans where many rows were deleted recently."""
 
         # Reads go straight to the binding, which saves one call for each.
         self.get = self._database.get  # type: ignore[method-assign]  # the signatures are equal

@@ -1,4 +1,8 @@
-"""Estimates where a database has deleted rows, since python-rocksdb can only tell by walking."""
+"""Estimates where a database has deleted rows, so that scans can avoid walking over them.
+
+RocksDB keeps a marker for each deleted row until it compacts them. With python-rocksdb, the only
+way to find these markers is to walk over them, which is slow.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from zlib import crc32
 _ONE_IN = 32
 """One in this many deleted keys is sampled. A hash chooses them, so write patterns add no bias."""
 _MOST_KEYS = 16_384
-"""The sample stands for the last 500,000 deletes, which is more than a memtable holds."""
+"""The size of the sample. It stands for the last 500,000 deletes, more than a memtable holds."""
 _KEY_BYTES = 512
 """The sample keeps only so many bytes of a key, which limits its memory to about 10 MiB."""
 _FEW_KEYS = 8
@@ -31,13 +35,13 @@ class RecentDeletes:
         self._sorted: list[bytes] = []
 
     def note_write(self, rows: Mapping[bytes, bytes | None]) -> None:
-        """Add a share of the keys that a write deletes."""
+        """Add about one in `_ONE_IN` of the keys that a write deletes to the sample."""
         for key, value in rows.items():
             if value is None and crc32(key) % _ONE_IN == 0:
                 self._add(key[:_KEY_BYTES])
 
     def after_a_few(self, start: bytes) -> bytes | None:
-        """Return a key that lies a few deleted rows after `start`, or None if fewer follow."""
+        """Return a key that lies about 256 deleted rows after `start`; None if fewer follow."""
         with self._lock:
             position = bisect_right(self._sorted, start) + _FEW_KEYS
             return self._sorted[position] if position < len(self._sorted) else None

@@ -1,4 +1,4 @@
-"""The fixed sizes that both bindings give to RocksDB, and the limits of the older one."""
+"""The fixed sizes that both bindings give to RocksDB, and what python-rocksdb cannot read."""
 
 import logging
 import sys
@@ -6,17 +6,17 @@ import sys
 from dengine_sm_rocksdb.options import Compression
 
 HAS_TWO_BINDINGS = sys.version_info < (3, 13)
-"""Whether python-rocksdb may open a state next, whichever binding has written it."""
+"""Whether this Python has both bindings, so that python-rocksdb may open what rocksdict wrote."""
 
 ROW_CACHE_BYTES = 64 << 20
 LOG_FILE_BYTES = 1 << 20
-"""At this size, RocksDB begins a new file LOG, as it does at each start."""
+"""At this size, RocksDB begins a new file for its diagnostic messages, LOG, as at each start."""
 LOG_FILES = 4
-"""How many of these files RocksDB keeps."""
+"""How many LOG files RocksDB keeps."""
 
 
 def common_compression(compression: Compression) -> Compression:
-    """Return a compression if python-rocksdb has it, or else the one that replaces it."""
+    """Return a compression that both bindings can read: `zstd` becomes `lz4`, with a warning."""
     if compression is not Compression.ZSTD:
         return compression
 

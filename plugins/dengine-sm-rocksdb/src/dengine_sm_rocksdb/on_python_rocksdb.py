@@ -4,8 +4,8 @@ The objects of this binding crash the process if they are freed after their data
 each object has one owner, which drops it in `close`. No function keeps such an object in a local
 variable, where the traceback of an error or an unfinished generator would keep it alive.
 
-The positional flags of a read are `verify_checksums` and `fill_cache`, which take longer as
-keywords.
+In the calls that read, the arguments `True` are `verify_checksums` and `fill_cache`, in that order.
+They are passed by position, because keywords would take longer.
 """
 
 from __future__ import annotations
@@ -29,14 +29,23 @@ from dengine_sm_rocksdb._limits import (
 from dengine_sm_rocksdb.options import Compression, RocksDBOptions
 
 _FIRST_LEVEL_BYTES = 64 << 20
-"""The size of level 1. Each compaction of level 0 rewrites all of it, beside its old files."""
+"""The size of RocksDB's level 1.
+
+Each compaction of level 0 rewrites all of level 1, and needs room for both the old and new files.
+"""
 _TABLE_FILE_BYTES = 16 << 20
 """The size of a table file in level 1. A compaction of small files needs little room."""
 _TABLE_FILE_GROWTH = 2
-"""The files of each further level are so many times as large, since each file stays open."""
+"""The factor by which table files grow from one level to the next.
+
+Each file stays open, so larger files save file descriptors.
+"""
 
 _OPENING_OR_CLOSING = threading.Lock()
-"""`close` closes every descriptor of its directory, so no thread may open a database meanwhile."""
+"""Keeps other threads from opening a database while `Database.close` runs.
+
+That method closes every descriptor of its directory, whichever database has opened it.
+"""
 
 
 class Cursor:
@@ -59,15 +68,19 @@ class Cursor:
         return value
 
     def rows(self, start: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the rows from the key `start` on. Before each, RocksDB moves on to the next one."""
+        """Yield the rows from the key `start` on.
+
+        Before it yields a row, the binding's iterator has already moved on to the next row.
+        """
         self._seek_row(start)
         while row := next(self._rows, None):
             yield row
 
     def rows_through(self, start: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the rows from `start` through the row `last`, and move only when asked for one.
+        """Yield the rows from the key `start` through the key `last`, without moving ahead.
 
-        The row `last` has to exist, because `get` may crash an iterator that has no row.
+        The key `last` has to exist. Otherwise the iterator could pass the end of the database, and
+        its `get` may then crash the process.
         """
         if start > last:
             return
@@ -87,7 +100,8 @@ class Cursor:
         self._keys.seek(start)
 
         # The binding cannot tell whether the seek has found a row. If there is none, the iterator
-        # still has its own copy of `start` or of a key that it has skipped, and that has no value.
+        # still returns a key: its own copy of `start`, or of a deleted key that it has skipped.
+        # Such a key has no value, so the lookup tells the two cases apart.
         key = self._keys.get()
         value = self.get(key)
         return None if value is None else (key, value)
@@ -115,7 +129,10 @@ class Cursor:
             self._keys = self._database.iterkeys(None, True, True, self._snapshot)
 
     def release_files(self) -> None:
-        """Free the iterators, which keep replaced table files. Their generators must not go on."""
+        """Free the iterators, which keep RocksDB from deleting the table files it has replaced.
+
+        The caller must not resume any generator that it has got from this cursor before.
+        """
         self._rows = self._keys = None
 
     def close(self) -> None:
@@ -160,7 +177,7 @@ class Database:
 
     def flush(self) -> None:
         """Write the rows that are still in memory to a table file."""
-        # This binding has no call for that, but a checkpoint does it as its first step.
+        # This binding has no call to flush, but creating a checkpoint flushes as its first step.
         checkpoint = os.path.join(self._path, "flushed")
         shutil.rmtree(checkpoint, ignore_errors=True)
 
@@ -179,7 +196,7 @@ class Database:
 
 
 def _native_options(tuning: RocksDBOptions) -> rocksdb.Options:
-    """Return the binding's options for those of the backend."""
+    """Convert the backend's options to those of the binding."""
     compression = _compression_name(tuning.compression)
     bits = tuning.bloom_bits_per_key
     table = rocksdb.BlockBasedTableFactory(
@@ -211,15 +228,16 @@ def _native_options(tuning: RocksDBOptions) -> rocksdb.Options:
 
 @cache
 def _row_cache() -> rocksdb.LRUCache:
-    """Return the row cache of all databases, since the binding never frees that of a closed one.
+    """Return the one row cache that all databases of this process share.
 
-    RocksDB begins the keys of each database with a number that it takes anew from the cache.
+    It is shared because the binding never frees the row cache of a closed database. The databases
+    cannot see each other's rows, since RocksDB prefixes their cache keys with a unique number.
     """
     return rocksdb.LRUCache(ROW_CACHE_BYTES)
 
 
 def _compression_name(compression: Compression) -> str:
-    """Return the binding's name of a compression, or of the one that replaces it."""
+    """Return the binding's name of a compression; `zstd`, which it lacks, becomes `lz4`."""
     if compression is Compression.NONE:
         return "no"
 

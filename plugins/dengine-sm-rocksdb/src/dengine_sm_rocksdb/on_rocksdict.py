@@ -30,7 +30,10 @@ from dengine_sm_rocksdb.options import RocksDBOptions
 
 
 class _Iterator:
-    """Owns an iterator, which keeps the database open; so nothing else may refer to it."""
+    """The only owner of one of the binding's iterators.
+
+    An iterator keeps the database open, so any other reference to it would defeat `close`.
+    """
 
     _rows: RdictIter
 
@@ -49,12 +52,16 @@ class _Iterator:
 
 
 class Cursor(_Iterator):
-    """Reads the rows as they were when the cursor was created. No write may run at that moment."""
+    """Reads the rows as they were when the cursor was created.
+
+    No write may run during the constructor, so that its snapshot and its iterator agree.
+    """
 
     def __init__(self, database: Rdict) -> None:
         self._database = database
 
-        # Only the lookups of a snapshot are pinned. Its iterators show later writes too.
+        # In this binding, a snapshot's lookups ignore later writes, but its iterators show them.
+        # So scans use an iterator of the database, which shows the rows as of its creation.
         self._snapshot = database.snapshot()
         self._rows = database.iter()
 
@@ -69,10 +76,13 @@ class Cursor(_Iterator):
         return value
 
     def release_files(self) -> None:
-        """Keep the table files all the same, since a new iterator would show later writes."""
+        """Do nothing. The iterator cannot be replaced, since a new one would show later writes."""
 
     def present_range(self, stop: bytes) -> _Range:
-        """Return the rows before `stop` as they are now, with the writes after this cursor."""
+        """Return a new iterator over the rows before `stop`.
+
+        It shows the present rows, including those that were written after this cursor was created.
+        """
         return _Range(self._database, stop)
 
 
@@ -132,7 +142,7 @@ class Database:
 
 
 def _native_options(tuning: RocksDBOptions) -> Options:
-    """Return the binding's options for those of the backend."""
+    """Convert the backend's options to those of the binding."""
     table = BlockBasedOptions()
     if tuning.bloom_bits_per_key:
         table.set_bloom_filter(tuning.bloom_bits_per_key, block_based=False)
@@ -140,7 +150,8 @@ def _native_options(tuning: RocksDBOptions) -> Options:
 
     compression = tuning.compression
     if HAS_TWO_BINDINGS:
-        # A tool without the option, or an earlier release, opens these files with RocksDB 6.14.
+        # An earlier release, or a tool that runs without `use_rocksdict`, may open these files with
+        # python-rocksdb. So use only formats that its RocksDB 6.14 can read.
         table.set_format_version(5)
         table.set_checksum_type(ChecksumType.xxhash())
         compression = common_compression(compression)

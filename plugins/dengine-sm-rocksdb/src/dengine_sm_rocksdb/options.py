@@ -23,7 +23,7 @@ class Compression(Enum):
 
 
 def _require_rocksdict(_options: object, _field: object, is_wanted: bool) -> None:
-    """Refuse the option before a node touches its state, if the binding does not load."""
+    """Refuse `use_rocksdict` if that binding cannot be imported, before any state is touched."""
     if not is_wanted:
         return
 
@@ -59,13 +59,16 @@ class RocksDBOptions(KeyValueOptions):
     use_rocksdict: bool = attrs.field(default=False, validator=_require_rocksdict)
     """Whether Python 3.11 and 3.12 use the binding `rocksdict`, as later Pythons always do.
 
-    It needs the extra `rocksdict`. There, either binding opens the state of the other.
+    It needs the extra `rocksdict`. On 3.11 and 3.12, either binding opens the state of the other.
     """
 
     if not TYPE_CHECKING:  # a type checker would then accept any attribute
 
         def __getattr__(self, name: str) -> bool:
-            """Give the default to options from a pickle of 0.13.0, also to those of a subclass."""
+            """Return False for a missing `use_rocksdict`, which a pickle from 0.13.0 lacks.
+
+            This also works for the options of a subclass.
+            """
             if name == "use_rocksdict":
                 return False
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
