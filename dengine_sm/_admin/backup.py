@@ -28,7 +28,11 @@ async def backup_of_stopped(config: NodeConfig, machine: Any) -> AsyncGenerator[
 
 
 def keep_backup_of(data_dir: Path, section: BackupSection) -> tuple[str, int]:
-    """Lock a data directory that was moved, and let it keep its continuous backup."""
+    """Let a data directory that was moved continue its continuous backup at its next start.
+
+    Returns:
+        The name of the backup's target, and the log index at which the backup ends.
+    """
     if section.is_off:
         raise ConfigError("backup.target: is 'off', so the next start would end the backup")
     with closing(DataDirectory(data_dir)) as directory:

@@ -8,9 +8,10 @@
 | replays a custom machine otherwise                                 | goes on with a warning |
 | uses an engine in the directory or on a copy, or no plugin at all  | goes on                |
 
-The *noted* options are those that the directory has recorded for its last node. No tool changes
-that note; see `node/_state/noted_options.py`. The *server* is the database server on which a
-backend keeps its state.
+A *tool* is a command of the command line that runs a state machine on a node's data. The *noted*
+options are the state machine's options that the directory has recorded for its last node. No tool
+changes that note; see `node/_state/noted_options.py`. The *server* is the database server on which
+a backend keeps its state. A tool that lacks an option may connect to another server than the node.
 """
 
 from __future__ import annotations
@@ -69,8 +70,10 @@ def source_for_tool(config: NodeConfig, machine: Any) -> MachineSource:
 
 def _missing_in(config: NodeConfig) -> NotedOptions | None:
     with suppress(ConfigError, PluginError):
-        if noted := noted_in(config.node.data_dir):
-            return noted.missing_in(options_set_by(noted.backend, config.state_machine.options))
+        if noted_options := noted_in(config.node.data_dir):
+            return noted_options.missing_in(
+                options_set_by(noted_options.backend, config.state_machine.options)
+            )
     return None
 
 
@@ -85,8 +88,8 @@ class MissingOptions:
     @classmethod
     def of(cls, data_dir: Path, source: MachineSource) -> MissingOptions:
         """Compare the machine of a tool with the note of a directory."""
-        noted = noted_in(data_dir)
-        return cls(data_dir, source, noted and noted.missing_in(source.options))
+        noted_options = noted_in(data_dir)
+        return cls(data_dir, source, noted_options and noted_options.missing_in(source.options))
 
     @property
     def may_change_replay(self) -> bool:
@@ -95,30 +98,36 @@ class MissingOptions:
 
     @property
     def may_change_server(self) -> bool:
-        """Whether an option is missing that could name the server of the state."""
+        """Whether an option is missing that could select the database server with the state."""
         return bool(self._missing) and self._source.destroys
 
     def require_state(self, directory: DataDirectory) -> None:
-        """Raise `MissingOptionsError` unless the tool's server has the state with all entries.
+        """Raise `MissingOptionsError` if the tool's server lacks the state or its latest entries.
 
-        The caller has locked the directory.
+        This checks only if `may_change_server` is true, and logs a warning if the check passes. The
+        caller has locked the directory.
         """
         if not self.may_change_server:
             return
 
-        applied = applied_on_server(self._source, directory)
-        if applied is None:
+        last_applied = applied_on_server(self._source, directory)
+        if last_applied is None:
             raise self._refusal("its database does not have the current state")
 
-        # After a kill, a state that lags looks the same as an old copy in another database.
-        if _has_later_entry(directory, applied):
+        # The right server may also lag behind the log, if the node was killed. But that cannot be
+        # told from an old copy of the state in another database, so both are refused.
+        if _has_later_entry(directory, last_applied):
             raise self._refusal("its database lacks the latest entries, as an old copy would")
 
         # A node that once ran without the options may have left the same rows in another database.
         logger.warning("%s", self._text("its database may have only a copy of this state"))
 
     def judge_replay(self, difference: str) -> None:
-        """Raise `MissingOptionsError` if a replay has reported a difference, and else warn."""
+        """Raise `MissingOptionsError` if an option is missing and a replay gave another answer.
+
+        Otherwise, warn if a missing option could have changed the state. `difference` describes the
+        answer that differed, and is empty if none did.
+        """
         if difference and self._missing:
             raise self._refusal(difference)
         self.warn()
@@ -130,7 +139,11 @@ class MissingOptions:
 
     @asynccontextmanager
     async def replayed_by(self, node: Node) -> AsyncIterator[Node]:
-        """Run a node on a copy of the directory for the block; `judge_replay` may refuse it."""
+        """Run `node`, which replays a copy of the directory, for the time of the block.
+
+        Raises:
+            MissingOptionsError: an option is missing, and the replay gave another answer.
+        """
         async with AsyncExitStack() as stack:
             try:
                 await stack.enter_async_context(node)
@@ -150,7 +163,11 @@ class MissingOptions:
 
 
 def _has_later_entry(directory: DataDirectory, applied: LogId) -> bool:
-    """Tell whether the log or a snapshot goes beyond an entry; `recover` may find no log."""
+    """Tell whether a snapshot or the undamaged part of the log has an entry after `applied`.
+
+    The snapshots count too, because `dengine-sm recover` works on directories that have lost their
+    log.
+    """
     snapshots = SnapshotStore(directory.snapshots).list()
     if any(snapshot.metadata.last_included > applied for snapshot in snapshots):
         return True
@@ -159,7 +176,7 @@ def _has_later_entry(directory: DataDirectory, applied: LogId) -> bool:
 
 
 def applied_on_server(source: MachineSource, directory: DataDirectory) -> LogId | None:
-    """Return the last entry of a directory's state on a machine's server.
+    """Return the id of the last entry applied to the directory's state on the database server.
 
     The result is None if the server has no such state, or an older one than the directory has
     recorded. This adds no rows to an empty server, but may leave an empty table there.
@@ -176,20 +193,21 @@ def applied_on_server(source: MachineSource, directory: DataDirectory) -> LogId 
 
     try:
         with catchable():
-            applied = _last_applied(source.create(state))
+            last_applied = _last_applied(source.create(state))
     except CorruptionError:
         return None
     except Exception as exc:
         text = f"{state}: cannot read the state: {source.mask(str(exc))}"
         raise StorageError(text, path=state) from None
 
-    return None if applied is None or applied < directory.reached else applied
+    return None if last_applied is None or last_applied < directory.reached else last_applied
 
 
 def _last_applied(machine: StateMachine) -> LogId | None:
     """Return the id of a stored state's last entry; None if the server has nothing of the state."""
     engine = storage_engine_of(machine)
-    if engine is not None and _is_empty(engine):  # the machine's start would write two rows
+    # The engine is checked first, because starting the machine would write two rows to it.
+    if engine is not None and _is_empty(engine):
         return None
 
     machine.start()

@@ -1,7 +1,9 @@
-"""Moves data between a directory and a shared log, by way of a seed or a restore.
+"""Moves a node's data from a directory to a new shared log, or from a shared log to a directory.
 
 The file `MOVED` keeps nodes out of a directory whose data is elsewhere, or not complete yet. Its
-first line tells them why. Its second line is JSON, by which a repeated move finds where it stopped.
+first line is the reason that such a node reports. Its second line is JSON, by which a repeated move
+finds where the earlier attempt stopped.
+
 A shared log whose data has moved is sealed instead: it gets a last record that no node reads past.
 To *seed* a new shared log is to give it a snapshot after which its entries begin.
 """
@@ -39,7 +41,7 @@ _FILLED = "log", "snapshots", "STATE"
 def to_log(
     data_dir: Path, config: NodeConfig, scratch: Path, take: Callable[[], PublishedSnapshot]
 ) -> tuple[int, str]:
-    """Seed a new shared log with a directory; return the position, and the name of the log.
+    """Seed a new shared log with a directory's data; return the last log index and the log's name.
 
     Args:
         data_dir: a data directory with the log `embedded`.
@@ -51,25 +53,31 @@ def to_log(
         DEngineError: the directory is in use, the log has data, or the move is not complete.
     """
     with closing(DataDirectory(data_dir)) as directory:
-        directory.open_to_read()  # this lock keeps nodes out until the file `MOVED` does
+        # The directory's lock keeps nodes out until the file `MOVED` is written.
+        directory.open_to_read()
         source = InDirectory(data_dir, is_copied=True)
-        end, noted = range_of(source, None, None).last.index, _note_in(data_dir)
+        last_index, earlier_move = range_of(source, None, None).last.index, _note_in(data_dir)
 
         # The snapshot comes first, so that a directory that cannot be read creates no log.
         snapshot = take()
-        may_create = config.log.create and noted is None
+        may_create = config.log.create and earlier_move is None
         with on_servers(config, scratch, may_create=may_create, may_be_filling=True) as log:
             name, identity = log.name, log.identity
-            if noted is not None and noted.get("log") != identity:
+            if earlier_move is not None and earlier_move.get("log") != identity:
                 raise StorageError(
                     f"{data_dir}: belongs to a move with another log, so its data may be outdated "
                     f"or incomplete; to move it all the same, delete {data_dir / MOVED}",
                     path=data_dir,
                 )
 
-            if noted and noted["end"] == end and log.origin == LogId(*noted["origin"]):
-                _verify_seed(log, noted["checksum"])  # the earlier attempt has seeded it
-                return noted["origin"][1], name
+            if (
+                earlier_move
+                and earlier_move["end"] == last_index
+                and log.origin == LogId(*earlier_move["origin"])
+            ):
+                # An earlier attempt of this move has already seeded the log.
+                _verify_seed(log, earlier_move["checksum"])
+                return earlier_move["origin"][1], name
 
             if log.has_data():
                 raise CommitLogError(f"{name} has data, expected a new log; nothing was changed")
@@ -85,7 +93,7 @@ def to_log(
             f"finished, repeat it. To use this old copy again, delete the file {MOVED}"
         )
         origin = [last.term, last.index]
-        _note(data_dir, reason, log=identity, end=end, origin=origin, checksum=checksum)
+        _note(data_dir, reason, log=identity, end=last_index, origin=origin, checksum=checksum)
 
         run_in_new_loop(
             seed_log(unopened_log(config, scratch / TEMPORARY_NAME / "log")[0], snapshot)
@@ -97,19 +105,20 @@ def to_log(
 
 
 def _verify_seed(log: OnServers, checksum: str, sent: PublishedSnapshot | None = None) -> None:
-    """Download the snapshot that has seeded a log, and compare it with what was sent.
+    """Download the snapshot that has seeded a log, and raise `SnapshotError` if it is not intact.
 
+    Its checksum must equal `checksum`, and its files must equal those of `sent`, if that is given.
     Nothing is compared if the log's nodes have already replaced that snapshot.
     """
     if log.origin is None:
         raise SnapshotError(f"{log.name} has lost the snapshot that was moved there")
-    if stored := log.snapshot(log.origin):
-        stored.verify()
-        names = [path.name for path in (sent or stored).files()]
-        equal_names = filecmp.cmpfiles((sent or stored).directory, stored.directory, names, False)[
-            0
-        ]
-        if equal_names != names or stored.metadata.checksum.hex() != checksum:
+    if downloaded_snapshot := log.snapshot(log.origin):
+        downloaded_snapshot.verify()
+        names = [path.name for path in (sent or downloaded_snapshot).files()]
+        equal_names = filecmp.cmpfiles(
+            (sent or downloaded_snapshot).directory, downloaded_snapshot.directory, names, False
+        )[0]
+        if equal_names != names or downloaded_snapshot.metadata.checksum.hex() != checksum:
             raise SnapshotError(f"{log.name} returns other data than it was given; do not use it")
 
 
@@ -135,16 +144,16 @@ def to_directory(
         _require_empty(directory)  # again, under the lock
         _note(data_dir, f"the move from {log.name} has not finished: repeat it", is_filling=True)
 
-        staged = data_dir / "move.tmp"
+        staging_dir = data_dir / "move.tmp"
         with storage_errors(data_dir, "fill"):
             (data_dir / "STATE").unlink(missing_ok=True)
             # An interrupted move may have left these directories.
-            for path in (staged, directory.log, directory.snapshots):
+            for path in (staging_dir, directory.log, directory.snapshots):
                 remove_directory(path)
 
             log_range = range_of(log, OLDEST, None)
-            restore_range(log_range, staged, "", report)
-            _verify_copy(staged, log_range)
+            restore_range(log_range, staging_dir, "", report)
+            _verify_copy(staging_dir, log_range)
 
             # Sealing the log cannot be undone, so it waits until the copy is verified. It comes
             # before the deletion of `MOVED`, so that the directory and the log never accept writes
@@ -154,8 +163,8 @@ def to_directory(
             _require_unused(log, log_range)  # a write may have come just before the seal
 
             for name in _FILLED:
-                (staged / name).rename(data_dir / name)
-            remove_directory(staged)
+                (staging_dir / name).rename(data_dir / name)
+            remove_directory(staging_dir)
 
             hand_to_owner(data_dir)
             sync_path(data_dir)

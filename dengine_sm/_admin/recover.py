@@ -6,8 +6,8 @@ snapshot. What was found in the data directory is moved aside, never deleted.
 
 The old files go to `before-recovery-...`, which is inside `log/` and `snapshots/` if those are
 links or mount points. A copy of a state that was not closed cleanly is not trusted. A recovered
-store has a new cluster id, and its revisions go back; to raise them, back it up, and restore that
-with `--bump-revision`.
+key-value store has a new cluster id, and its revisions go back. To raise the revisions, back the
+store up, and restore that backup with `--bump-revision`.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ async def survey(config: NodeConfig, machine: Any = None) -> Survey:
         machine: as for `NodeBuilder.state_machine`; None for the configured backend.
 
     Raises:
-        StorageError: a node is running in it, or it cannot be read.
+        StorageError: a node is running in the directory, or the directory cannot be read.
     """
     source = _checked_source(config, machine)
     with closing(DataDirectory(config.node.data_dir)) as directory:
@@ -99,9 +99,9 @@ async def survey(config: NodeConfig, machine: Any = None) -> Survey:
         for restore in (_from_log, _from_state):
             try:
                 with scratch_for(source) as scratch:
-                    opened, _ = await restore(directory, source, DataDirectory(scratch))
-                    outcomes.append(opened.last_applied())
-                    await in_thread(opened.stop)
+                    recovered_machine, _ = await restore(directory, source, DataDirectory(scratch))
+                    outcomes.append(recovered_machine.last_applied())
+                    await in_thread(recovered_machine.stop)
             except MissingOptionsError as exc:
                 outcomes.append(str(exc))
             except ConfigError:
@@ -122,7 +122,8 @@ async def go_on(config: NodeConfig, machine: Any = None, *, from_state: bool) ->
 
     Raises:
         DataLossError: there is nothing to recover from.
-        MissingOptionsError: `config` lacks a noted option, and would recover another state.
+        MissingOptionsError: `config` lacks an option that the directory's last node had set, and
+            so would recover another state.
         StorageError: a node is running in the directory, or the disk refused.
     """
     source = _checked_source(config, machine)
@@ -158,8 +159,8 @@ async def _recover(
     )
     try:
         store = SnapshotStore(directory.snapshots)
-        written = store.new_directory("recovered")
-        metadata = await snapshot_into(written, machine)
+        snapshot_dir = store.new_directory("recovered")
+        metadata = await snapshot_into(snapshot_dir, machine)
         read_times = Capabilities.of(machine, source.name).times
         times = read_times() if read_times else (0, 0)
     finally:
@@ -170,7 +171,7 @@ async def _recover(
     await in_thread(directory.discard_others, source.discard)
     aside = directory.path / f"before-recovery-{datetime.now():%Y%m%d-%H%M%S-%f}"
 
-    published = store.publish(written, metadata, sessions.pack()).directory
+    published = store.publish(snapshot_dir, metadata, sessions.pack()).directory
     with storage_errors(aside, "move the old data aside"):
         _move_aside(directory, published, aside)
 
@@ -184,9 +185,11 @@ def _move_aside(directory: DataDirectory, published: Path, aside: Path) -> None:
     Files on another volume stay on that volume, in a directory with the same name as `aside`.
     """
     snapshots = [path for path in SnapshotStore(directory.snapshots).paths() if path != published]
-    # The other snapshots are moved before the log, or a repeated recovery would choose a newer one.
-    # SYNCED is moved before the segments: without it, no node starts on the rest of the log.
-    # CLUSTER_ID is moved too: indexes and revisions are used again, so this is another store.
+    # The other snapshots are moved before the log. Otherwise a recovery that is repeated after a
+    # crash could choose one of them that is newer than `published`.
+    # SYNCED is moved before the segments, because without it no node starts on the rest of the log.
+    # CLUSTER_ID is moved too, so that the node gets a new id. The recovered node uses log indexes
+    # and revisions a second time, so it counts as another store.
     log = [directory.log / "SYNCED", *segment_paths(directory.log)]
     states = [directory.path / "STATE", *directory.states(), directory.path / "STATES"]
 
@@ -237,12 +240,14 @@ def copy_files(source: Path, target: Path) -> None:
 async def _recover_first_release(
     data_dir: Path, source: MachineSource, from_state: bool
 ) -> tuple[LogId, Path]:
-    earlier = adapter(EarlierDirectory)
-    surveyed = Survey(*await in_thread(earlier.survey, data_dir))
-    last = surveyed.from_state if from_state else surveyed.from_log
+    first_release = adapter(EarlierDirectory)
+    remains = Survey(*await in_thread(first_release.survey, data_dir))
+    last = remains.from_state if from_state else remains.from_log
     if isinstance(last, str):
         raise DataLossError(last, path=data_dir)
-    return last, await earlier.migrate(data_dir, source, time.time_ns() // 10**6, is_recovery=True)
+    return last, await first_release.migrate(
+        data_dir, source, time.time_ns() // 10**6, is_recovery=True
+    )
 
 
 def _checked_source(config: NodeConfig, machine: Any) -> MachineSource:
@@ -304,7 +309,8 @@ async def _from_state(
             part = block[table.index + 1 - block.first_index : last + 1 - block.first_index]
             table.admit(EntryBlock.of(part))
 
-    # An outdated table would let a command run twice. Without one, all sessions have expired.
+    # A session table that is behind the state would let a command run twice. An empty table is
+    # safe, because it makes all sessions count as expired.
     return machine, table if table.index == last else SessionTable()
 
 
@@ -331,7 +337,10 @@ async def _from_log(
 
 
 def _blocks_after(directory: DataDirectory, machine: StateMachine) -> Iterator[EntryBlock]:
-    """Yield the sound entries that continue a machine's state; the caller applies each block."""
+    """Yield the undamaged log entries after a machine's last applied entry, up to the first gap.
+
+    The caller must apply each block to the machine before it takes the next block.
+    """
     for block in read_sound(directory.log, machine.last_applied().index + 1):
         skipped = machine.last_applied().index + 1 - block.first_index
         if skipped < 0:
@@ -358,8 +367,8 @@ async def _replay_custom(
     The log's version entries tell which version of the machine wrote each command.
     """
     if machine.last_applied() == LogId.ZERO:
-        stored = (payload for block in read_sound(directory.log, 1) for payload in block.payloads)
-        versions.begin(change.old if (change := first_change(stored)) else None)
+        payloads = (payload for block in read_sound(directory.log, 1) for payload in block.payloads)
+        versions.begin(change.old if (change := first_change(payloads)) else None)
 
     may_omit_values = Capabilities.of(machine, source.name).limit_answers is not None
     with temporary_directory() as scratch:

@@ -72,7 +72,7 @@ class Replayed:
     """
     difference: Told | None = None
     """The first range of log entries whose recorded answers differ from the replayed answers, or
-    None. Its `node` names the node that recorded them, and is empty if the log is in a directory.
+    None. Its `node` is the node that recorded the answers; it is empty for a log in a directory.
     """
     next_snapshot: int = 0
     """The index of the first retained snapshot after `difference`; 0 if there is none."""
@@ -97,7 +97,8 @@ def replay_answers(
     Args:
         where: a data directory, in use or not, or the configuration of a shared log.
         source: constructs the machine whose code is tested.
-        since: the first command to compare; the replay begins at the last snapshot up to it.
+        since: the first command to compare. The replay begins at the last snapshot up to that
+            point, or at a later snapshot if the code cannot replay the earlier commands.
         report: gets the size of the commands that were replayed.
 
     Raises:
@@ -143,7 +144,9 @@ class _Replay:
         self._found = Replayed()
         self._snapshot_at = cache(history.snapshot)
         self._first_format = cache(partial(first_format, history))
-        """Returns the format at the log's first entry; cached, because it may read the whole log.
+        """A function that returns the machine's format at the log's first entry.
+
+        Its result is cached, because finding the format may read the whole log.
         """
         self._may_omit = Capabilities.of(source.sample(), source.name).limit_answers is not None
         self._comparison = AnswerComparison(not self._may_omit, self._note_range)
@@ -174,9 +177,9 @@ class _Replay:
 
             # The log is read outside the event loop, because a shared log runs its own.
             parts = chain.from_iterable(map(split_by_version, self._blocks(start)))
-            for stored, unescaped, change in parts:
+            for block, unescaped, change in parts:
                 self._versions.admit(unescaped, change)
-                entries, _ = sessions.admit(stored, unescaped)
+                entries, _ = sessions.admit(block, unescaped)
                 try:
                     self._compare(entries, runner.run(machine.apply_chunk(entries)))
                 except BaseException as exc:
@@ -186,21 +189,21 @@ class _Replay:
                     outcome.failure = f"{summary}: {one_line(exc)}"
                     break
 
-                report(sum(map(len, stored.payloads)))
+                report(sum(map(len, block.payloads)))
 
         outcome.compared = len(self._compared) - self._compared.count(_NOTHING)
         outcome.has_compared_value = _VALUE in self._compared
-        if (told := outcome.difference) is not None:
+        if (difference := outcome.difference) is not None:
             outcome.next_snapshot = next(
-                (log_id.index for log_id in starts if log_id.index >= told.last), 0
+                (log_id.index for log_id in starts if log_id.index >= difference.last), 0
             )
         return outcome
 
     def _first_start(self, starts: list[LogId]) -> LogId | None:
         """Return the log id of the snapshot at which the replay begins, or `ZERO` for none.
 
-        The result is None if all retained snapshots were written by versions of the machine whose
-        commands the tested code cannot replay.
+        The result is None if even the newest snapshot was written by a version of the machine whose
+        commands the tested code cannot replay. That version is then noted in `other_version`.
         """
         if not starts:
             raise StorageError(NO_START)
@@ -219,7 +222,8 @@ class _Replay:
         else:
             count = bisect_right(starts, time_ms, key=self._history.time_at)
 
-        # A binary search works because versions only rise. It saves downloads: a shared log has to
+        # Versions only rise, so the snapshots that the code can replay from are the newest ones,
+        # and a binary search finds the first. That saves downloads, because a shared log has to
         # download a snapshot to tell its format.
         return starts[bisect_left(starts, True, max(0, count - 1), key=self._has_own_commands)]
 
@@ -255,15 +259,17 @@ class _Replay:
 
             outcome.replayed += 1
             outcome.without_value += answer == NO_VALUE or (self._may_omit and self._notes is None)
-            noted = (
+            recorded_answer = (
                 self._notes.answer_to(index, times, command)
                 if self._notes and is_own_format
                 else None
             )
-            if noted is not None:
-                self._compared[-1] = min(_kind_of(answer), _kind_of(noted))
-                if not is_same_answer(answer, noted, self._may_omit):
-                    outcome.difference = outcome.difference or Told(index, index, noted, True, "")
+            if recorded_answer is not None:
+                self._compared[-1] = min(_kind_of(answer), _kind_of(recorded_answer))
+                if not is_same_answer(answer, recorded_answer, self._may_omit):
+                    outcome.difference = outcome.difference or Told(
+                        index, index, recorded_answer, True, ""
+                    )
 
         if is_own_format and self._notes is None:
             self._comparison.add(entries.first_index, entries.payloads, answers)
@@ -279,7 +285,7 @@ class _Replay:
 
 
 def _kind_of(checksum: int) -> int:
-    """Tell from the checksum of a command's answer whether that was a value or a rejection.
+    """Return `_VALUE` or `_REJECTION`, whichever the answer with this checksum was.
 
     The result is `_NOTHING` for an entry without a command, or an answer without a value.
     """
@@ -305,7 +311,8 @@ async def _load(machine: StateMachine, name: str, snapshot: PublishedSnapshot, c
     try:
         await install_into(machine, snapshot.metadata, copy)
     except Exception as exc:
-        # A word in the scratch path could pass for the name of a secret, and hide what follows it.
+        # The scratch path is cut from the message. A word in that path could be mistaken for the
+        # name of a secret, and the masking of secrets would then hide the text after it.
         cause = f"{one_line(exc, without=f'{copy.parent}/')}{raised_at(exc.__cause__ or exc)}"
         last = snapshot.metadata.last_included
         raise SnapshotError(f"{name!r} cannot install the snapshot at {last}: {cause}") from exc

@@ -35,7 +35,8 @@ async def node_on_copy(config: NodeConfig, source: MachineSource) -> AsyncIterat
     """Yield a node that runs on a temporary copy, so that the original is only read.
 
     Raises:
-        MissingOptionsError: the replay gives other answers, and `config` lacks a noted option.
+        MissingOptionsError: the replay gives other answers than before, and `config` lacks an
+            option that the directory's last node had set.
     """
     with closing(DataDirectory(config.node.data_dir)) as directory, scratch_for(source) as scratch:
         directory.open_to_read()

@@ -8,10 +8,10 @@ that names the backend:
   run first.
 - `tasks list`, `timers list` and `dashboard` need the class to show arguments, and `dashboard` to
   show fields. `purge` needs it while values wait for a conversion.
-- A custom state machine needs its class to load its state, which `status`, `history` and `restore`
-  do not. To read a directory, its installed backend is enough.
-- A log does not name its state machine if it has no snapshot and none of its nodes was configured
-  with a URL.
+- A custom state machine needs its class to load its state. `status`, `history` and `restore` do not
+  load that state. To read a data directory, it is enough that the machine's backend is installed.
+- The class is also needed if the log does not name its state machine. That is so if the log has no
+  snapshot, and none of its nodes was configured with a URL.
 """
 
 from __future__ import annotations
@@ -65,7 +65,8 @@ async def temporary_node(
         original: the data directory from which `filled` was restored, if it came from one.
 
     Raises:
-        MissingOptionsError: the replay gives other answers, and `config` lacks a noted option.
+        MissingOptionsError: the replay gives other answers than before, and `config` lacks an
+            option that the last node in `original` had set.
     """
     source = source_for_tool(config, machine)
     with scratch_for(source) as scratch:
@@ -79,8 +80,8 @@ async def temporary_node(
         )
 
         node = _build(config, source, original)
-        running = MissingOptions.of(original, source).replayed_by(node) if original else node
-        async with running:
+        node_context = MissingOptions.of(original, source).replayed_by(node) if original else node
+        async with node_context:
             yield node
 
 
@@ -92,7 +93,8 @@ async def temporary_node_in_place(config: NodeConfig, machine: Any) -> AsyncIter
     continues the backup that the directory remembers.
 
     Raises:
-        MissingOptionsError: `config` lacks a noted option, and the node would have another state.
+        MissingOptionsError: `config` lacks an option that the directory's last node had set, and
+            the temporary node would have another state.
     """
     source = source_for_tool(config, machine)
     await _require_same_state(config, source)
@@ -117,7 +119,8 @@ async def _require_same_state(config: NodeConfig, source: MachineSource) -> None
             directory.open_to_read()
             await in_thread(missing.require_state, directory)
 
-    # A replay in the directory itself could replace the stored state before a difference shows.
+    # The replay is tried on a copy first. In the directory itself, it could replace the stored
+    # state before a different answer is noticed.
     if missing.may_change_replay:
         async with node_on_copy(config, source):
             pass

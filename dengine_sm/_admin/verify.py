@@ -73,7 +73,9 @@ class Installer:
 
 
 def check_backup(backup: ByteStream, installer: Installer | None = None) -> SnapshotMetadata:
-    """Read a backup of any release or a snapshot of etcd, and compare it with its checksums.
+    """Verify the checksums of a backup of any release, or of a snapshot of etcd.
+
+    With an `installer`, also test that the state machine can load the backup.
 
     Raises:
         SnapshotError: it is damaged, of an unknown format, or the installer fails on it.
@@ -104,8 +106,8 @@ def verify_directory(data_dir: Path, installer: Installer | None = None) -> Iter
 
 
 def _verify(data_dir: Path, installer: Installer | None) -> Iterator[Finding]:
-    if unknown := _find_unknown(data_dir):
-        yield unknown
+    if finding := _find_unknown(data_dir):
+        yield finding
         return
 
     newest = LogId.ZERO
@@ -146,11 +148,11 @@ def _damage(path: Path, error: Exception) -> Finding:
 def _find_unknown(data_dir: Path) -> Finding | None:
     try:
         formats.refuse_foreign(data_dir)
-        stored = formats.stored_formats(data_dir)
+        formats_by_path = formats.stored_formats(data_dir)
     except (SnapshotError, StorageError) as exc:
         return _damage(exc.path or data_dir, exc)
 
-    for path, name in stored.items():
+    for path, name in formats_by_path.items():
         try:
             check_known(name)
         except SnapshotError as exc:
@@ -188,8 +190,7 @@ class Verified:
     branch: int
     oldest: LogPosition | None = None
     last: LogPosition | None = None
-    """The last log entry that a restore can reach from the newest snapshot without meeting damage.
-    """
+    """The last log entry that a restore can reach from the newest snapshot before any damage."""
     problems: list[str] = attrs.field(factory=list)
     notes: list[str] = attrs.field(factory=list)
 
@@ -200,7 +201,10 @@ def verify_continuous(
     report: Callable[[int], object],
     installer: Installer | None = None,
 ) -> Verified:
-    """Read every object of a branch and its ancestors; `report` gets the size of each."""
+    """Verify every object of a continuous backup's branch, and of the branches before it.
+
+    `report` is called with the size of each part that was read, to show the progress.
+    """
 
     def attempt() -> Verified:
         with (
@@ -233,7 +237,8 @@ def _verify_branch(
         if verified.last and verified.last.index >= start.index:
             continue
 
-        # This reads the whole log, or after damage the log from the next snapshot on.
+        # Read the log from this snapshot on. That normally happens once, for the oldest snapshot.
+        # After damage in the log, it happens again for the first snapshot after the damage.
         verified.last = LogPosition(start.index, backup.time_at(start))
         try:
             for block in backup.blocks(start):

@@ -45,12 +45,16 @@ class EarlierBackup(Protocol):
 
 
 class _Backup:
-    """Detects a backup's format from its first bytes, and still reads the stream from its start."""
+    """Wraps a backup's stream, and detects its format from the first bytes.
+
+    `read` returns those bytes again, so the caller gets the stream from its start.
+    """
 
     def __init__(self, stream: ByteStream) -> None:
         self._stream = stream
         self._head = head = read_exactly(stream, bolt.MAGIC_AT + len(bolt.MAGIC))
-        # A tar archive begins with a file's name and zeros, and no `.dsnap` has the version 0.
+        # A tar archive begins with a file's name, padded with zeros, so it may begin with "DSNP".
+        # In a `.dsnap` file, the version follows those letters, and it is never 0.
         self.is_dsnap = head.startswith(b"DSNP\0") and not head.startswith(b"DSNP\0\0")
         self.is_etcd = head[bolt.MAGIC_AT :] == bolt.MAGIC
 
@@ -96,28 +100,31 @@ def unpack_backup(stream: ByteStream, directory: Path) -> PublishedSnapshot:
     if backup.is_dsnap:
         return adapter(EarlierBackup).convert_backup(backup, store, time.time_ns() // 10**6)
 
-    written = store.new_directory("restored")
+    snapshot_dir = store.new_directory("restored")
     if backup.is_etcd:
-        metadata, losses = _convert_etcd(backup, written)
+        metadata, losses = _convert_etcd(backup, snapshot_dir)
     else:
-        receive_files(backup, written)
-        metadata = describe(written).metadata
+        receive_files(backup, snapshot_dir)
+        metadata = describe(snapshot_dir).metadata
         losses = []
         check_known(metadata.format)
 
     for loss in losses:
         logger.warning("%s", loss)
 
-    return store.publish(written, metadata)
+    return store.publish(snapshot_dir, metadata)
 
 
 def _convert_etcd(backup: _Backup, directory: Path) -> tuple[SnapshotMetadata, list[str]]:
-    """Convert a snapshot of etcd through a temporary file, because a pipe has no random access."""
+    """Convert a snapshot of etcd into `directory`; the result is as for `etcd_import.from_etcd`.
+
+    The stream is first copied to a temporary file, because the conversion needs random access.
+    """
     path = directory / "etcd.db"
     with storage_errors(path, "write"):
         with open(path, "xb") as file:
             while chunk := backup.read(1 << 20):
                 file.write(chunk)
-        converted = etcd_import.from_etcd(path, directory)
+        metadata_and_losses = etcd_import.from_etcd(path, directory)
         path.unlink()
-    return converted
+    return metadata_and_losses

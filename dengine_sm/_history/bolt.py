@@ -80,7 +80,7 @@ class Database:
             return
         if root := _BUCKET.unpack_from(header)[0]:
             yield from self._walk(self._data, root * self._page_bytes)
-        else:  # a small bucket has its page inline
+        else:  # a small bucket has its only page inside its header's value
             yield from self._walk(header, _BUCKET.size)
 
     def _walk(self, data: mmap | bytes, start: int) -> Iterator[Pair]:
@@ -100,9 +100,9 @@ class Database:
 
 
 class Message:
-    """A protobuf message of integers and byte strings, by field number.
+    """Reads the integer and bytes fields of a protobuf message by number, without its schema.
 
-    etcd's stored messages are no part of its API, so `etcd/proto` does not have them.
+    The messages that etcd stores are no part of its API, so `etcd/proto` has no schemas for them.
     """
 
     def __init__(self, data: bytes) -> None:
@@ -129,7 +129,10 @@ class Message:
 
 
 def database(buckets: Mapping[bytes, Iterable[Pair]]) -> bytes:
-    """Return a database with these buckets; keys and buckets must be sorted."""
+    """Return the bytes of a bbolt file with these buckets, which must be sorted by name.
+
+    The key-value pairs of each bucket must be sorted by key.
+    """
     pages = [b"", b""]
     roots = []
     for name, pairs in buckets.items():
@@ -147,7 +150,7 @@ def database(buckets: Mapping[bytes, Iterable[Pair]]) -> bytes:
 
 
 def _add_tree(pages: list[bytes], pairs: Iterable[Pair], *, is_bucket: bool) -> int:
-    """Add the pages of a tree, and return the number of its root."""
+    """Append a B+ tree of the sorted `pairs` to `pages`, and return its root page's number."""
     level = []
     for group in _groups(pairs, _LEAF_ELEMENT.size):
         elements = [(is_bucket, len(key), len(value)) for key, value in group]

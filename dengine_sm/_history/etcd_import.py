@@ -2,9 +2,10 @@
 
 A snapshot of etcd needs the checksum that `etcdctl` appends, so a copy of `member/snap/db` is
 refused. Keys keep their revisions, their versions, and the history since the last compaction.
-Leases keep their ids and keys, and their TTLs start again, or from etcd's last checkpoint; a
-negative lease id is refused. Users, roles and whether authentication is enabled are kept. Passwords
-are dropped, because etcd stores bcrypt hashes, and so are members and alarms.
+Leases keep their ids and keys. Each lease gets its full TTL again, or what was left of it at etcd's
+last lease checkpoint. A negative lease id is refused. Users, roles and whether authentication is
+enabled are kept. Passwords are dropped, because etcd stores only bcrypt hashes of them. Members and
+alarms are dropped too.
 """
 
 from __future__ import annotations
@@ -37,9 +38,10 @@ from dengine_sm.storage._snapshot_file import read_rows, write_rows
 from dengine_sm.users import UNUSABLE_PASSWORD, Permission, User, Users
 
 _NO_KEY = b"\0"
-"""A stored key outside every range of users' keys.
+"""A placeholder key for the history, which lies outside every range of users' keys.
 
-Each retained revision needs a record in the history, so a revision without a change gets this key.
+Each retained revision needs a record in the history. A revision that has changed no key gets a
+record with this key.
 """
 _MAX_REVISION = 1 << 62
 
@@ -54,10 +56,10 @@ def _history(records: Iterable[Record]) -> Iterator[tuple[bytes, bytes]]:
     history = HistoryRow()
     latest = 0
     number = 0
-    for revision, stored, before in records:
+    for revision, row_key, before in records:
         number = number + 1 if revision == latest else 0
         latest = revision
-        if history.add(revision, number, stored, before):
+        if history.add(revision, number, row_key, before):
             yield history.take_row()
     if history.revisions:
         yield history.take_row()
@@ -96,8 +98,8 @@ def bump(
     if is_entry:
         state.index += 1
 
-    kept = (row for row in rows() if row[0] != STATE and not row[0].startswith(HISTORY))
-    return _write(target, state, heapq.merge(_history(_empty_history(state.revision)), kept))
+    kept_rows = (row for row in rows() if row[0] != STATE and not row[0].startswith(HISTORY))
+    return _write(target, state, heapq.merge(_history(_empty_history(state.revision)), kept_rows))
 
 
 def from_etcd(file: Path, target: Path) -> tuple[SnapshotMetadata, list[str]]:
@@ -109,7 +111,10 @@ def from_etcd(file: Path, target: Path) -> tuple[SnapshotMetadata, list[str]]:
     Raises:
         SnapshotError: the file is damaged, or has data that a node cannot store.
     """
-    with open(file, "rb") as opened, mmap.mmap(opened.fileno(), 0, prot=mmap.PROT_READ) as data:
+    with (
+        open(file, "rb") as etcd_file,
+        mmap.mmap(etcd_file.fileno(), 0, prot=mmap.PROT_READ) as data,
+    ):
         try:
             state, rows, losses = _read(Database(data))
         except (ValueError, IndexError, struct.error, RecursionError) as exc:
@@ -156,18 +161,18 @@ def _read_keys(database: Database, state: State) -> tuple[dict[bytes, bytes], li
         revision = int.from_bytes(revision_key[:8], "big")
         entry = Message(value)
         # `etcdutl snapshot restore --bump-revision` writes a row that has only a revision.
-        stored = stored_key(key) if (key := entry.data(1)) else _NO_KEY
+        row_key = stored_key(key) if (key := entry.data(1)) else _NO_KEY
         if revision > state.revision + 1:  # a history with a gap cannot be replayed
             state.compacted, records = revision, []
         if revision >= max(state.compacted, 2):
-            records.append((revision, stored, rows.get(stored)))
+            records.append((revision, row_key, rows.get(row_key)))
 
         state.revision = max(state.revision, revision)
-        if stored == _NO_KEY or revision_key[17:] == b"t":  # 't' marks a tombstone
-            rows.pop(stored, None)
+        if row_key == _NO_KEY or revision_key[17:] == b"t":  # 't' marks a tombstone
+            rows.pop(row_key, None)
         else:
             header = revision, revision - entry.number(2), entry.number(4), entry.number(6)
-            rows[stored] = HEADER.pack(*header) + entry.data(5)
+            rows[row_key] = HEADER.pack(*header) + entry.data(5)
 
     return rows, records
 
@@ -178,7 +183,9 @@ def _add_leases(database: Database, state: State, rows: dict[bytes, bytes]) -> l
     As in etcd, the TTLs start again at the restore. The result has a message for the user if some
     keys name a lease that is missing.
     """
-    leased = [(key, lease) for key, row in rows.items() if (lease := HEADER.unpack_from(row)[3])]
+    leased_keys = [
+        (key, lease) for key, row in rows.items() if (lease := HEADER.unpack_from(row)[3])
+    ]
     for _, value in database.bucket(b"lease"):
         message = Message(value)
         if (lease_id := message.number(1)) <= 0:
@@ -190,17 +197,21 @@ def _add_leases(database: Database, state: State, rows: dict[bytes, bytes]) -> l
         rows[DEADLINES.key(deadline_ms, lease_bytes(lease_id))] = b""
         state.leases += 1
 
-    detached = 0
-    for key, lease in leased:
+    detached_count = 0
+    for key, lease in leased_keys:
         if LEASE + lease_bytes(lease) in rows:
             rows[ATTACHED + lease_bytes(lease) + key] = b""
         else:
             rows[key] = (
                 HEADER.pack(*HEADER.unpack_from(rows[key])[:3], 0) + rows[key][HEADER.size :]
             )
-            detached += 1
+            detached_count += 1
 
-    return [f"{detached} keys name a missing lease, and will not expire"] if detached else []
+    return (
+        [f"{detached_count} keys name a missing lease, and will not expire"]
+        if detached_count
+        else []
+    )
 
 
 def _read_users(database: Database) -> tuple[Users, list[str]]:
@@ -218,7 +229,8 @@ def _read_users(database: Database) -> tuple[Users, list[str]]:
     for name, value in database.bucket(b"authUsers"):
         message = Message(value)
         roles = sorted(role.decode() for role in message.repeated(3))
-        # etcd's API changes the password only of a user who has one.
+        # A user who had a password gets one that never matches. Leaving it empty would not do,
+        # because etcd's API changes the password only of a user who has one.
         password = UNUSABLE_PASSWORD if message.data(2) else ""
         users = users.with_user(User(name.decode(), tuple(roles), password))
         if password:

@@ -29,7 +29,8 @@ def open_source(
         where: a data directory, in use or not; a backup; or a node's configuration, with any log.
         scratch: a directory for downloaded and unpacked files.
         branch: the branch of a continuous backup; None for the current branch.
-        is_copied: see `InDirectory`.
+        is_copied: for a data directory, whether to read every entry that its next node would apply,
+            and not only the entries that queries may already see.
     """
     if isinstance(where, NodeConfig):
         if unopened_log(where, where.node.data_dir / "log")[0].is_shared:

@@ -45,7 +45,7 @@ from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 
 _TIMEOUT_S = 30.0
 _COMPARED_SNAPSHOTS = 8
-"""How many snapshots back the log is read to find out whether the replicas have differed.
+"""How many snapshots back `OnServers` reads the log to find the latest comparison of replicas.
 
 A running node remembers the same number of comparisons between replicas.
 """
@@ -62,8 +62,8 @@ def on_servers(
 ) -> Iterator[OnServers]:
     """Yield a reader of the configured shared log; this must not run in an event loop.
 
-    With `only_reads`, the reader does not even write a read barrier, and so may miss the newest
-    records.
+    To find the end of the log, the reader may write a read barrier. With `only_reads`, it avoids
+    that write if the store has `SupportsPeek`, and so may miss the newest records.
     """
     with _store_of(config, may_create) as (store, identity, format, loop):
         yield OnServers(store, identity, format, scratch, loop, may_be_filling, only_reads)
@@ -108,7 +108,8 @@ def _store_of(
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         loop = runner.get_loop()
         try:
-            # Without an identity, a store would create a log that is missing.
+            # The identity is looked up first, because a store that is opened without an identity
+            # would create a missing log.
             if not (identity or may_create or (identity := runner.run(shared.find_identity()))):
                 raise MissingLogError(f"{shared.store.name} does not exist; check the URL")
             yield shared.store, identity, format, loop
@@ -155,8 +156,8 @@ class OnServers:
 
         start = self._published[max(self._published)].position.sequence if self._published else None
         with suppress(PurgedError):
-            found: Found = self._run(find_header(read, start, self._tail))
-            return found.header
+            search_result: Found = self._run(find_header(read, start, self._tail))
+            return search_result.header
         return None
 
     def refresh(self) -> None:
@@ -164,9 +165,9 @@ class OnServers:
         published = self._run(self._manifest.published(may_be_filling=self._may_be_filling))
         self._published = {snapshot.metadata.last_included: snapshot for snapshot in published}
         self.origin = published[0].origin if published else None
-        """The last log id of the first snapshot that the log ever had; None without snapshots."""
+        """The id of the last entry in the log's first snapshot ever; None without snapshots."""
         self.newest = published[0].metadata.last_included if published else None
-        """The last log id of the newest snapshot; None without snapshots."""
+        """The id of the last entry in the newest snapshot; None without snapshots."""
         self.oldest = published[-1].position if published else Position()
         """The position in the log at which the retained history begins."""
 
@@ -199,7 +200,7 @@ class OnServers:
         return self._format
 
     def has_data(self) -> bool:
-        """Tell whether a node has written to the log, or it was seeded."""
+        """Tell whether the log has a published snapshot, or a record that a node has written."""
         records = chain.from_iterable(self._records(0))
         return bool(self._published) or any(map(_is_of_a_node, records))
 
@@ -213,7 +214,10 @@ class OnServers:
         return members
 
     def seal(self) -> None:
-        """End the log for good: no node reads past the seal, so none acknowledges later records."""
+        """Append the seal, a record that ends the log for good.
+
+        No node reads past the seal, so no node acknowledges a command that is appended after it.
+        """
         key = 1 + secrets.randbits(62)
         self._call("seal the log", self._store.append, key, "log", SEAL, Place(self._tail))
 
@@ -232,11 +236,11 @@ class OnServers:
             for name, address, position, _ in members
         ]
         alarm = {"divergence": divergence} if (divergence := self._divergence(members)) else {}
-        described = self._call("describe the log", self._store.describe)
+        description = self._call("describe the log", self._store.describe)
 
         space = self._run(measure(self._store))
         warning = share_warning(self._store, space, self._snapshot_bytes(), key_bytes)
-        return with_space({**described, "nodes": nodes, **alarm}, space, warning)
+        return with_space({**description, "nodes": nodes, **alarm}, space, warning)
 
     def _snapshot_bytes(self) -> int:
         """Return about how large the newest snapshot is; 0 if the store does not tell."""
@@ -248,12 +252,13 @@ class OnServers:
     def _divergence(self, members: Sequence[Member]) -> str:
         """Describe how the replicas differed at their latest comparison; empty if they agreed.
 
-        That comparison may be older than the newest snapshot, so reading begins some snapshots
-        back.
+        The comparison may be older than the newest snapshot, so this reads the log from up to
+        `_COMPARED_SNAPSHOTS` snapshots back. The result is also empty if the log is unreadable.
         """
         for start in [*self._positions][-_COMPARED_SNAPSHOTS:]:
             decoder = self._decoder(start)
-            with suppress(PurgedError, CorruptionError):  # a later snapshot's log may be readable
+            # After an error, try the next snapshot: the log from there on may be readable.
+            with suppress(PurgedError, CorruptionError):
                 for records in self._records(decoder.position.sequence):
                     decoder.read(records)
                 return decoder.divergence or decoder.difference_among(
@@ -296,10 +301,10 @@ class OnServers:
         self._run(self._manifest.download(self._published[start], file))
 
     def follow(self, start: LogId) -> Iterator[EntryBlock | None]:
-        """Yield the entries after the log id `start` for ever, and None at each end of the log.
+        """Yield the entries after the log id `start` for ever, and None whenever it has caught up.
 
-        A None means that the caller has all entries that the log had when the caller resumed after
-        the previous None.
+        At a None, the caller has all entries that were in the log when the caller resumed this
+        iterator after the previous None.
         """
         decoder = self._decoder(start)
         place = Place(decoder.position.sequence)
@@ -351,7 +356,7 @@ def _is_of_a_node(record: Record) -> bool:
 
 
 def unopened_log(config: NodeConfig, directory: Path) -> tuple[CommitLog, Any]:
-    """Return the configured log and its options."""
+    """Create the configured commit log without opening it; return it and its parsed options."""
     backend = find(LogBackend, config.log.engine)
     options = structure_options(backend, config.log.options)
     return backend.factory(directory, options), options

@@ -35,7 +35,7 @@ from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 OLDEST = Moment(-1)
 """Stands for the beginning of the retained history."""
 _SKEW_MS = 1000
-"""An entry's time that is ahead by less than this is attributed to clock skew between hosts."""
+"""A clock that was ahead by at most this much counts as normal skew, and causes no warning."""
 NO_START = "no snapshot reaches the log; 'dengine-sm recover' shows what is left"
 
 logger = logging.getLogger("dengine_sm.snapshots")
@@ -114,7 +114,7 @@ class LogRange:
 
     @property
     def warning(self) -> str:
-        """A warning if a clock that was ahead may have cut this range short; else empty."""
+        """The text that warns the user of `misdated` entries; empty if there are none."""
         return (
             f"the commits at positions {self.last.index + 1} to {self.last.index + self.misdated} "
             "are left out, but some may have been made before that time: the clock was ahead. "
@@ -133,15 +133,17 @@ class LogRange:
 
 
 def range_of(source: Source, since: Moment | None, until: Moment | None) -> LogRange:
-    """Return the range that ends at `until`, and whose snapshot is not after `since`.
+    """Return a snapshot at or before `since`, and the log entries from it up to `until`.
 
-    To find each end of the range, this scans the log after one snapshot. Callers need both
-    positions before the first entry: a node sends them first, and a position outside the history
-    must not produce output.
+    To find the log positions of `since` and `until`, this scans the log after one snapshot for
+    each. Both positions have to be known before the first entry is read. One reason is that a node
+    sends them ahead of the entries. The other is that a position outside the history must be
+    refused before there is any output.
 
     Args:
         source: the snapshots and the log.
-        since: None for the same as `until`. A point before the retained history means its start.
+        since: None for the same as `until`. A point before the retained history means the start of
+            that history.
         until: None for the present.
 
     Raises:
@@ -193,7 +195,10 @@ def _despite_damage() -> Iterator[None]:
 
 
 def first_format(source: Source) -> str:
-    """Return the format at the first entry; a custom machine may have changed its version since."""
+    """Return the machine's snapshot format as it was at the log's first entry.
+
+    It differs from `source.format` if a custom machine has changed its version since then.
+    """
     if not is_built_in(source.format):
         with _despite_damage():
             for block in source.blocks(LogId.ZERO):
@@ -203,10 +208,10 @@ def first_format(source: Source) -> str:
 
 
 def _misdated(source: Source, starts: list[LogId], last: LogPosition) -> int:
-    """Return how many entries follow `last`, if a clock that was ahead dated the first; else 0.
+    """Return the number of entries after `last`, if the first of them is dated too late; else 0.
 
-    The times in a log never go back, so such a clock misdates all entries until the real time
-    catches up.
+    An entry is dated too late if its host's clock was ahead. The times in a log never go back, so
+    such a clock misdates all entries until the real time catches up.
 
     Each entry also records the elapsed time, which never runs ahead. That reveals the wrong clock:
     if a later entry is dated 15:00 and an hour has elapsed in between, the first entry cannot be
@@ -244,7 +249,11 @@ def _is_after(moment: Moment, last: LogPosition) -> bool:
 
 
 def _position(source: Source, starts: list[LogId], moment: Moment | None) -> LogPosition | None:
-    """Return the last position up to a point in time; None if the history begins after that."""
+    """Return the log's last position at or before `moment`, which is a time or a log index.
+
+    A `moment` of None stands for the end of the log. The result is None if the history begins after
+    `moment`.
+    """
 
     def has_passed(index: int, time_ms: int) -> bool:
         if moment is None:
@@ -334,12 +343,15 @@ class InDirectory:
         return snapshot
 
     def blocks(self, start: LogId) -> Iterator[EntryBlock]:
-        """Read the log up to its synced end."""
+        """Yield the entries after the log id `start`; `is_copied` decides up to which entry."""
         tail = Tail(self._log, start) if self._is_copied else tail_of(self._log.parent, start)
         return tail.read()
 
     def follow(self, start: LogId) -> Iterator[EntryBlock | None]:
-        """Yield the entries after the log id `start` for ever, and None at each end of the log."""
+        """Yield the entries after the log id `start` for ever, and None whenever it has caught up.
+
+        This never waits, so the caller has to pause after a None.
+        """
         tail = tail_of(self._log.parent, start)
         directory = DataDirectory(self._log.parent)
         while True:
@@ -358,7 +370,7 @@ class InBackup:
         self.format = self._snapshot.metadata.format
 
     def starts(self) -> list[LogId]:
-        """Return the backup's position."""
+        """Return a list with only the id of the backup's last entry."""
         return [self._snapshot.metadata.last_included]
 
     def time_at(self, start: LogId) -> int:

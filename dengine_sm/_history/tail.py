@@ -16,6 +16,7 @@ def tail_of(data_dir: Path, last: LogId) -> Tail:
     after that end. The entry was not acknowledged, and may not be on the disk yet, so no reader may
     see it until the next node has synced it.
     """
-    # A node writes STATE only after it has corrected SYNCED. So SYNCED is exact if STATE shows that
-    # a node has opened the directory since the last boot.
+    # A power failure can leave SYNCED out of date. A node corrects SYNCED before it writes the file
+    # STATE. So SYNCED is exact if STATE shows that a node has opened the directory since the last
+    # boot.
     return Tail(data_dir / "log", last, has_node=DataDirectory(data_dir).was_opened_since_boot())

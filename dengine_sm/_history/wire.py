@@ -1,10 +1,14 @@
-"""Sends a `LogRange` from a node to the command line, as CBOR items, each after its size.
+"""Sends a `LogRange` from a node to the command line.
 
-[format, first, last, oldest]             the positions as [index, time]
-bytes                                     a piece of the snapshot's tar archive
-[first index, term, times, commands]      a block; then the positions of its envelopes, if any
+The range is a series of CBOR items, each after its size in 8 bytes. The items come in this order:
+
+Item                                      Meaning
+[format, first, last, oldest]             fields of `LogRange`; each position is [index, time]
+bytes                                     a piece of the snapshot's tar archive; any number of them
+[first index, term, times, commands]      a block of entries; any number of them. If some commands
+                                          are envelopes, a fifth element lists their offsets
 null                                      ends the blocks; release 0.3.0 reads and sends no more
-[misdated]                                the value of `LogRange.misdated`
+[misdated]                                the number of entries that may be dated too late
 """
 
 from __future__ import annotations
@@ -49,7 +53,11 @@ def _fields_of(block: EntryBlock) -> list[Any]:
 
 
 def range_in(file: BinaryIO, scratch: Path) -> LogRange:
-    """Return the log range in a file, which must stay open; the snapshot goes into `scratch`."""
+    """Read a log range from a file with the output of `pieces_of`.
+
+    The snapshot is unpacked into `scratch`. The file must stay open while the range's blocks are
+    used.
+    """
     items = _items(file)
     snapshot = None
     format, *positions = next(items)
