@@ -16,11 +16,14 @@ A = TypeVar("A")
 _MAX_ITEMS = 1024
 _MAX_BYTES = 1 << 20
 _OF_ONE_CALLER = {"INVALID_ARGUMENT", "PERMISSION_DENIED", "RESOURCE_EXHAUSTED", "UNIMPLEMENTED"}
-"""The error codes that the items of a single caller may have caused for a whole request."""
+"""The error codes with which a shared request may fail because of one caller's items alone.
+
+After such an error, each caller's items are sent again separately.
+"""
 
 
 class Batcher(Generic[A]):
-    """Sends the items that callers submit in one turn of the event loop as one request.
+    """Combines the items that callers submit in one turn of the event loop into few requests.
 
     Args:
         send: returns an answer for each item, in order.
@@ -34,10 +37,10 @@ class Batcher(Generic[A]):
         self._send = send
         self._of_one_caller = _OF_ONE_CALLER | {"INTERNAL"} if is_read else _OF_ONE_CALLER
         self._waiting: dict[bool, list[_Caller[A]]] = {}
-        """The waiting callers, grouped by whether they are spared in an overload.
+        """The waiting callers, by whether they are spared: a server never sheds a spared call.
 
-        The groups are sent separately, because a server sheds a request only as a whole, and each
-        request is sent in the context of its first caller.
+        The two groups are sent separately, because a server sheds a request only as a whole. A
+        request counts as spared if its first caller is, since it is sent in that caller's context.
         """
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -67,10 +70,10 @@ class Batcher(Generic[A]):
 
         `kind` selects the callers: True for those that are spared, and False for the others.
         """
-        waiting = self._waiting.pop(kind)
+        callers = self._waiting.pop(kind)
         batch: list[_Caller[A]] = []
         count = size_bytes = 0
-        for caller in waiting:
+        for caller in callers:
             caller_bytes = sum(map(len, caller[0]))
             if batch and (
                 count + len(caller[0]) > _MAX_ITEMS or size_bytes + caller_bytes > _MAX_BYTES

@@ -49,7 +49,8 @@ _OF_ONE_SERVER = {Status.FAILED_PRECONDITION, Status.UNAVAILABLE, Status.DEADLIN
 _OF_THE_LOGIN = {Status.UNAUTHENTICATED, Status.PERMISSION_DENIED}
 """The statuses of a refused login or a missing right, for which a later retry cannot help.
 
-They count as `is_lasting` even from a proxy or an earlier release, which do not mark them.
+An error with such a status counts as `is_lasting` even if the sender has not marked it so. Proxies
+and servers of earlier releases send no such mark.
 """
 _NO_LEADER = "etcdserver: no leader"
 """The message of etcd's services when the log is out of reach and no command was committed."""
@@ -76,7 +77,7 @@ async def pause_after(error: ClientError, backoff: Backoff) -> None:
     """Pause while the servers come back, or raise the error if a retry would not help."""
     if error.is_lasting or error.code not in ("UNAVAILABLE", "DEADLINE_EXCEEDED"):
         raise error
-    # A refusal costs the node little, so the client asks again soon.
+    # A node that is cut off refuses a call cheaply, so the client asks it again within a second.
     await backoff.pause(1.0 if isinstance(error, NodeCutOffError) else math.inf)
 
 
@@ -127,9 +128,10 @@ class Servers:
         self.current = 0
         """Index of the server to ask first."""
         self._refusing: set[int] = set()
-        """The indexes of the servers that have ended a stream with an `is_lasting` error.
+        """The indexes of the servers that have ended a stream with an error that a retry repeats.
 
-        Any other error of a stream empties the set.
+        That is an `is_lasting` error, a refused login or a missing right. Any other error of a
+        stream empties the set.
         """
         self._loop: asyncio.AbstractEventLoop | None = None
 
@@ -202,7 +204,10 @@ class Servers:
         in_session: bool = False,
         timeout_s: float | None = None,
     ) -> Response:
-        """Call a server, and after a failure the others, unless a write could then run twice.
+        """Call a server, and fail over to the next if that one is unavailable or too slow.
+
+        There is no failover if a write could then run twice, or after an error that is not specific
+        to one server.
 
         Each server gets an equal share of the time to connect, and to answer a call that can be
         repeated. A write that cannot be repeated waits for the server that it was sent to until
@@ -262,9 +267,10 @@ class Servers:
 
         Args:
             path: the method's path.
-            stack: ends the call, and translates its errors. This method is not an
-                `asynccontextmanager`, because its callers are async generators: an event loop that
-                shuts down would close the context manager's generator while they still use it.
+            stack: when it exits, it ends the call and converts an `RpcError` to a `ClientError`.
+                This method is not an `asynccontextmanager`, because its callers are async
+                generators. An event loop that shuts down closes all async generators, and so would
+                close the context manager's generator while its caller still uses it.
             needs_leader: whether the call also fails when its node is cut off from the log.
 
         Raises:

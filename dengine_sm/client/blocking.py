@@ -42,7 +42,7 @@ class _Blocking(Generic[T_co]):
         self._loop = loop
 
     def _each(self, items: AsyncGenerator[R] | Changes[R]) -> Iterator[R]:
-        """Yield what an async iterator yields."""
+        """Yield the items of an async iterator, and block while the loop thread fetches each."""
 
         async def turn() -> tuple[R] | None:
             async for item in items:
@@ -116,7 +116,8 @@ class BlockingLease(_Blocking[LeaseT]):
         return self
 
     def __exit__(self, *exc_info: Any) -> None:
-        with suppress(ClientError):  # the client was closed first; the lease ends by itself
+        # If the client was closed first, the lease cannot be revoked, but it expires by itself.
+        with suppress(ClientError):
             self._loop.run(self._inner.__aexit__(*exc_info))
 
     @property
@@ -218,7 +219,7 @@ class BlockingClient(_Blocking[Client]):
     watch = _iterating(Client.watch)
 
     def once(self, key: str) -> BlockingOnce:
-        """Return what runs a command under an idempotency key; see `Client.once`."""
+        """Return an object that runs a command under an idempotency key; see `Client.once`."""
         return BlockingOnce(self._inner.once(key), self._loop)
 
     def watch_query(

@@ -122,8 +122,9 @@ class Lease:
 class Lock(Lease):
     """A lock that one holder has at a time, in the order in which they asked.
 
-    A process that was paused may go on after it has lost the lock. So let the storage refuse it:
-    by `guard` in a transaction, or by a `token` that is lower than one it has seen.
+    A process that was paused may go on after it has lost the lock, so the storage has to refuse its
+    writes. Either put `guard` into each transaction, or pass `token` to an external storage that
+    refuses a token lower than one it has seen.
 
     `etcdctl lock NAME` and Go's `concurrency.Mutex` also wait for any other key under `NAME/`, so
     keep that prefix free if you use them.
@@ -203,8 +204,8 @@ class Lock(Lease):
         read_queue = partial(_queue, self._servers, prefix, 2, **up_to_own_key)
         queue, revision = await until_answered(read_queue)
         async with self._limited():
-            while older := self._older(queue):
-                await _wait_changed(self._servers, older, None, revision + 1)
+            while previous_key := self._older(queue):
+                await _wait_changed(self._servers, previous_key, None, revision + 1)
                 queue, revision = await until_answered(read_queue)
 
     def _older(self, queue: list[Any]) -> bytes | None:
@@ -230,7 +231,8 @@ class Lock(Lease):
         """Give up the lock when another client deletes its key, or revokes its lease."""
         await asyncio.wait([self._turn])
         while True:
-            await asyncio.sleep(_PAUSE_S)  # a briefly held lock thus never starts a watch
+            # Pause first, so that a lock that is held only briefly never starts a watch.
+            await asyncio.sleep(_PAUSE_S)
             with suppress(ClientError):
                 response = await _range(self._servers, key=self.key, keys_only=True)
                 if not response.kvs:
@@ -269,10 +271,10 @@ class Leadership(Lock):
 
 
 class Election:
-    """Chooses one of many processes.
+    """Chooses one of many processes as the leader.
 
     Args:
-        servers: where it takes place.
+        servers: the servers that store the election's keys.
         name: of the election.
         ttl: seconds, after which a leader that is gone is replaced.
     """
@@ -326,7 +328,10 @@ async def call_lease(
     timeout_s: float | None = None,
     **fields: Any,
 ) -> Any:
-    """Call etcd's service for leases; see `Servers.call`."""
+    """Call a method of etcd's `Lease` service, such as `LeaseGrant`, and return its response.
+
+    `fields` are the fields of the request. `writes` and `timeout_s` are as for `Servers.call`.
+    """
     request = getattr(pb, f"{method}Request")(**fields)
     response_type = getattr(pb, f"{method}Response")
     path = f"/etcdserverpb.Lease/{method}"
@@ -347,8 +352,8 @@ async def _queue(
 ) -> tuple[list[Any], int]:
     """Return the first `length` keys in a lock's queue, and the store's revision.
 
-    Unrelated keys may have the prefix, too. A key belongs to the queue only if it is named after
-    its lease.
+    Unrelated keys may have the prefix, too. A key belongs to the queue only if the rest of its name
+    is the id of its own lease, in hexadecimal.
     """
     key, end = range_of(prefix)
     limit = length

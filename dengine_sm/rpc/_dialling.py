@@ -27,8 +27,9 @@ async def dial(
 ) -> tuple[asyncio.Transport, P]:
     """Connect to `HOST:PORT` or `unix:/PATH`; the caller limits the time.
 
-    Each attempt at an address of the host has its own protocol, which is passed to `on_cancel` if
-    the attempt is cancelled.
+    A host name may have several IP addresses, which are tried in overlapping attempts. Each attempt
+    gets its own protocol from `new_protocol`. If an attempt is cancelled, `on_cancel` is called
+    with that protocol.
     """
     name = _name_in(address) if context else None
     loop = asyncio.get_running_loop()
@@ -55,7 +56,10 @@ def _name_in(address: str) -> str:
 
 
 class _Reading(asyncio.StreamReaderProtocol):
-    """A protocol with its own reader, which the end of another attempt to connect cannot affect."""
+    """A protocol with its own `StreamReader`.
+
+    If the attempts to connect shared a reader, the end of a losing attempt would end it for all.
+    """
 
     def __init__(self) -> None:
         self.reader = asyncio.StreamReader()
@@ -63,7 +67,7 @@ class _Reading(asyncio.StreamReaderProtocol):
 
 
 async def expects_tls(address: str) -> bool:
-    """Tell whether a server answers the first message of a TLS handshake."""
+    """Tell whether a server speaks TLS: whether it answers a client hello with a TLS record."""
     with suppress(OSError):
         async with asyncio.timeout(_ASK_S):
             transport, reading = await dial(address, _Reading, None)

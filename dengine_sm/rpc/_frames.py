@@ -11,7 +11,8 @@ from hpack import Decoder, HPACKError, OversizedHeaderListError
 from hpack.hpack import encode_integer
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-FRAME_HEAD = struct.Struct(">IBI")  # length and kind, flags, stream
+FRAME_HEAD = struct.Struct(">IBI")
+"""A frame's head: its length (3 bytes) and kind (1 byte) as one number, flags, and stream id."""
 MAX_FRAME = 16_384
 WINDOW = 65_535
 """The bytes that each side may send on a stream until the other side grants more."""
@@ -125,9 +126,9 @@ class HeaderReader(Generic[T]):
         Raises:
             FrameError: the block is malformed or too large; the connection cannot go on.
         """
-        known = self._known.get(block)
-        if known is not None:
-            return known
+        cached_result = self._known.get(block)
+        if cached_result is not None:
+            return cached_result
 
         entries = self._decoder.header_table.dynamic_entries
         before = len(entries), entries[0] if entries else None

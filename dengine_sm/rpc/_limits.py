@@ -118,8 +118,9 @@ class Memory:
         until it returns True.
 
         Returns:
-            False if the queue of waiting messages is full. The queue is limited, because the first
-            bytes of each waiting message already take memory, and a whole message must still fit.
+            False if the message can neither get memory nor wait, because the queue is full. The
+            first bytes of each waiting message already take memory, so a longer queue could leave
+            no room to receive any message whole.
         """
         waiting = self._total.waiting
         if enter():

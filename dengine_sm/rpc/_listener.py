@@ -102,7 +102,7 @@ class Listener:
         limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         for _ in range(_AT_ONCE):
             try:
-                accepted = uninherited(lambda: listening.accept()[0])
+                client_socket = uninherited(lambda: listening.accept()[0])
             except (BlockingIOError, ConnectionAbortedError):
                 return
             except OSError as exc:
@@ -111,15 +111,16 @@ class Listener:
                 self._loop.call_later(_RETRY_S, self._resume, listening)
                 return
 
-            # A new descriptor has the lowest free number, so the highest ones stay free for files.
-            if 0 < limit - limit // 8 <= accepted.fileno():
-                accepted.close()
+            # The system gives a new socket the lowest free descriptor. So closing the sockets in
+            # the top eighth of the limit keeps those descriptors free for the process's files.
+            if 0 < limit - limit // 8 <= client_socket.fileno():
+                client_socket.close()
                 self._warn(f"the limit of {limit} open files is nearly reached; raise 'ulimit -n'")
                 continue
 
-            task = self._loop.create_task(self._set_up(accepted))
+            task = self._loop.create_task(self._set_up(client_socket))
             self._connecting.add(task)
-            task.add_done_callback(partial(self._end_set_up, accepted))
+            task.add_done_callback(partial(self._end_set_up, client_socket))
 
     async def _set_up(self, accepted: socket.socket) -> None:
         if accepted.family != socket.AF_UNIX:
@@ -138,7 +139,10 @@ class Listener:
 
 
 def _is_supported(family: socket.AddressFamily) -> bool:
-    """Tell whether the kernel has an address family; a name may resolve to IPv6 without it."""
+    """Tell whether the kernel supports an address family.
+
+    A host name may resolve to an IPv6 address even if the kernel has no IPv6.
+    """
     try:
         socket.socket(family).close()
     except OSError:

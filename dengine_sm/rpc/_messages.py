@@ -48,7 +48,9 @@ class RpcError(Exception):
         self.status = status
         self.message = message
         self.is_lasting = is_lasting
-        """Whether a later retry would fail too. It is sent as a trailer that other clients ignore.
+        """Whether a later retry would fail too.
+
+        The server sends this flag as a trailer, which other gRPC clients ignore.
         """
 
 
@@ -56,7 +58,7 @@ LASTING_TRAILER = b"dengine-sm-lasting"
 
 
 def encode_message(message: str) -> bytes:
-    """Return a status message as `grpc-message` carries it."""
+    """Percent-encode an error's text for the trailer `grpc-message`."""
     return quote(message, safe=" !\"#$&'()*+,/:;<=>?@[\\]^`{|}").encode()
 
 
@@ -68,7 +70,7 @@ def decode_timeout(value: str) -> float:
 
 
 def encode_timeout(seconds: float) -> str:
-    """Return seconds as `grpc-timeout`, in milliseconds if they fit."""
+    """Format seconds for the header `grpc-timeout`, in milliseconds if those fit its 8 digits."""
     milliseconds = max(0, int(seconds * 1000))
     if milliseconds < 10**8:
         return f"{milliseconds}m"
@@ -76,7 +78,7 @@ def encode_timeout(seconds: float) -> str:
 
 
 def pack(message: bytes, gzip: bool = False) -> bytes:
-    """Return a message as DATA frames carry it."""
+    """Return a message with gRPC's 5-byte prefix before it, and compress it if `gzip` is set."""
     if gzip:
         message = zlib.compress(message, 1, wbits=31)
     return PREFIX.pack(gzip, len(message)) + message

@@ -1,4 +1,8 @@
-"""A gRPC server."""
+"""A gRPC server.
+
+An answer is *oversized* if it is larger than a quarter of `Limits.output_bytes`. The server exempts
+one oversized answer at a time from that limit.
+"""
 
 from __future__ import annotations
 
@@ -49,13 +53,13 @@ class ServerConnection(Connection[Request]):
         self._server = server
 
     def headers_received(self, stream_id: int, headers: Request, ended: bool) -> None:
-        """Start a call for new headers, or end the request of an open call for trailers."""
+        """Start a call if the headers open a new stream; else treat them as a call's trailers."""
         if stream_id <= self.last_stream:
             self._trailers_received(stream_id, headers, ended)
             return
 
         if self.is_draining:
-            return  # GOAWAY has told the client that this is ignored
+            return  # our GOAWAY has told the client that new streams are ignored
         if not stream_id & 1:
             raise FrameError(ErrorCode.PROTOCOL_ERROR, "clients open odd streams")
 
@@ -122,7 +126,8 @@ class Server:
         unary: handlers of calls with one request and one answer, by `/package.Service/Method`.
         streaming: handlers of the other calls.
         address: `HOST:PORT`; port 0 takes any free one. Or `unix:/PATH` of a new socket file.
-        on_unknown: called before a call without a handler is refused. It may still add the handler.
+        on_unknown: called when a call has no handler. It may add the handler to `unary` or
+            `streaming`; otherwise the call is refused.
         web: answers HTTP requests that are not gRPC, on the same port.
         ssl_context: enables TLS. The server sets the context's ALPN protocols.
         limits: what clients may use.
@@ -212,13 +217,16 @@ class Server:
         for connection in list(self.connections):
             connection.tick()
 
-        stalled = [
+        stalled_connections = [
             connection
             for connection in self.connections
             if connection.stalled_s > self.limits.unread_s
         ]
-        if sum(connection.unsent_bytes for connection in stalled) > self.limits.output_bytes // 4:
-            max(stalled, key=lambda connection: connection.unsent_bytes).abort()
+        if (
+            sum(connection.unsent_bytes for connection in stalled_connections)
+            > self.limits.output_bytes // 4
+        ):
+            max(stalled_connections, key=lambda connection: connection.unsent_bytes).abort()
 
     def make_room(
         self, sender: ServerConnection | Http1Connection, size: int, stream: Stream | None = None
@@ -235,8 +243,8 @@ class Server:
 
         if size > limit // 4:
             rest = sender if isinstance(sender, Http1Connection) else stream
-            present = self._present_oversized()
-            if rest is not None and (present is None or size > present.size):
+            current_answer = self._present_oversized()
+            if rest is not None and (current_answer is None or size > current_answer.size):
                 allowed_s = self.limits.unread_s + size / _SLOWEST_BYTES_PER_S
                 self._oversized = _Oversized(sender, rest, size, time.monotonic() + allowed_s)
 
@@ -280,7 +288,7 @@ class Server:
                 oversized.sender.abort()
 
     def forget(self, connection: ServerConnection | Http1Connection | _Door) -> None:
-        """Take note that a connection is closed."""
+        """Remove a connection from `connections`, and wake `stop` if it waits for them to close."""
         self.connections.discard(connection)
         self._one_closed.set()
 

@@ -23,8 +23,8 @@ _PREFIX_BYTES, _unpack_prefix = PREFIX.size, PREFIX.unpack_from
 class Stream:
     """An HTTP/2 stream that carries gRPC messages in both directions, with bounded memory.
 
-    A small message is admitted at once or refused. A large message is admitted only when there is
-    memory for all of it, so that half-received uploads never wait for each other's memory.
+    A small message gets its memory at once, or its call is refused. A large message waits until
+    there is memory for all of it, so that half-received uploads never wait for each other's memory.
     """
 
     is_received = False
@@ -50,9 +50,9 @@ class Stream:
     ending = b""
     """Frames that follow the unsent data and end our side."""
     ends_when_sent = True
-    """Whether the stream closes once this side has sent its end.
+    """Whether the stream closes as soon as this side has sent its last frame.
 
-    That is so on a server, whereas a client still waits for the answer.
+    It is True on a server. It is False on a client, which still waits for the answer then.
     """
     is_ready = False
     """Whether the stream is in the connection's queue of streams that have data to send."""
@@ -140,9 +140,9 @@ class Stream:
         return bool(self._parts)
 
     def tick(self) -> None:
-        """Run once a second, and refuse the call if a message holds memory for too long.
+        """Refuse the call if a message has been arriving for longer than `Limits.upload_s`.
 
-        A message may take `upload_s` to arrive.
+        The connection calls this once a second while it holds memory for received bytes.
         """
         if self.is_arriving:
             self._age_s += 1
@@ -166,6 +166,7 @@ class Stream:
     def _enter(self, size: int, missing: int) -> bool:
         """Try to reserve memory for the rest of a large message, and let the peer send it.
 
+        `size` is the memory to reserve, and `missing` the number of bytes that have yet to arrive.
         Return False if the message has to go on waiting for memory.
         """
         if self.is_closed:
@@ -222,9 +223,9 @@ class Stream:
 
         message = self._messages.popleft()
         self._queued -= len(message) + PREFIX.size
-        held = min(len(message) + _OVERHEAD, self._held)
-        self._held -= held
-        self.connection.memory.release(held)
+        freed_bytes = min(len(message) + _OVERHEAD, self._held)
+        self._held -= freed_bytes
+        self.connection.memory.release(freed_bytes)
 
         room = self.read_ahead_bytes - self._queued
         if not (self.is_received or self.is_closed) and 2 * self.window < room:

@@ -58,7 +58,8 @@ def _shortened(path: str) -> Iterator[str]:
         return
 
     directory, name = os.path.split(path)
-    if hasattr(os, "O_PATH") and os.path.isdir(DESCRIPTORS):  # needs no temporary directory
+    # A path through the directory's file descriptor is short, and needs no temporary directory.
+    if hasattr(os, "O_PATH") and os.path.isdir(DESCRIPTORS):
         fd = os.open(directory, os.O_PATH)
         try:
             yield f"{DESCRIPTORS}/{fd}/{name}"

@@ -73,7 +73,7 @@ class WebCall(Call):
 
     @property
     def is_arriving(self) -> bool:
-        """Whether the end of the body is missing."""
+        """Whether the client has yet to finish sending the request's body."""
         return not self.is_received
 
     async def answer(self, handler: WebHandler) -> None:
@@ -88,7 +88,8 @@ class WebCall(Call):
             size += len(part)
             if size > self.connection.limits.message_bytes:
                 raise RpcError(Status.RESOURCE_EXHAUSTED, "the body is too large")
-            if not self._hold(len(part)):  # `async for` has released the part's memory
+            # `async for` has stopped counting the part's memory, but `parts` still holds the part.
+            if not self._hold(len(part)):
                 return
 
         if request.headers.get("content-length", str(size)) != str(size):
@@ -131,7 +132,7 @@ class WebCall(Call):
         self._finish(_frames.frame(_frames.DATA, END_STREAM, self.id))
 
     def refuse(self, error: RpcError) -> None:
-        """Answer with an error, unless an answer has begun."""
+        """Answer with 503 and the error's text, or reset the stream if an answer has begun."""
         if self.is_closed:
             return
         if self._has_begun:
@@ -192,7 +193,11 @@ class Http1Connection:
     cancel = abort
 
     def tick(self) -> None:
-        """Run once a second: abort if answers stay unread, and cancel a departed client's call."""
+        """Check the connection; the server calls this once a second.
+
+        The connection is aborted if the client has read none of its answer for `Limits.idle_s`. If
+        the client has left, its running handler is cancelled.
+        """
         before = self.unsent_bytes
         self._count_unsent()
         self.stalled_s = self.stalled_s + 1 if before == self.unsent_bytes > 0 else 0
@@ -296,7 +301,7 @@ class Http1Connection:
                 await body.aclose()
 
     async def _send_data(self, data: bytes) -> None:
-        """Send a part of the body; returns when the client has read most of it."""
+        """Send a part of the body, and wait until the transport's buffer has room again."""
         self._server.make_room(self, len(data))
         self._write(h11.Data(data=data))
         self._count_unsent()

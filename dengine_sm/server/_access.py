@@ -172,7 +172,8 @@ _NEEDED: Mapping[str, Callable[[Any], Iterable[Right]]] = {
     "/dengine_sm.v1.NodeService/Metrics": no_rights,
     "/dengine_sm.v1.NodeService/MeasureLoad": no_rights,
 }
-"""For the paths of the server's own methods, a function that returns the rights for a request."""
+"""Maps the paths of the server's own methods to a function that lists the rights a request needs.
+"""
 _LOGIN = "/etcdserverpb.Auth/Authenticate"
 
 
@@ -191,14 +192,14 @@ def _require(login: Login, rights: Iterable[Right]) -> set[Right]:
 
     Rights that name a lease are returned unchecked: the caller has to look up the lease's keys.
     """
-    leased = set()
+    lease_rights = set()
     for right in rights:
         if right.lease:
-            leased.add(right)
+            lease_rights.add(right)
         elif not login.may(right):
             text = f"user {login.user.name!r} has no role for {right}"
             raise RpcError(Status.PERMISSION_DENIED, text)
-    return leased
+    return lease_rights
 
 
 # Checking calls
@@ -208,7 +209,7 @@ class _NewestContext(ssl.SSLContext):
     """Hands each new connection to the context with the newest TLS files.
 
     A listener keeps one context for its whole life. Reloading the files into that context would
-    not be enough, because a context forgets neither a CA nor its clients' sessions.
+    not be enough, because it would still trust the old CAs, and resume its clients' old sessions.
     """
 
     newest: ssl.SSLContext
@@ -238,13 +239,16 @@ class Access:
         self._needs_login = False
         self._users: dict[str, Login] = {}
         self._logins: dict[str, Login] = {}
-        """The logins by the digest of a valid credential: any token, or a verified password."""
+        """Maps the digest of each known credential to its login.
+
+        It has all valid tokens, and the passwords that have been verified so far.
+        """
         self._checks: dict[tuple[str, str], asyncio.Task[Login | None]] = {}
         self._one_at_a_time = asyncio.Lock()
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        """A lock for each client address, which a password check takes before it queues.
+        """A lock for each client address, which a password check takes before `_one_at_a_time`.
 
-        Each address thus has one place in the queue, and the addresses take turns.
+        So only one check of each address waits for `_one_at_a_time`, and the addresses take turns.
         """
         self._use(Users())
         self._seen = self._versions()
@@ -254,10 +258,12 @@ class Access:
 
     def needs_login(self) -> bool:
         """Tell whether clients have to log in; first reload the users if they have changed."""
-        stored = self._node.users()
-        if stored is not self._stored and stored is not None:  # None means a stopped node
-            self._use(Users.from_command(stored))
-            self._stored = stored
+        encoded_users = self._node.users()
+        if (
+            encoded_users is not self._stored and encoded_users is not None
+        ):  # None means a stopped node
+            self._use(Users.from_command(encoded_users))
+            self._stored = encoded_users
         return self._needs_login
 
     def _use(self, users: Users) -> None:
@@ -329,7 +335,9 @@ class Access:
     # Calls
 
     def check(self, call: Call, request: Any) -> Awaitable[None] | None:
-        """Authenticate the caller, and check that one of the caller's roles covers the request.
+        """Authenticate the caller, and check that the caller's roles cover the request.
+
+        Nothing is checked if the server needs no login, or if the call is etcd's `Authenticate`.
 
         Returns:
             None if the check is complete, or else an awaitable that completes it. For example, a
@@ -367,7 +375,8 @@ class Access:
     def granted(self, call: Call) -> tuple[Any, ...] | None:
         """Return a caller's current name, roles and permissions; None for an invalid login.
 
-        A stream compares two results to notice that the caller's rights have changed.
+        A stream compares two results to notice that the caller's rights have changed. The result is
+        an empty tuple if the server needs no login.
         """
         if not self.needs_login():
             return ()
@@ -387,8 +396,8 @@ class Access:
             # Check it as a custom machine's query, although its bytes may look like a `Machine`'s
             # call.
             path = path.replace("WatchQuery", "Query")
-        leased = _require(login, _rights_for(path)(request))
-        return self._check_leased(login, leased) if leased else None
+        lease_rights = _require(login, _rights_for(path)(request))
+        return self._check_leased(login, lease_rights) if lease_rights else None
 
     async def _check_leased(self, login: Login, rights: Iterable[Right]) -> None:
         for right in rights:
@@ -398,6 +407,8 @@ class Access:
     async def check_request(self, headers: Mapping[str, str], rights: Iterable[Right]) -> None:
         """Authenticate the sender of an HTTP request, and check that a role covers each right.
 
+        Nothing is checked if the server needs no login.
+
         Raises:
             RpcError: the request is refused.
         """
@@ -405,14 +416,17 @@ class Access:
             return
         if authorization := headers.get("authorization"):
             login = self._known(authorization) or await self.log_in(authorization)
-        elif certified := self._users.get(_common_name(client_certificate.get())):
-            login = certified
+        elif certificate_login := self._users.get(_common_name(client_certificate.get())):
+            login = certificate_login
         else:
             raise RpcError(Status.UNAUTHENTICATED, NOT_LOGGED_IN)
         _require(login, rights)
 
     def guard(self, pages: WebHandler) -> WebHandler:
-        """Wrap `pages` so that only logged-in users see them, whatever their roles."""
+        """Wrap `pages` so that they need a login, of any user, if the server needs logins.
+
+        The health checks, such as `/readyz`, stay open to everybody.
+        """
 
         async def answer(method: str, path: str, headers: Mapping[str, str], body: bytes) -> Any:
             authorization = headers.get("authorization", "")
@@ -470,9 +484,9 @@ class Access:
             return None
 
         login = self._users.get(name)
-        stored = (login and login.user.password) or UNUSABLE_PASSWORD
+        stored_password = (login and login.user.password) or UNUSABLE_PASSWORD
         async with self._turns.setdefault(host, asyncio.Lock()), self._one_at_a_time:
-            token = await asyncio.to_thread(check_password, password, stored)
+            token = await asyncio.to_thread(check_password, password, stored_password)
 
         if login is not None and token is not None:
             return attrs.evolve(login, token=token)
@@ -484,8 +498,10 @@ class Access:
 def refuse_foreign(pages: WebHandler, listen: str, advertise: str) -> WebHandler:
     """Wrap `pages` so that a foreign web site cannot use them through a user's browser.
 
-    A site can give its own name the address 127.0.0.1 (DNS rebinding). So a server that only this
-    host reaches must be called by an IP address, `localhost`, or the name that it advertises.
+    A request is refused if it has an `Origin` that differs from its `Host`. That is not enough,
+    because a site can give its own name the address 127.0.0.1 (DNS rebinding). So a server that
+    listens on a loopback address must also be called by an IP address, `localhost`, or the name
+    that it advertises. The health checks, such as `/readyz`, are never refused.
     """
     names = {"", "localhost", _host_of(advertise)}
 

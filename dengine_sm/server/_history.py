@@ -25,7 +25,8 @@ from dengine_sm.rpc import RpcError, Status
 
 async def purge(node: Node) -> node_pb.PurgeResponse:
     """Answer the call `Purge`: erase the history, and name the files that no purge deletes."""
-    from dengine_sm._admin import purge as erasing  # it loads the key-value machine
+    # This is imported late, because it loads the key-value machine.
+    from dengine_sm._admin import purge as erasing
 
     try:
         index = await erasing.purge(node)
@@ -34,10 +35,10 @@ async def purge(node: Node) -> node_pb.PurgeResponse:
     except erasing.StillFullError as exc:
         raise RpcError(Status.FAILED_PRECONDITION, str(exc)) from exc
 
-    others = await in_thread(
+    other_files = await in_thread(
         erasing.others_in, node.config.node.data_dir, core_of(node).directory.state
     )
-    return node_pb.PurgeResponse(index=index, others=map(printable, others))
+    return node_pb.PurgeResponse(index=index, others=map(printable, other_files))
 
 
 async def history_start(node: Node) -> node_pb.Moment | None:

@@ -83,7 +83,7 @@ class Limits:
     _max_answer_bytes: int
 
     def admit(self, size: int) -> None:
-        """Refuse a command while the quota is used up."""
+        """Raise an `HttpError` (507) for a command of `size` bytes if the quota is used up."""
         if self._space.is_limited:
             try:
                 self._space.admit(size)
@@ -91,7 +91,7 @@ class Limits:
                 raise HttpError(507, "NoSpace", exc.message) from exc
 
     def limited(self, answer: bytes) -> bytes:
-        """Return an answer, unless it is too long."""
+        """Return an answer unchanged, or raise an `HttpError` (400) if it is too long."""
         if len(answer) > self._max_answer_bytes:
             text = f"the answer has {len(answer)} bytes, expected at most {self._max_answer_bytes}"
             raise HttpError(400, "AnswerTooLarge", f"{text}: ask for less")
@@ -104,14 +104,14 @@ def json_line(data: object) -> bytes:
 
 
 def require_method(method: str, *allowed: str) -> None:
-    """Refuse a request with any other method."""
+    """Raise an `HttpError` (405) unless the request's HTTP method is one of `allowed`."""
     if method not in allowed:
         text = ", ".join(allowed)
         raise HttpError(405, "MethodNotAllowed", f"expected {text}", allow=text)
 
 
 def require_type(headers: Mapping[str, str], expected: str) -> None:
-    """Refuse a request with another content type."""
+    """Raise an `HttpError` (415) unless the request has the content type `expected`."""
     # This also stops cross-site requests: an HTML form cannot send our content types, and a script
     # of another site would need a CORS preflight.
     if headers.get("content-type", "").partition(";")[0].strip().lower() != expected:
@@ -119,7 +119,10 @@ def require_type(headers: Mapping[str, str], expected: str) -> None:
 
 
 def brief_text(error: QueryError) -> str:
-    """Return a query error's message, shortened and valid as UTF-8, since it may quote a query."""
+    """Return a query error's message, cut to 4,000 characters and made valid as UTF-8.
+
+    The message may quote the query, which can be long and can have any bytes.
+    """
     return str(error)[:4000].encode(errors="backslashreplace").decode()
 
 

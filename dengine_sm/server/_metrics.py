@@ -127,7 +127,8 @@ def _node_metrics(node: Node, is_ready: bool) -> Iterator[Metric]:
             ),
             "dengine_sm_backup_failing": ("1 while the backup has an error.", bool(backup.error)),
         }
-    if quota := node.config.server.quota_bytes:  # omit a quota of 0: alerts divide by it
+    # A quota of 0 means no quota. It is left out, because alert rules divide by this metric.
+    if quota := node.config.server.quota_bytes:
         gauges["etcd_server_quota_backend_bytes"] = ("Quota of the stored state.", quota)
     for name, (text, value) in gauges.items():
         yield GaugeMetricFamily(name, text, value)

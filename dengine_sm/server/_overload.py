@@ -1,8 +1,9 @@
 """Holds back or sheds, during an overload, the commands and queries that come with a deadline.
 
-Such a request passes a `Gate`, unless it is marked as spared; see `_base/overload/gate.py`. A shed
-request has not reached the node. Its status is RESOURCE_EXHAUSTED, from which the clients of all
-releases know that nothing was committed, and after which they try no other server.
+Such a request passes a `Gate`, which makes surplus requests wait in an overload; see
+`_base/overload/gate.py`. A request that is marked as spared skips the gate. A shed request has not
+reached the node. Its status is RESOURCE_EXHAUSTED, from which the clients of all releases know that
+nothing was committed, and after which they try no other server.
 """
 
 from __future__ import annotations
@@ -82,9 +83,10 @@ class GatedMethod:
         return _counted(response, gate, ticket)
 
     def _count(self, request: Any) -> tuple[int, int]:
-        """Count the calls of a request, and those of them that only open sessions.
+        """Return the number of calls in a request, and how many of them only open a session.
 
-        Clients open many sessions when an overload begins, which would make the node look fast.
+        The gate leaves the second kind out when it measures the node's speed. Clients open many
+        sessions when an overload begins, and those cheap calls would make the node look fast.
         """
         if self._name == "ApplyCommands":
             return max(1, len(request.commands)), countOf(request.commands, _OPEN_SESSION)
@@ -113,7 +115,10 @@ class GatedMethod:
 
 
 async def _counted(response: Awaitable[Any], gate: Gate, ticket: Ticket) -> Any:
-    """Await the response to a request that has begun without an overload, in the request's task."""
+    """Await the response to a request, and have the gate count the request as running meanwhile.
+
+    This is for a request that has begun while there was no overload. It runs in the request's task.
+    """
     LIMIT.set(gate.count(ticket))
     try:
         result = await response

@@ -1,4 +1,4 @@
-"""`ServerPart`: the routes, metrics and purge of a `Machine`, which the server asks it for."""
+"""`ServerPart`: the interface through which the server uses what only a `Machine` offers."""
 
 from __future__ import annotations
 
@@ -50,13 +50,16 @@ class ServerPart(Protocol):
         """Add the queries that another process reports to the node's metrics."""
 
     async def answer_page(self, node: Node, request: PageRequest, limits: Limits) -> Answer:
-        """Answer an HTTP request under `/machine/`, or raise what `http_error` translates."""
+        """Answer an HTTP request under `/machine/`.
+
+        The caller turns an exception into an error response, with `http_error`.
+        """
 
     def metrics(self, node: Node) -> Iterable[Metric]:
         """Return the metrics of commands, queries, timers and tasks."""
 
     async def erase(self, node: Node) -> None:
-        """Remove what the state still has of deleted values, as the first step of a purge."""
+        """Remove what the state still has of deleted values; a purge calls this."""
 
 
 def part_of(node: Node) -> ServerPart | None:
@@ -67,8 +70,9 @@ def part_of(node: Node) -> ServerPart | None:
 def required_part(node: Node) -> ServerPart:
     """Return the node's `ServerPart`, for a route that only a running `Machine` has.
 
-    It comes from the `Machine` class and not from the node's state machine, because any state
-    machine with `SupportsOperations` may run a `Machine`.
+    The part is taken from the `Machine` class, and not from the node's state machine as in
+    `part_of`. Any state machine with `SupportsOperations` may run a `Machine`, and such a state
+    machine need not have `__service__`.
 
     Raises:
         NotRunningError: the node does not run.

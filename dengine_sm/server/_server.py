@@ -1,4 +1,4 @@
-"""Serves a node on one port: d-engine's calls, ours, gRPC's own, and HTTP pages."""
+"""Serves a node on one port: the gRPC APIs of d-engine, etcd and this package, and HTTP pages."""
 
 from __future__ import annotations
 
@@ -142,9 +142,9 @@ class NodeServer:
         size = self._max_request_bytes
         connection_bytes = max(32 << 20, 4 * size)  # the limit of one client's unanswered requests
         access = self._access
-        others = self._access.guard(self._monitoring)
+        monitoring_pages = self._access.guard(self._monitoring)
         pages = MachinePages(
-            self._node, access, self._space, self._traffic, self._max_answer_bytes, others
+            self._node, access, self._space, self._traffic, self._max_answer_bytes, monitoring_pages
         )
 
         self._unary, self._streaming = {}, {}
@@ -165,8 +165,8 @@ class NodeServer:
             limits=rpc.Limits(
                 message_bytes=size,
                 connection_bytes=connection_bytes,
-                total_bytes=4
-                * connection_bytes,  # so that no client can take the room of all others
+                # The total is larger, so that no single client can take the room of all others.
+                total_bytes=4 * connection_bytes,
                 output_bytes=4 * self._max_answer_bytes,
             ),
         )
@@ -195,8 +195,8 @@ class NodeServer:
     def _add_other_services(self, pages: rpc.WebHandler) -> rpc.WebHandler:
         """Add the handlers of etcd's services and of gRPC's own, and return etcd's HTTP gateway.
 
-        Most servers never get such a call, so these services are imported at the first one. The
-        gateway passes the paths that are not etcd's on to `pages`.
+        Most servers never get a call to these services, so they are imported only when a request
+        may need them. The gateway passes the paths that are not etcd's on to `pages`.
         """
         from dengine_sm.etcd import SERVICES, Etcd, Gateway
         from dengine_sm.etcd._store import Store
@@ -240,7 +240,7 @@ class NodeServer:
         check, traffic, counts = self._access.check, self._traffic, self._count(method)
         node, needs_leader = self._node, _needs_leader(method)
         may_shed = method.name in SHEDDABLE and method.containing_service in _OWN_SERVICES
-        gated = GatedMethod(node, method.name, run) if may_shed else None
+        gated_method = GatedMethod(node, method.name, run) if may_shed else None
 
         def answer(data: bytes, call: Call) -> bytes | Awaitable[bytes]:
             counts.started += 1
@@ -254,7 +254,7 @@ class NodeServer:
                 if (checking := check(call, request)) is not None:
                     response: Any = run_after(checking, request, call)
                 else:
-                    response = gated(request, call) if gated else run(request)
+                    response = gated_method(request, call) if gated_method else run(request)
 
                 if type(response) is bytes:
                     return finish(response)
@@ -271,7 +271,8 @@ class NodeServer:
             try:
                 if type(response := make(done)) is bytes:
                     return finish(response)
-                # Only locks and elections check the rights again, and they return no `Later`.
+                # The function that checks the rights again can be empty here. Only locks and
+                # elections use it, and their handlers return no `Later`.
                 return wait(response, lambda: None)
             except asyncio.CancelledError:
                 counts.handled["CANCELLED"] += 1
@@ -281,7 +282,7 @@ class NodeServer:
 
         async def run_after(checking: Awaitable[None], request: Any, call: Call) -> Any:
             await checking
-            response = gated(request, call) if gated else run(request)
+            response = gated_method(request, call) if gated_method else run(request)
             return response if type(response) is bytes else await response
 
         async def wait(work: Awaitable[Any], checked: Callable[[], Any]) -> bytes:
@@ -295,8 +296,8 @@ class NodeServer:
             except Exception as exc:
                 raise refuse(exc) from exc
             finally:
-                # The call refers to the task, whose context would refer back to the call. This
-                # cycle would keep the call and its request in memory.
+                # `checked` refers to the call, the call to this task, and the task's context to
+                # `checked`. Break that cycle, which would keep the call and its request in memory.
                 check_again.set(lambda: None)
 
         def finish(response: bytes) -> bytes:
@@ -381,7 +382,11 @@ def _needs_leader(method: Any) -> bool:
 
 
 def _asks_for_leader(call: Call) -> bool:
-    """Tell whether a call has etcd's require-leader metadata; the first value counts."""
+    """Tell whether a call asks to be refused while the node is cut off from its log.
+
+    etcd's clients ask that with the header `hasleader: true`. If the header is repeated, its first
+    value counts.
+    """
     return call.headers.get("hasleader", "").partition(",")[0] == "true"
 
 
@@ -398,7 +403,7 @@ class _Conversation:
         self._access = access
         self._traffic = traffic
         self._granted: tuple[Any, ...] | None = None
-        """What the user could do when the first request was accepted."""
+        """The user's name, roles and permissions when the first request was accepted, or None."""
 
     def __aiter__(self) -> Self:
         return self
@@ -417,11 +422,11 @@ class _Conversation:
         return self._granted is None or self._granted == self._access.granted(self._call)
 
     def begin(self) -> None:
-        """Tell the client that its call is accepted."""
+        """Send the response's headers now, which tells the client that its call is accepted."""
         self._call.begin()
 
     async def send(self, response: Any) -> None:
-        """Send a message, encoded or not."""
+        """Send a protobuf message or its encoded bytes; raise if the user's rights have changed."""
         if not self._is_allowed():
             raise RpcError(Status.UNAVAILABLE, "the user's rights have changed; call again")
         data = response if type(response) is bytes else response.SerializeToString()
@@ -445,8 +450,8 @@ class _Conversation:
 def refusal_for(path: str, error: Exception) -> RpcError:
     """Convert an exception of the method `path` to the `RpcError` that the client gets.
 
-    INVALID_ARGUMENT and FAILED_PRECONDITION say that nothing was committed. These and UNAVAILABLE
-    are the statuses whose text d-engine's client shows.
+    INVALID_ARGUMENT and FAILED_PRECONDITION tell the client that nothing was committed. d-engine's
+    client shows an error's text only for those two statuses and for UNAVAILABLE.
     """
     if not path.startswith(_OWN_PATHS):
         from dengine_sm.etcd import refusal
