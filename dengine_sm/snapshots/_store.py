@@ -174,7 +174,7 @@ class SnapshotStore:
         return _Staged(described.metadata, target, described.size_bytes, stamp)
 
     def note_verified(self, staged: PublishedSnapshot) -> None:
-        """Record a snapshot as verified, because a trial or a machine has loaded it.
+        """Remember that a snapshot was verified by a trial, or by a machine that has loaded it.
 
         `verify` then need not read it again, if its argument `skip` allows that.
         """

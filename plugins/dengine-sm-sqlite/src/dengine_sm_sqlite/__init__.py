@@ -2,6 +2,9 @@
 
 The state survives a killed process, not a power failure, after which the node rebuilds it. SQLite
 never syncs: writes run on the event loop, and a sync would stop it for up to a second.
+
+In this module, the *log* is SQLite's write-ahead log, and not the node's commit log. A *checkpoint*
+copies its pages into the database. The *note* is the file `checkpoint`; see `SQLiteEngine`.
 """
 
 from __future__ import annotations
@@ -44,16 +47,23 @@ _PUT = "INSERT INTO rows VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET value = e
 """`REPLACE` would delete the old row first, which takes up to three times as long."""
 
 _WRITER_WAIT_S, _READER_WAIT_S = 5.0, 1.0
-"""How long to wait for the locks of a connection that recovers the log, or that deletes the log
-because it is the last to close.
+"""How long the writer and a shared reader wait for a lock on the database.
+
+Another connection holds such locks while it recovers the log, or while it deletes the log because
+it is the last to close.
 """
 _VIEWS_WAIT_MS = 50
 """How long a checkpoint waits for the views that keep an overgrown log from being reused."""
 _CHECK_STEPS = 100_000
-"""How often the background check asks whether to go on; each time, it waits for the GIL."""
+"""The number of SQLite's steps after which `check_pages` asks whether the engine is closing.
+
+Each question has to wait for the GIL.
+"""
 _CACHED_STATEMENTS = 0 if "t" in sys.abiflags else 128
-"""Free-threaded Python finalizes an object only when the thread that made it runs again. A cached
-statement of an idle thread would keep the files of a closed connection open.
+"""The number of prepared statements that a connection caches; 0 on free-threaded Python.
+
+That Python finalizes an object only when the thread that made it runs again. A cached statement of
+an idle thread would keep the files of a closed connection open.
 """
 
 
@@ -118,22 +128,29 @@ class _Idle(list[_Borrowed]):
 
 
 class _Scan(sqlite3.Cursor):
-    """A cursor that keeps its view, and so its connection, from being released."""
+    """A cursor that refers to its view, so that the view's connection stays open during a scan."""
 
     view: SQLiteView
 
 
 class SQLiteView:
-    """A read transaction on a borrowed connection."""
+    """A view of the rows at one point in time: a read transaction on a borrowed connection."""
 
     def __init__(self, borrowed: _Borrowed, idle: _Idle) -> None:
         self._connection = borrowed.connection
         self._loan: tuple[_Borrowed, _Idle] | None = borrowed, idle
         self._scans: set[ref[_Scan]] = set()
-        """Weak references, because each open cursor slows the others, and a dropped one closes."""
+        """The open cursors, which `close` has to close.
+
+        The references are weak, so that a cursor closes as soon as its caller drops it. Each open
+        cursor slows the others.
+        """
         self._connection.execute("BEGIN")
         self.writes = int.from_bytes(self.get(_WRITES) or b"", "big")
-        """The number of writes that this view shows. This first read pins the state."""
+        """The number of writes that this view shows.
+
+        Reading it is the transaction's first read, which fixes the state that the view shows.
+        """
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None when it is absent."""
@@ -149,7 +166,7 @@ class SQLiteView:
         return scan.execute(sql, [*map(bytearray, [start or b"\0", *values])])
 
     def close(self) -> None:
-        """End the transaction, and return the connection."""
+        """End the transaction, and give the connection back to the reader's idle connections."""
         loan, self._loan = self._loan, None
         if loan is not None:
             for reference in [*self._scans]:
@@ -160,7 +177,10 @@ class SQLiteView:
 
 
 class SQLiteReader:
-    """Reads through read-only connections, as a writable one deletes the log if it closes last."""
+    """Reads rows through a pool of connections.
+
+    They are read-only, because a writable connection deletes the log if it is the last to close.
+    """
 
     def __init__(
         self, connect: Callable[[], sqlite3.Connection], setup: str, path: Path | None = None
@@ -182,7 +202,8 @@ class SQLiteReader:
         with _disk_errors(self._path), ExitStack() as on_failure:
             borrowed = _Borrowed(self._connect())
             on_failure.callback(borrowed.connection.close)
-            # This takes a lock, so it runs only now that the connection has an owner.
+            # The setup takes a lock on the database. So it runs only after `borrowed` exists, which
+            # closes the connection if it is dropped.
             borrowed.connection.execute(self._setup)
             on_failure.pop_all()
 
@@ -196,11 +217,11 @@ class SQLiteReader:
         return value
 
     def view(self) -> SQLiteView:
-        """Pin the present state."""
+        """Return a view of the present rows, which later writes do not change."""
         return SQLiteView(self._borrow(), self._idle)
 
     def close(self) -> None:
-        """Disconnect. The connection of an open view is closed when that view is."""
+        """Close the idle connections. That of an open view is closed together with the view."""
         self._idle.close()
 
 
@@ -228,10 +249,10 @@ class SQLiteEngine(Engine):
         self._stamp = Stamp(self._path)
         self._skips_check = False
         self._waits_at = 4 * self._tuning.checkpoint_bytes
-        """Size of the log from which a checkpoint waits for views."""
+        """The size of the log above which a checkpoint waits for open views to close."""
 
     def skip_next_check(self) -> None:
-        """Note that the files are as this engine left them."""
+        """Let the next `open` skip the page check, as the files are as this engine left them."""
         self._skips_check = True
 
     def is_as_written(self) -> bool:
@@ -240,7 +261,10 @@ class SQLiteEngine(Engine):
         return hasattr(self, "_stamp") and self._stamp.matches()
 
     def open(self) -> None:
-        """Connect, and check that the log and the pages are whole."""
+        """Connect, and check that the log is whole.
+
+        The database's pages are checked too, unless `skip_next_check` was called.
+        """
         skips_check, self._skips_check = self._skips_check, False
         self._checkpoint.touch()
         copied, has_ended = self._read_note()
@@ -273,7 +297,9 @@ class SQLiteEngine(Engine):
             except BaseException as exc:
                 self._writer.close()
                 if isinstance(exc, OSError | MemoryError):
-                    self._stamp.renew(-1)  # closing has copied the log, which is no foreign write
+                    # Closing has copied the log into the database. Record that change, or the next
+                    # start would take it for another program's write.
+                    self._stamp.renew(-1)
                 if getattr(exc, "sqlite_errorcode", None) == sqlite3.SQLITE_BUSY:
                     text = f"{exc} by another program, or: {os.strerror(errno.ENOLCK)}"
                     raise OSError(errno.ENOLCK, text) from exc
@@ -309,7 +335,7 @@ class SQLiteEngine(Engine):
         return reader
 
     def check_pages(self, is_closing: Callable[[], bool]) -> None:
-        """Check the pages while writes go on."""
+        """Check the database's pages while writes go on; give up once `is_closing` returns True."""
         with _disk_errors(self._path), closing(self._connect("ro", _WRITER_WAIT_S)) as connection:
             connection.set_progress_handler(is_closing, _CHECK_STEPS)
             try:
@@ -328,7 +354,10 @@ class SQLiteEngine(Engine):
         return _connect(self._path, mode, timeout_s, sqlite3.Connection)
 
     def _limit_log(self) -> None:
-        """Restart the log when it is large, which needs a moment at which no view reads from it."""
+        """Run a checkpoint if the log has outgrown `checkpoint_bytes`, so that it can be reused.
+
+        SQLite reuses the log from its start only at a moment at which no view reads from it.
+        """
         size = self._log.stat().st_size
         limit = self._tuning.checkpoint_bytes
         if size <= limit:
@@ -336,8 +365,8 @@ class SQLiteEngine(Engine):
         elif size <= self._waits_at:
             self._copy_log()
         else:
-            # Short views that overlap leave no such moment, so this checkpoint waits for them. A
-            # long view causes one wait each time that the log doubles.
+            # Short views that overlap may never leave the log unused, so this checkpoint waits for
+            # them. For a long view, the wait is in vain, so it recurs only once the log doubles.
             self._waits_at = 2 * size
             self._writer.execute(f"PRAGMA busy_timeout = {_VIEWS_WAIT_MS}")
             try:
@@ -346,7 +375,10 @@ class SQLiteEngine(Engine):
                 self._writer.execute(f"PRAGMA busy_timeout = {_WRITER_WAIT_S * 1000:.0f}")
 
     def _copy_log(self, mode: str = "PASSIVE") -> None:
-        """Run a checkpoint, as far as no view needs the pages that it replaces."""
+        """Run a checkpoint, unless the last one has copied all writes, and update the note.
+
+        The checkpoint stays unfinished if an open view still needs pages that it would replace.
+        """
         if self._copied == self._writes:
             return
 
@@ -370,16 +402,18 @@ class SQLiteEngine(Engine):
         return copied, has_ended
 
     def _note(self, has_ended: int) -> None:
-        self._notes.seek(0)  # the file is overwritten, because ext4 syncs one that was truncated
+        # The file is overwritten in place, because ext4 would sync it after a truncation.
+        self._notes.seek(0)
         self._notes.write(f"{self._writes:20} {has_ended}".encode())
 
     def close(self) -> None:
-        """Copy the log, and disconnect."""
+        """Run a last checkpoint, and close the connections."""
         with _disk_errors(self._path), self._notes, closing(self.__guard), closing(self._writer):
             self._reader.close()
             self._copy_log()
-            # Without the guard, the writer deletes the log if it is the last to close. A checkpoint
-            # that a shared reader's view has left unfinished still requires that log.
+            # Once the guard is closed, the writer deletes the log if it is the last to close. So
+            # the guard closes first only if the checkpoint has ended. A shared reader's view can
+            # leave a checkpoint unfinished, and the database then still needs the log.
             if self._copied == self._writes:
                 self.__guard.close()
             self._stamp.look()
@@ -397,13 +431,14 @@ class SQLiteEngine(Engine):
         return [*map(found.get, keys)]
 
     def view(self) -> SQLiteView:
-        """Pin the present state."""
+        """Return a view of the present rows, which later writes do not change."""
         return self._reader.view()
 
     def write(self, rows: Mapping[bytes, bytes | None]) -> None:
         """Set and delete rows in one transaction."""
         rows = {**rows, _WRITES: (self._writes + 1).to_bytes(8, "big")}
-        # For each `bytes`, sqlite3 searches for an adapter, which takes longer than a copy.
+        # sqlite3 searches for an adapter for each `bytes` parameter, but not for a `bytearray`.
+        # That search takes longer than the copy.
         changed = (
             (bytearray(key), bytearray(value)) for key, value in rows.items() if value is not None
         )
@@ -439,7 +474,10 @@ def _get(connection: sqlite3.Connection, key: bytes) -> bytes | None:
 
 @contextmanager
 def _disk_errors(database: Path | None) -> Iterator[None]:
-    """Raise `OSError` if the disk refuses, because the node treats other errors as damage."""
+    """Convert SQLite's errors about the disk or memory to `OSError` or `MemoryError`.
+
+    The node would treat SQLite's own exceptions as a sign that the state is damaged.
+    """
     try:
         yield
     except sqlite3.OperationalError as exc:
@@ -461,7 +499,11 @@ def _disk_errors(database: Path | None) -> Iterator[None]:
 
 
 def _may_open(database: Path) -> bool:
-    """Tell, without opening them, whether nothing about a database's files would stop SQLite."""
+    """Tell whether a database's files are regular files, and they and their folder are writable.
+
+    They must be readable too. The files `-wal` and `-shm` may be absent. No file is opened, so this
+    also works when the process has no free descriptor.
+    """
     beside = [Path(f"{database}-{suffix}") for suffix in ("wal", "shm")]
     files = [database, *filter(os.path.lexists, beside)]
     is_allowed = all(os.access(path, os.R_OK | os.W_OK) for path in (database.parent, *files))
@@ -470,7 +512,7 @@ def _may_open(database: Path) -> bool:
 
 @hookimpl
 def dengine_sm_backends() -> list[Backend]:
-    """Return the backend."""
+    """Register the backend `sqlite`."""
     summary = "on disk, in a file that the sqlite3 shell reads"
     return [
         key_value_backend(

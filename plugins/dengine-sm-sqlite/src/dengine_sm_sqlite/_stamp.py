@@ -1,8 +1,9 @@
 """Tells whether another program has changed the database.
 
-An outdated page passes every check, since SQLite has no checksums, and the page's rows match their
-own old checksums. But only a checkpoint writes to the database. So after each checkpoint, the file
-`stamp` records the database's status: its inode, modification time and change time.
+If another program puts back an outdated page, that page passes every check. SQLite has no
+checksums, and the page's rows match their own old checksums. But the engine changes the database
+file only in a checkpoint. So after each checkpoint, the file `stamp` records the database's
+*status*: its inode, modification time and change time.
 """
 
 from __future__ import annotations
@@ -12,11 +13,18 @@ from pathlib import Path
 from struct import Struct, error
 
 _RECORD = Struct("<Qqqq")
-"""Inode, modification time, change time, and the writes that a running engine had copied, or -1."""
+"""The content of the file `stamp`: the three parts of the status, and a number of writes.
+
+That number tells how many writes the last finished checkpoint of a running engine has copied. It is
+-1 if there is none, or if the engine has closed.
+"""
 
 
 class Stamp:
-    """The recorded status of a database. A missing or outdated one only costs a check at start."""
+    """Records the status of a database file, and compares the file with that record.
+
+    A missing or outdated record does no harm: it only makes the next start check the database.
+    """
 
     def __init__(self, database: Path) -> None:
         self._database = database
@@ -29,7 +37,7 @@ class Stamp:
         return [status.st_ino, status.st_mtime_ns, status.st_ctime_ns]
 
     def matches(self) -> bool:
-        """Tell whether the database is as recorded."""
+        """Tell whether the database has the recorded inode, modification time and change time."""
         with suppress(OSError, error):
             return [*_RECORD.unpack(self._file.read_bytes())[:3]] == self._status()
         return False
@@ -47,18 +55,25 @@ class Stamp:
         return False
 
     def accept(self, copied: int) -> None:
-        """Record the database as it is."""
+        """Record the database's present status, and forget other programs' earlier changes."""
         self._known = [1, 1, 1]
         self.renew(copied)
 
     def look(self) -> None:
-        """Remember another program's change, before the engine's own would hide it."""
+        """Check for another program's change, just before the engine writes to the database.
+
+        The engine's own write would hide such a change. So each part of the status that differs
+        from the record is set to 0, and `renew` leaves it at 0.
+        """
         with suppress(OSError):
             pairs = zip(self._known, self._status(), strict=True)
             self._known = [known if known == now else 0 for known, now in pairs]
 
     def renew(self, copied: int) -> None:
-        """Record the engine's own changes since `look`."""
+        """Record the status after the engine's own write, except for the parts that `look` zeroed.
+
+        `copied` is the number of writes that the last finished checkpoint has copied, or -1.
+        """
         with suppress(OSError):
             pairs = zip(self._known, self._status(), strict=True)
             self._known = [known and now for known, now in pairs]
