@@ -400,7 +400,7 @@ class Client:
             return cast("R", result_of(call, await until_deployed(send, self.servers.timeout_s)))
 
     def once(self, key: str) -> sessions.Once:
-        """Return what runs a command under an idempotency key: `once(key).execute(...)`."""
+        """Return an object whose `execute` runs a command under the idempotency key `key`."""
         return sessions.Once(key, self._propose, timeout_s=self.servers.timeout_s)
 
     @watched_call
@@ -453,7 +453,7 @@ class Client:
         )
 
     async def call(self, name: str, *arguments: str, only_query: bool = False) -> str:
-        """Run a command or query of an application by name, with texts; return JSON.
+        """Run an application's command or query by name, with text arguments; return JSON.
 
         Without a name, return the list of the application's commands and queries.
 
@@ -480,8 +480,8 @@ class Client:
             session_id=session_id, sequence=sequence, command=command
         )
         try:
-            # A session request (sequence 0) may wait for the other nodes, so one server gets the
-            # whole timeout for it.
+            # A request with the sequence number 0, such as for a new session, may wait for the
+            # other nodes. `in_session` is False for it, so that one server gets the whole timeout.
             response = await self._call(
                 request, node_pb.ApplyInSessionResponse, in_session=sequence > 0
             )
@@ -534,8 +534,9 @@ class Client:
         }
 
     async def _infer_ready(self, status: node_pb.StatusResponse) -> bool:
-        """Tell from its metrics whether a server up to 0.6.0 is ready; its status does not say.
+        """Find out from a server's metrics whether it is ready.
 
+        This is for servers up to release 0.6.0, whose status has no field `ready`.
         A running server that does not offer the `Metrics` call counts as ready.
         """
         if not status.running or json.loads(status.shared_log_json or "{}").get("cut_off"):
@@ -573,7 +574,10 @@ class Client:
                 yield piece
 
     async def _pieces(self, request: Message) -> AsyncGenerator[bytes]:
-        """Yield the bytes of the streaming method that the request's class is named after."""
+        """Call a streaming method of `NodeService`, and yield the bytes that it sends.
+
+        The request's class selects the method: `BackupRequest` calls `Backup`.
+        """
         await self.status()  # this fails over to a server that answers
         async with AsyncExitStack() as stack:
             method = type(request).__name__.removesuffix("Request")
@@ -586,7 +590,10 @@ class Client:
     async def _call(
         self, request: Message, response_type: type[Response], **options: Any
     ) -> Response:
-        """Call the method of `NodeService` that the request's class is named after."""
+        """Call a method of `NodeService`, and return its response.
+
+        The request's class selects the method: `StatusRequest` calls `Status`.
+        """
         method = type(request).__name__.removesuffix("Request")
         return await self.servers.call(SERVICE + method, request, response_type, **options)
 
@@ -602,7 +609,7 @@ call_service, stream_pieces = Client._call, Client._pieces
 
 
 async def send_keyed(client: Client, command: bytes) -> ApplyResult:
-    """Send a command that may be repeated, because it has a session or an idempotency key."""
+    """Send a command that is safe to repeat, because it has a session or an idempotency key."""
     return (await client._session_commands.ask([command]))[0]
 
 

@@ -22,11 +22,13 @@ _WATCH_QUERY = "/dengine_sm.v1.NodeService/WatchQuery"
 
 
 class Changes(Generic[T]):
-    """An async iterator that goes on when an `anext` was cancelled, such as by a timeout.
+    """An async iterator that stays usable after an `anext` was cancelled, such as by a timeout.
 
     Args:
-        follow: returns a generator, which resumes where the previous generator was cancelled. A
-            generator may also yield the `CancelledError`, and so keep its connection.
+        follow: returns a generator of the items. A cancellation ends that generator, so `follow` is
+            called again, and its new generator must resume where the old one stopped. A generator
+            may instead catch the `CancelledError` and yield it. It then keeps its connection, and
+            this iterator raises the error.
     """
 
     def __init__(self, follow: Callable[[], AsyncGenerator[T | asyncio.CancelledError]]) -> None:
@@ -83,7 +85,8 @@ def watch_query(
 async def wait_for_other(servers: Servers, query: bytes, answer: bytes) -> None:
     """Wait until a custom machine's answer to a query differs from `answer`.
 
-    Raise if the stream breaks.
+    This also returns if the machine refuses the query, or the server ends the stream normally. It
+    raises `ClientError` if the stream breaks.
     """
     async with AsyncExitStack() as stack:
         async for message in await _begin_query(servers, query, stack):
@@ -121,16 +124,18 @@ def watch(
     async def follow() -> AsyncGenerator[Event | asyncio.CancelledError]:
         nonlocal revision, yielded, newest, has_begun
         if not has_begun:
-            # Ask all servers at once for the current revision. One server may hang, and the changes
-            # during a wait for it would be missed.
+            # Ask all servers at once for the current revision. Asking them in turn could wait for a
+            # server that hangs, and the watch would miss the changes during that wait.
             request = pb.RangeRequest(key=start or b"\0", keys_only=True, serializable=revision > 0)
             answer = await servers.call_fastest("/etcdserverpb.KV/Range", request, pb.RangeResponse)
             revision = revision or answer.header.revision + 1
             has_begun = True
 
         backoff = new_backoff()
-        # The progress notifications keep a compaction from overtaking an idle watch.
-        # With fragments, neither side holds all previous values of a large delete at once.
+        # Progress notifications advance `revision` while the keys do not change. Otherwise an idle
+        # watch could have to resume from a revision that was compacted meanwhile.
+        # Fragments split a large revision into several messages, so that neither side holds all
+        # previous values of a large delete at once.
         create = pb.WatchCreateRequest(
             key=start, range_end=end, prev_kv=True, progress_notify=True, fragment=True
         )
@@ -141,7 +146,9 @@ def watch(
                         "/etcdserverpb.Watch/Watch", stack, needs_leader=True
                     )
                     create.start_revision = revision
-                    repeats = yielded  # a stream may have broken within a revision
+                    # If a stream broke within a revision, the new stream repeats that revision's
+                    # first changes. The caller has those already, so they are skipped.
+                    repeats = yielded
                     await call.send(pb.WatchRequest(create_request=create).SerializeToString())
                     while True:
                         try:
@@ -169,7 +176,7 @@ def watch(
 
 
 def range_of(prefix: bytes) -> tuple[bytes, bytes]:
-    """Return start and end of the range of all keys with a prefix, as etcd's requests have it."""
+    """Return the `key` and `range_end` by which etcd's requests select all keys with a prefix."""
     return prefix or b"\0", end_of_prefix(prefix)
 
 
@@ -216,7 +223,7 @@ def _event(event: Any) -> Event:
 
 def _next_revision(response: Any, revision: int) -> int:
     """Return the revision from which a watch resumes after this response."""
-    if response.fragment:  # its last revision continues
+    if response.fragment:  # the next response has more changes of the same revision
         return revision
     if response.events:
         return int(response.events[-1].kv.mod_revision) + 1

@@ -28,7 +28,7 @@ from dengine_sm.rpc._stream import Stream
 
 
 class Later:
-    """An answer that is made when a future is done, without the cost of a task.
+    """A handler's answer that is computed once a future is done. It is cheaper than a task.
 
     Args:
         future: the future that the answer waits for. It is cancelled when the client gives up.
@@ -67,7 +67,8 @@ _HEADERS = _OK + _frames.header_block([(b"content-type", b"application/grpc")])
 _GZIP_HEADERS = _HEADERS + _frames.header_block([(b"grpc-encoding", b"gzip")])
 _TRAILERS = _frames.header_block([(b"grpc-status", b"0")])
 
-# The frames before and after the message of a unary answer.
+# The layouts of the bytes before and after the message of a unary answer. `_BEFORE` has the HEADERS
+# frame, the head of the DATA frame and the message's prefix. `_AFTER` has the trailers' frame.
 _BEFORE = struct.Struct(f">IBI{len(_HEADERS)}sIBI?I")
 _AFTER = struct.Struct(f">IBI{len(_TRAILERS)}s")
 _HEADERS_WORD = len(_HEADERS) << 8 | _frames.HEADERS
@@ -94,7 +95,7 @@ class Request:
 
 
 def parse_request(headers: Sequence[tuple[bytes, bytes]]) -> Request:
-    """Check a request's headers, or its trailers, which have no method.
+    """Check and parse a request's headers or trailers; for trailers, `method` is empty.
 
     Raises:
         ValueError: HTTP/2 or gRPC does not allow them.
@@ -217,7 +218,11 @@ class Call(Stream):
         return not self.is_received and (self._request is not None or super().is_arriving)
 
     def end_received(self) -> None:
-        """Handle the end of the client's input: run a unary handler, or end `async for`."""
+        """Handle the end of the client's input.
+
+        For a unary call, this runs the handler. For a streaming call, it ends the handler's
+        `async for` over the messages.
+        """
         # The request can be large, so a call that stays referenced must not keep it.
         request, self._request = self._request, None
         if self._handler is None or self._parts or request is None:
@@ -284,7 +289,9 @@ class Call(Stream):
             self._fail(exc)
 
     def _answer(self, message: bytes, request: bytes | None = None) -> None:
-        """Send the whole response of a unary call: headers, message and trailers, at once if small.
+        """Send the whole response of a unary call: its headers, its message and its trailers.
+
+        A small response goes out in one write, if flow control allows it.
 
         Args:
             message: the answer.
@@ -330,7 +337,9 @@ class Call(Stream):
             self.begin()
             if self.gzip:
                 message = pack(message, gzip=True)
-            else:  # the prefix goes separately, because copying a large message takes long
+            else:
+                # The prefix is sent separately, because joining it to a large message would copy
+                # that message.
                 self.connection.send(self, PREFIX.pack(False, len(message)))
             self.connection.send(self, message)
             self._end(_TRAILERS)
@@ -348,7 +357,7 @@ class Call(Stream):
 
     def _finish(self, ending: bytes) -> None:
         if not (self.is_closed or self.ending):
-            if not self.is_received:  # the client need not send the rest
+            if not self.is_received:  # tell the client to stop sending the rest of its request
                 self.connection.cut_off.append(self.id)
                 ending += _frames.frame(_frames.RST_STREAM, 0, self.id, bytes(4))
             self.connection.finish(self, ending)

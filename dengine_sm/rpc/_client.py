@@ -1,7 +1,7 @@
 """A gRPC client.
 
 A *tick* is a connection's check of its timeouts, which runs once a second. An idle connection
-*naps*: it skips its ticks for `_NAP_S`.
+*naps*: it skips its ticks for `_NAP_S` seconds.
 """
 
 from __future__ import annotations
@@ -55,8 +55,9 @@ _OF_HTTP = {
 Source: gRPC's http-grpc-status-mapping.md.
 """
 _SILENT_TICKS = 2
-"""The number of the connection's once-a-second checks without input after which the server counts
-as silent. A single check could come just after the last input.
+"""The number of ticks without input after which the server counts as silent.
+
+One tick would be too few, because it could come just after the last input.
 """
 _NAP_S = 10
 """The seconds for which an idle connection skips its ticks, since each tick wakes the process."""
@@ -173,7 +174,7 @@ class ClientConnection(Connection[Response]):
         self._allowed = 100  # until the server says how many streams it takes
         self._waiting: deque[asyncio.Future[None]] = deque()
         self._nap: asyncio.TimerHandle | None = None
-        self._asking: asyncio.Task[bool] | None = None  # whether the server expects TLS
+        self._asking: asyncio.Task[bool] | None = None  # finds out whether the server expects TLS
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send the preface and the settings, and start the ticks."""
@@ -182,10 +183,10 @@ class ClientConnection(Connection[Response]):
         self.loop.call_later(1.0, self.tick)
 
     def abort_after_handshake(self) -> None:
-        """End a cancelled attempt to connect.
+        """Abort the connection of a cancelled attempt to connect, if its TLS handshake is done.
 
-        After a TLS handshake, the event loop would wait for the server's part of the TLS shutdown,
-        and uvloop cannot close during that wait.
+        Otherwise the event loop would wait for the server's part of the TLS shutdown, and uvloop
+        cannot close during that wait.
         """
         if self.has_tls:
             self.abort()
@@ -227,7 +228,10 @@ class ClientConnection(Connection[Response]):
         self.tick()
 
     async def open(self, headers: bytes, message: bytes | None) -> ClientCall:
-        """Start a call, with its only message if there is one."""
+        """Start a call with the encoded `headers`, and wait first if all streams are in use.
+
+        A `message` is sent as the call's whole request. With None, the caller sends the messages.
+        """
         if self._nap is not None:
             self._nap.cancel()
             self._nap = None
@@ -250,18 +254,18 @@ class ClientConnection(Connection[Response]):
             self._retire()
 
         call = self.streams[stream_id] = ClientCall(self, stream_id)
-        start = _frames.header_frames(stream_id, headers, 0)
+        header_frames = _frames.header_frames(stream_id, headers, 0)
         if message is None:
-            self.write(start)
+            self.write(header_frames)
             return call
 
         data = pack(message)
         call._is_ended = True
         if len(data) <= min(MAX_FRAME, self.window, self.peer_window) and not self.is_paused:
             self.window -= len(data)
-            self.write(start + _frames.frame(_frames.DATA, END_STREAM, stream_id, data))
+            self.write(header_frames + _frames.frame(_frames.DATA, END_STREAM, stream_id, data))
         else:
-            self.write(start)
+            self.write(header_frames)
             self.send(call, data)
             self.finish(call, _frames.frame(_frames.DATA, END_STREAM, stream_id))
 
@@ -290,7 +294,7 @@ class ClientConnection(Connection[Response]):
         self._wake_all()
 
     def peer_leaves(self, last_stream: int) -> None:
-        """Handle GOAWAY: fail the calls that the server will ignore, so that they are resent."""
+        """Handle GOAWAY: fail the calls that the server will ignore, with a `NotSentError`."""
         self.is_draining = True
         for stream in list(self.streams.values()):
             if stream.id > last_stream:
@@ -321,7 +325,8 @@ class ClientConnection(Connection[Response]):
             self._end_calls(ConnectionError(text))
         elif self.streams:
             # A server that expects TLS hangs up without sending anything. So does a proxy, such as
-            # Docker's for a published port, while its server is starting.
+            # Docker's for a published port, while its server is starting. To give the calls the
+            # right error, try a TLS handshake on a new connection.
             self.is_closing = True
             self._asking = self.loop.create_task(expects_tls(self._address))
             self._asking.add_done_callback(self._end_unanswered_calls)
@@ -329,14 +334,17 @@ class ClientConnection(Connection[Response]):
             self._end_calls(exc)
 
     def abort(self) -> None:
-        """Close the connection at once; no call waits to learn whether the server expects TLS."""
+        """Close the connection at once, and stop checking whether the server expects TLS."""
         super().abort()
         if self._asking is not None:
             self._asking.cancel()
 
     @property
     def is_asking_about_tls(self) -> bool:
-        """Whether the server has hung up, and the calls only wait for the text of their error."""
+        """Whether the server has hung up, and a check whether it expects TLS is still running.
+
+        The calls have failed by then. They only wait for that check to choose their error's text.
+        """
         return self._asking is not None and not self._asking.done()
 
     def _end_unanswered_calls(self, asking: asyncio.Task[bool]) -> None:
@@ -453,7 +461,9 @@ class Channel:
                         raise
                 except asyncio.CancelledError:  # also how a timeout arrives
                     if connection.silent_s >= _SILENT_TICKS:
-                        connection.leave()  # other calls keep waiting: the server may be slow
+                        # New calls get a new connection. The calls under way keep waiting on this
+                        # one, because the server may only be slow.
+                        connection.leave()
                     raise
 
     @contextlib.asynccontextmanager
@@ -476,7 +486,10 @@ class Channel:
     async def open(
         self, path: str, seconds: float | None, metadata: Mapping[str, str] | None
     ) -> ClientCall:
-        """Start a call as `stream` does; the caller cancels it."""
+        """Start a streaming call and return it. Unlike with `stream`, the caller must cancel it.
+
+        `seconds` is sent to the server as the call's time limit, but is not enforced here.
+        """
         headers = self._headers(path, seconds, metadata)
         while True:
             connection = await self._connect()
@@ -488,7 +501,11 @@ class Channel:
 
     @contextlib.asynccontextmanager
     async def _limited(self, seconds: float | None) -> AsyncIterator[list[ClientCall]]:
-        """Limit the time of a block, and cancel at its end the calls in the yielded list."""
+        """Limit a block to `seconds`, and turn its timeout into an `RpcError`.
+
+        The block appends each call that it starts to the yielded list. Those calls are cancelled
+        when the block ends.
+        """
         started: list[ClientCall] = []
         try:
             async with asyncio.timeout(seconds) as timer:
