@@ -26,7 +26,7 @@ _VIEW_SHARE = 8
 A memoryview of the rest would keep the whole message in memory.
 """
 _GATHERED = 50
-"""The number of buffered writes at which they are sent before the event loop's turn ends."""
+"""The number of buffered writes at which `write` flushes them without waiting for the next turn."""
 _RENEW_BYTES = MAX_WINDOW // 4
 """The received bytes after which the peer's window for the whole connection is renewed."""
 _PONG_S = 0.02
@@ -42,7 +42,7 @@ H = TypeVar("H")
 class Connection(asyncio.Protocol, Generic[H]):
     """Reads frames, and sends what flow control allows.
 
-    Everything received together is answered together, with one system call.
+    The answers to all frames of one read are buffered, and sent together with one system call.
     """
 
     preface = b""
@@ -57,7 +57,7 @@ class Connection(asyncio.Protocol, Generic[H]):
         self._total = total
         self.streams: dict[int, Stream] = {}
         self.running: set[Stream] = set()
-        """Streams whose handlers are at work, though the peer may have cancelled them."""
+        """The streams whose handlers are still running, even if the peer has cancelled them."""
         self.last_stream = 0
         self.silent_s = 0.0
         self.nuisances = 0
@@ -73,8 +73,8 @@ class Connection(asyncio.Protocol, Generic[H]):
         self._block_flags = self._block_stream = 0
         self._received = 0  # bytes received since the peer's window was renewed
 
-        self.window = WINDOW  # what we may send, on all streams together
-        self.peer_window = WINDOW  # what the peer lets each new stream send
+        self.window = WINDOW  # the bytes that we may still send, on all streams together
+        self.peer_window = WINDOW  # the bytes that the peer lets us send on each new stream
         self._ready: deque[Stream] = deque()
         self.cut_off: deque[int] = deque(maxlen=100)
         """The ids of streams that this side ended first. The peer may still send frames for them.
@@ -255,7 +255,7 @@ class Connection(asyncio.Protocol, Generic[H]):
             self.close_stream(stream, FrameError(code, "reset by the peer", stream_id))
 
     def _on_settings(self, flags: int, stream_id: int, payload: bytes) -> None:
-        self.annoyed(100)  # a change may touch every stream
+        self.annoyed(100)  # this counts as 100 frames, because it may cause work for every stream
         if stream_id:
             raise _broken("SETTINGS on a stream")
         if len(payload) % 6 or (flags & _frames.ACK and payload):
@@ -296,7 +296,8 @@ class Connection(asyncio.Protocol, Generic[H]):
             self.write(_PONG + payload)
             return
 
-        # Go's clients ping after every answer. A packet for each would double their packets.
+        # The answer to a ping waits briefly to share a packet with other output. Go's clients ping
+        # after every response, so a packet for each ping would double the packets sent to them.
         self._pong = _PONG + payload
         if self._pong_timer is None:
             self._pong_timer = self.loop.call_later(_PONG_S, self._send_pong)
@@ -344,13 +345,13 @@ class Connection(asyncio.Protocol, Generic[H]):
             raise _broken(f"stream {stream_id} was not opened")
 
     def annoyed(self, weight: int = 1) -> None:
-        """Count a frame that carries no call; the connection ends when there are too many."""
+        """Count a frame that carries no call's data; raise `FrameError` if there are too many."""
         self.nuisances += weight
         if self.nuisances > self.limits.nuisances:
             raise FrameError(ErrorCode.ENHANCE_YOUR_CALM, "too many frames without use")
 
     def _fail(self, error: FrameError) -> None:
-        """Reset a stream, or close the connection."""
+        """Reset the stream that an error names, or close the connection if it names none."""
         if not error.stream_id:
             self._say_goodbye(error.code, str(error))
             self._shut()
@@ -422,14 +423,14 @@ class Connection(asyncio.Protocol, Generic[H]):
             self.silent_s = self.limits.idle_s - 2  # so `tick` ends the connection within seconds
             try:
                 self._transport.write_eof()
-            except (NotImplementedError, OSError):  # TLS; the peer has gone
+            except (NotImplementedError, OSError):  # TLS cannot half-close, or the peer has gone
                 self._transport.close()
 
     def _grant(self, stream_id: int, size: int) -> bytes:
         return _frames.frame(_frames.WINDOW_UPDATE, 0, stream_id, size.to_bytes(4, "big"))
 
     def widen(self, stream: Stream, size: int) -> None:
-        """Let the peer send `size` bytes on a stream."""
+        """Raise a stream's window to `size` bytes if it is smaller, so that the peer sends more."""
         if size > stream.window:
             self.write(self._grant(stream.id, size - stream.window))
             stream.window = size
@@ -452,7 +453,7 @@ class Connection(asyncio.Protocol, Generic[H]):
         self.pump()
 
     def finish(self, stream: Stream, ending: bytes) -> None:
-        """Send the frames that end a stream, after its data."""
+        """Send `ending`, the frames that end our side of a stream, after the stream's data."""
         if stream.unsent:
             stream.ending = ending
         else:
@@ -461,7 +462,7 @@ class Connection(asyncio.Protocol, Generic[H]):
                 self.close_stream(stream)
 
     def drop_unsent(self, stream: Stream) -> None:
-        """Discard a stream's unsent data, and retry the answers that were put off."""
+        """Discard a stream's unsent data, and schedule a retry of the put-off answers in `late`."""
         self._count_unsent(-len(stream.unsent))
         stream.unsent = memoryview(b"")
         if self.late:
@@ -494,27 +495,27 @@ class Connection(asyncio.Protocol, Generic[H]):
 
     def pump(self) -> None:
         """Send the queued data, one frame of each stream in turn, as far as the windows allow."""
-        gathered = 0
+        gathered_bytes = 0
         was_corked, self._is_corked = self._is_corked, True
-        while self._ready and not self.is_paused and gathered < _WRITE:
+        while self._ready and not self.is_paused and gathered_bytes < _WRITE:
             stream = self._ready[0]
-            allowed = min(MAX_FRAME, self.window, self.peer_window + stream.credit)
+            allowed_bytes = min(MAX_FRAME, self.window, self.peer_window + stream.credit)
             if stream.unsent and self.window <= 0:
                 break
 
             self._ready.popleft()
             stream.is_ready = False
-            if not stream.unsent or allowed <= 0:
+            if not stream.unsent or allowed_bytes <= 0:
                 continue  # the stream is queued again when its own window opens
 
-            data = stream.unsent[:allowed]
-            stream.unsent = stream.unsent[allowed:]
+            data = stream.unsent[:allowed_bytes]
+            stream.unsent = stream.unsent[allowed_bytes:]
             size = len(data)
             self.window -= size
             stream.credit -= size
             self._count_unsent(-size)
             self.stalled_s = 0
-            gathered += size
+            gathered_bytes += size
             self.write(FRAME_HEAD.pack(size << 8, 0, stream.id))
             self.write(data)
             if stream.unsent:
@@ -522,12 +523,13 @@ class Connection(asyncio.Protocol, Generic[H]):
                     stream.unsent = memoryview(bytes(stream.unsent))
                 self._make_ready(stream)
             else:
-                self.drop_unsent(stream)  # even an empty view keeps the whole message in memory
+                # This replaces the empty view, which would still keep the whole message in memory.
+                self.drop_unsent(stream)
                 stream.wake()
                 if stream.ending:
                     self.finish(stream, stream.ending)
 
-        if gathered >= _WRITE:
+        if gathered_bytes >= _WRITE:
             self.loop.call_soon(self.pump)  # other connections get their turn first
 
         self._is_corked = was_corked
@@ -549,7 +551,12 @@ class Connection(asyncio.Protocol, Generic[H]):
         self._transport.abort()
 
     def tick(self) -> None:
-        """Run once a second: end a silent connection, and reset the count of useless frames."""
+        """Check the connection's time limits; this must be called once a second.
+
+        A connection that has been silent for `idle_s` is closed. If it has streams, the peer is
+        pinged after half of that time. This also resets the count of nuisances, retries the answers
+        that were put off, and refuses the messages that take too long to arrive.
+        """
         self.nuisances = 0
         self.silent_s += 1
         if self.silent_s > self.limits.idle_s:
