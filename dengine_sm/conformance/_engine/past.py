@@ -18,7 +18,10 @@ from dengine_sm.storage._model import MOST_KEYS, Changes, MismatchError, Modelle
 
 _ROW_BYTES = 1000
 _ROUNDS = 16
-"""The number of rounds in `above_an_old_state`. Each changes old rows, and then writes new rows."""
+"""The number of rounds that change old rows, and then write other, newer rows.
+
+`above_an_old_state` follows them with a few rounds that only change old rows.
+"""
 _SELDOM_READ = b"seldom read"
 _SELDOM_WRITTEN = b"seldom written"
 _LIVES = [

@@ -59,7 +59,8 @@ class FullDiskOutcome:
     def expected_error(self, has_engine: bool) -> str:
         """Return the error that the failed call should have raised, as text for a finding.
 
-        The text is empty if no call failed, or if the call raised the right error.
+        For a `CorruptionError`, the text also has the remedy. It is empty if no call failed, or if
+        the call raised the right error.
         """
         if self.is_corruption:
             return f"{_NO_CORRUPTION}; {_REMEDY_OF_ENGINES if has_engine else _REMEDY}"
