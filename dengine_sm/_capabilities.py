@@ -90,7 +90,7 @@ class _SupportsLogHooks(Protocol):
 class SupportsReadSets(Protocol):
     """A `SupportsOperations` that records which data a query reads.
 
-    For a client that watches a query, the node then reruns the query only if that data has changed.
+    For a client that watches a query, the node can then skip reruns while that data is unchanged.
     """
 
     def run_query(self, call: Any, args: Any, kwargs: Any, read: dict[Any, Any]) -> Any:

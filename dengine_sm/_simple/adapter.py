@@ -1,7 +1,7 @@
 """Implements the whole `StateMachine` contract around an author's object with four methods.
 
-Those methods are `apply`, `query`, `save` and `load`, and one thread, the machine's thread, runs
-them. A node holds the adapter, and never the author's object.
+Those methods are `apply`, `query`, `save` and `load`. Apart from local queries, one thread, the
+machine's thread, runs them. A node holds the adapter, and never the author's object.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Finds, commits and closes the `sqlite3` connections among a custom machine's attributes."""
+"""Finds, commits and closes the `sqlite3` connections among a four-method machine's attributes."""
 
 from __future__ import annotations
 

@@ -75,8 +75,8 @@ class Committer:
         """The callers whose requests move to the front of the queue before each batch."""
 
         self._was_slow = False
-        """Whether the last batch took longer than `_SLOW_S`, not counting a batch that was reserved
-        for urgent requests.
+        """Whether the last batch took longer than `_SLOW_S`. It is False after a batch that was
+        reserved for urgent requests.
         """
         self._handed = 0
         """How many requests at the front of `_requests` the evaluator is working on."""
