@@ -1,8 +1,9 @@
 """Default values that can be told from an equal value that the user has given.
 
 Each default is a plain value that is recognized by its identity, which survives `attrs.evolve` and
-`attrs.asdict`. Pickling or copying a section of the configuration loses identities. So in a pickle,
-an instance of a marker class such as `DefaultText` stands for the default, as in release 0.5.0.
+`attrs.asdict`. Pickling or copying a section of the configuration loses identities. So in the state
+that is pickled or copied, an instance of a marker class such as `DefaultText` stands for the
+default, as in release 0.5.0.
 """
 
 from __future__ import annotations

@@ -85,8 +85,8 @@ def old_names(
 
     Args:
         module: the module's `__name__`.
-        deprecated: maps each old name that still works to the import path of its replacement, and
-            to the advice for the warning.
+        deprecated: maps each old name that still works to the import path of the object that the
+            name returns, and to the advice for the warning.
         removed: maps each name that no longer works to the advice for its error. The error is an
             `ImportError`, because `from x import y` discards the message of an `AttributeError`.
     """

@@ -65,8 +65,8 @@ class _Lookup:
             self.answer.set_exception(exc)
             return
 
-        # The answer is kept for twice as long as the lookup took. So a slow answer lasts until the
-        # caller's next attempt, and a quick answer is hardly kept at all.
+        # The answer is kept for twice as long as the lookup took, up to `_LONGEST_KEPT_S`. So a
+        # slow answer lasts until the caller's next attempt, and a quick one is hardly kept at all.
         now_s = time.monotonic()
         self._expires_s = now_s + min(2 * (now_s - began_s), _LONGEST_KEPT_S)
         self.answer.set_result([*dict.fromkeys(_written(info[4]) for info in infos)])

@@ -1,4 +1,4 @@
-"""Turns a plugin's `sys.exit(0)` into an error, so that it cannot make a check look passed."""
+"""Turns a plugin's `sys.exit()` into an error if its exit code would make a check look passed."""
 
 from __future__ import annotations
 

@@ -316,7 +316,7 @@ def _engine_to_check(machine: object) -> Any:
 class _Run:
     """The base class of the trial runs, which calls a plugin's code and cleans up after it.
 
-    The code runs in a thread, so that a call that hangs can be reported.
+    The code runs in a thread, where it may block, and a call that hangs is reported.
 
     Args:
         subject: the state machine to check.

@@ -1,6 +1,7 @@
 """Turns the URL of a shared log into a configuration, with a cache as its data directory.
 
-A *cache* is a data directory in the user's cache folder. It may be deleted at any time.
+A *cache* is a data directory that may be deleted at any time. It lies under `DENGINE_SM_CACHE_DIR`
+if that is set, and otherwise in the user's cache folder or, failing that, the temporary directory.
 """
 
 from __future__ import annotations

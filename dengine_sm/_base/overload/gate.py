@@ -1,7 +1,8 @@
 """Applies the overload rule of `rule.py` to calls that are independent, such as queries.
 
-Each request passes a `Gate`, which follows it with a `Ticket`. In an overload, the request waits
-until there is *room*: until fewer calls are under way than the rule allows.
+A `Gate` counts the requests that pass it, and keeps what it knows about a request in a `Ticket`. In
+an overload, a request that is not spared waits until there is *room*: until fewer calls are under
+way than the rule allows.
 """
 
 from __future__ import annotations

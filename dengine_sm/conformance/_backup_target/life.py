@@ -231,7 +231,8 @@ class TargetLife(Life):
     async def outage(self) -> None:
         """Call the target's methods while all I/O fails, so that the target's own retries fail too.
 
-        Each call must raise or give the true answer, and must not hide the outage.
+        Each call must raise or give the true answer, and must not hide the outage. The profile
+        `quick` tolerates an empty `list` while the directory seems to have vanished.
         """
         await self._expect_create(self.witness, "kept", b"x")
         for *codes, methods in _OUTAGES:

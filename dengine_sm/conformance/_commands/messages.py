@@ -295,7 +295,7 @@ def fields_of(data: bytes) -> list[Field]:
 
     fields = first.fields if first.form == "words" else first.places
     # The keys of a nested dict are often the caller's data, such as names. So the first key of each
-    # dict counts as a field too.
+    # nested dict counts as a field too.
     nested = [
         field
         for field in fields

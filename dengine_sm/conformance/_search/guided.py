@@ -193,9 +193,9 @@ class GuidedSearch:
         Each history is a list of (command, milliseconds to wait before it). The profile limits the
         number and the length of the histories.
 
-        First come the histories whose last command runs a statement that no shorter history ends
-        with, the longest first. Next comes the shortest history of each other path, and then come
-        the histories that repeat a path in another context.
+        First come the histories whose last command runs a statement that the last command of no
+        shorter history runs, the longest first. Next comes the shortest history of each other path,
+        and then come the histories that repeat a path in another context.
         """
         trial = self._trial
         ranked = []
