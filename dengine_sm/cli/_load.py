@@ -368,11 +368,10 @@ def _print_state(ask: Ask, at: Moment | None, cls: Any, prefix: bytes) -> bool:
 
 
 def _is_served(target: Target) -> bool:
-    """Tell whether the target has a running node that `dump` can ask, and not only files.
+    """Tell whether `dump` asks a running node, which has the application's code.
 
-    Such a node has the application's code. That holds for the address of a server, and for a
-    directory with a primary worker. A directory that is given with `--from` is always read from its
-    files.
+    It does so for the address of a server, and for a directory with a primary worker. A directory
+    that is given with `--from` is always read from its files.
     """
     if target.kind is Kind.DIRECTORY and target.spelling == "--target":
         return bool(primary_address(target.location.path))

@@ -66,7 +66,7 @@ def primary_address(data_dir: Path) -> str | None:
 
 
 def is_in_use(data_dir: Path) -> bool:
-    """Tell whether a node or a CLI command holds the lock of a data directory."""
+    """Tell whether a process holds a data directory's exclusive lock, as a node does."""
     try:
         with DirectoryLock(data_dir).held(is_reader=True):
             return False

@@ -2,9 +2,9 @@
 
 What a machine prints itself is escaped too. Line breaks and tabs stay as they are.
 
-Other modules escape tables, error messages and the log of `run`, even if they go to a pipe. There,
-a log record takes one line, with its traceback indented below it. The later lines of an error
-message are indented too.
+Other modules escape tables, error messages and the log of `run`, even if they go to a pipe. A log
+record takes one line, with its traceback indented below it. The later lines of an error message are
+indented too.
 """
 
 from __future__ import annotations

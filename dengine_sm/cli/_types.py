@@ -215,8 +215,8 @@ class Seconds(click.FloatRange):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Return the seconds."""
         try:
-            # In an option, `is_wait` reads `5M` as five minutes, without a warning. Only the TTL of
-            # `lease grant`, which is an argument, is expected to last for months.
+            # In an option, `is_wait` reads `5M` as five minutes, without a warning. The TTL of
+            # `lease grant`, an argument, gets the warning, because a lease may last for months.
             seconds = float(inputs.duration(str(value), is_wait=isinstance(param, click.Option)))
         except ValueError as exc:
             self.fail(str(exc), param, ctx)
