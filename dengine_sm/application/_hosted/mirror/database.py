@@ -60,7 +60,7 @@ class Database(Protocol):
         """Return valid and distinct names for some tables, or for the columns of one table."""
 
     def qualified(self, table: str, /) -> str:
-        """Return a table's name as an SQL statement needs it: quoted, and with its schema."""
+        """Return a table's name for an SQL statement: quoted, and in PostgreSQL with its schema."""
 
     def tables(self) -> dict[str, str]:
         """Map the name of each table or view to a text that contains its primary key's name."""
@@ -93,7 +93,7 @@ class Database(Protocol):
         """
 
     def retype(self, table: str, column: str, old: str, new: str) -> None:
-        """Change a column's type, and delete all rows; the user's indexes and triggers stay."""
+        """Change a column's type, and delete all rows; the user's own SQL objects stay."""
 
     def drop_column(self, table: str, column: str, type: str) -> None:
         """Drop a column that no object needs."""

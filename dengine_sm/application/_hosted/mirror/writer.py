@@ -38,7 +38,7 @@ class Writer:
         self._copy = copy
         self._database = copy.database
         self.may_have_unused = True
-        """Whether `drop_unused` is worth calling again: it may drop something, or end a warning."""
+        """Whether another call of `drop_unused` may drop something, or change its warning."""
 
     # Rows
 

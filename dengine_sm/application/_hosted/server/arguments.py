@@ -58,7 +58,7 @@ def _parameter(type_: Type, text: str) -> Any:
     """Return the value of a parameter in a URL.
 
     The text is read as JSON if the OpenAPI document asks for JSON there. Otherwise, or if that
-    fails, it is read like an argument on the command line.
+    fails with anything but a `StrictError`, it is read like an argument on the command line.
     """
     if not type_.classes <= {str, bytes, type(None)}:
         # This only enforces the limits on JSON. Text that is not JSON, such as a date, is fine.
