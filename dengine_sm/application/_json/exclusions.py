@@ -22,6 +22,7 @@ def without_excluded(type_: Type, value: Any) -> Any:
     """Return a result without the fields that `exclude` or `exclude_if` hides, at any depth.
 
     A dataclass or attrs instance becomes a `dict` if its type declares such a field at any depth.
+    Instances of pydantic's own classes stay as they are, because pydantic omits their fields.
     """
     if not _has_exclusions(type_):
         return value

@@ -83,8 +83,9 @@ def _base_value(value: Any) -> Any:
 def _scalar(cls: type, value: Any) -> Any:
     """Convert a value to the scalar class `cls`, where that loses no data.
 
-    An instance of a subclass, such as a `StrEnum` member, becomes a plain value. An `int` is
-    converted for a `Decimal`. So is 0 for a `timedelta`, because `sum` returns 0 for no items.
+    An instance of a subclass of `str`, `int`, `float` or `bytes`, such as a `StrEnum` member,
+    becomes a plain value. An `int` is converted for a `Decimal`. So is 0 for a `timedelta`, because
+    `sum` returns 0 for no items.
     """
     if type(value) is int and (cls is Decimal or (cls is timedelta and value == 0)):
         return cls(value)

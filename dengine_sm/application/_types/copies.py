@@ -14,7 +14,8 @@ command fails in these cases, if a newer value is lost:
 
 - It removes the original, and stores a copy that shares a string or a large number with the
   original. An argument that equals a removed record also counts as a copy of that record.
-- It overwrites another record with an unchanged copy.
+- It overwrites another record with an unchanged copy. Here it is enough that the newer values of
+  the original and of the overwritten record differ.
 - It replaces a list item with a built record that is not equal to the item. In a list, a built
   record gets the newer fields only of an equal item. Assigning a whole container counts too.
 

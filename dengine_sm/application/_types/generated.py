@@ -14,7 +14,7 @@ are passed to it as variables. For the field with the number 0, the source uses 
     p0      its place, for error messages
     .a0     its attribute; after compiling, `a0` is replaced with the field's name
 
-The function's argument is named `given`. In the templates here, `#` stands for a field's number.
+The function's first argument is named `given`. In the templates, `#` stands for a field's number.
 """
 
 from __future__ import annotations
