@@ -98,7 +98,7 @@ class TaskDeaths(NamedTuple):
 
 
 class ReportedOutcome(NamedTuple):
-    """How an attempt at a task has ended. A stored array may lack the items that have defaults."""
+    """How an attempt at a task has ended. A report may lack the items that have defaults."""
 
     key: Any
     error: str | None

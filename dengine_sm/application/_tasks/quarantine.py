@@ -122,7 +122,7 @@ class Quarantine:
         retry of a quarantined task, the log already has the next back-off.
 
         Such a retry is always announced. In a cluster, so is a task during which a process has died
-        before, or that was due when this node took the task lease.
+        before, or that was due when this node took the task lease, up to the limit in `inherited`.
         """
         if self.front.pop(lane, None) and state_of(key) == "parked":
             return True
