@@ -183,8 +183,8 @@ class Membership:
     def other_processes(self) -> list[Process]:
         """Describe the other live processes that can become the primary worker.
 
-        The file of a process of 0.4.0 or earlier has only its schema. Such a process is listed only
-        once it has sent a command.
+        The file of a process of 0.4.0 or earlier identifies its schema, but not its modules. Such a
+        process is listed only once it has sent a command.
         """
         processes = []
         for member in self._live(but=self._path):
@@ -255,7 +255,7 @@ class Membership:
     def retentions(self, *, only_newer: bool = False) -> list[HistorySection]:
         """Return the retentions that the live processes declare.
 
-        With `only_newer`, only the processes with newer code than this process count.
+        With `only_newer`, a process counts only if its `Member.recency` is above this process's.
         """
         min_recency = self._recency if only_newer else []
         return [

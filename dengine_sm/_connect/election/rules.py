@@ -10,7 +10,8 @@ which says how much history the directory keeps.
 - Code with another schema checks its deploy before it challenges the primary worker, that is,
   before it asks that worker to step down; see `DeployCheck` in `worker.py`.
 - The primary worker deploys its code when a process with that code has sent a command, or when no
-  process has other code. A due timer also causes the deploy, unless the deploy would lose data.
+  process has other code. A due timer is then reason enough, but a deploy that would lose data needs
+  the command.
 - A process sets the retention at most once, so no reconnect or takeover brings an old retention
   back. A longer retention also takes effect when its process becomes the primary worker, and no
   live process has other code.

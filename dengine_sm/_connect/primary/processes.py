@@ -58,9 +58,11 @@ class LiveProcesses:
     def note_claim(self, rank: ServiceRank, service: Service, is_alone: bool) -> None:
         """Record this process's service rank, which its node has worked out.
 
-        If another live process has a higher rank, this process steps down, but at most once in
-        `_OUTRANKED_MS`. `service` is the stored record of the service's code and programs.
-        `is_alone` says that no other live process is the service.
+        If another live process has a higher rank, this process steps down. It does not do so again
+        within `_OUTRANKED_MS`, unless it has met another primary worker meanwhile.
+
+        `service` is the stored record of the service's code and programs. `is_alone` says that no
+        other live process is the service.
         """
         worker = self._worker
         self._membership.service = service
