@@ -40,15 +40,15 @@ class EtcdLogOptions:
     prefix: str = "/dengine-sm/"
     """All keys of this log begin with it; at most 256 characters, and no `@`."""
     user: str = ""
-    """Needs to read and write the prefix."""
+    """The etcd user, who needs the right to read and write the keys under the prefix."""
     password: str = attrs.field(default="", repr=False)
-    """Of the user."""
+    """The password of `user`."""
     tls_ca: Path | None = attrs.field(default=None, converter=_file)
     """CA bundle for verifying the members; without it, `https://` uses that of the system."""
     tls_cert: Path | None = attrs.field(default=None, converter=_file)
     """Client certificate."""
     tls_key: Path | None = attrs.field(default=None, converter=_file)
-    """Its key, unless the certificate's file has it."""
+    """The key of the client certificate, unless the certificate's file has it."""
     max_request_bytes: int = attrs.field(default=1536 << 10, validator=[ge(64 << 10), le(16 << 20)])
     """The members' `--max-request-bytes`, which limits the size of a command."""
     quota_bytes: int = attrs.field(default=2 << 30, validator=ge(16 << 20))
@@ -101,7 +101,7 @@ def _create_servers(directory: Path, port: int) -> LocalServers:
 
 @hookimpl
 def dengine_sm_commit_logs() -> list[LogBackend]:
-    """Return the log."""
+    """Register the log `etcd`."""
     summary = "in an etcd cluster, replicated by Raft"
     return [
         LogBackend(

@@ -3,8 +3,9 @@
 A *blob* is the stored form of one snapshot. A large snapshot takes minutes, so a transfer retries
 each unanswered chunk instead of beginning again.
 
-Only an upload deletes its own blob, and only if it has never returned the reference, so no manifest
-can name that blob. Chunks that arrive late, and the uploads of killed nodes, stay until `trim`.
+Only an upload deletes its own blob, and only if the upload has failed. It has then never returned
+the blob's reference, so no manifest can name that blob. Chunks that arrive after this deletion, and
+the uploads of killed nodes, stay until `trim`.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class Keys(NamedTuple):
     root: bytes
     range: Callable[..., Awaitable[Any]]
     put: Callable[[bytes, bytes], Awaitable[int]]
-    """Returns the revision."""
+    """Writes a key with a value, and returns etcd's revision after the write."""
     delete: Callable[[bytes, bytes], Awaitable[None]]
     compact: Callable[[], Awaitable[None]]
 
@@ -67,7 +68,7 @@ class Blobs:
         """The ids of this store's failed uploads, until their space is free."""
 
     def open(self, head: bytes) -> None:
-        """Allow transfers in the log whose head key has this value."""
+        """Allow transfers; `head` is the value of the log's head key, which identifies the log."""
         if head != self._head:  # in another log, the ids mean other blobs
             self._failed.clear()
         self._head = head
@@ -81,8 +82,9 @@ class Blobs:
         return b"%bblobs/%020d/%010d" % (self._keys.root, blob_id, number)
 
     async def _repeat(self, what: str, attempt: Callable[[], Awaitable[T]]) -> T:
-        # The link limits each attempt. With `may_be_long`, a full store raises its own error even
-        # after an attempt that is in doubt. The log needs that error in order to make room.
+        # `may_be_long` leaves the timeout of each attempt to the link. It also lets the error of a
+        # full store through, even after an attempt that is in doubt. The log needs that error in
+        # order to make room.
         return await self._retry.call(what, attempt, may_be_long=True)
 
     async def write(self, chunks: AsyncIterator[bytes]) -> Blob:
@@ -114,7 +116,9 @@ class Blobs:
             count += 1
 
         blob = Blob(blob_id, count)
-        if attempts > count:  # the outage may have been a restore of etcd
+        # A retry means that there was an outage. That may have been a restore of etcd, which loses
+        # the chunks that were stored before it.
+        if attempts > count:
             await self._require_whole(blob)
         return blob
 
@@ -136,8 +140,8 @@ class Blobs:
     async def read(self, blob: Blob) -> AsyncGenerator[bytes]:
         """Yield the chunks in order; after a failed read, ask for only one at a time.
 
-        On a slow network, reads that are under way together delay each other and the link's probes.
-        The link then gives up all of them, and would do so again at each attempt.
+        On a slow network, concurrent reads delay each other, and also the requests by which `Link`
+        tests the member. `Link` then gives up all of the reads, and would do so at each attempt.
         """
         done = 0
         try:
@@ -190,7 +194,10 @@ class Blobs:
         return sum(end_sizes) + round(len(middle) * fmean(sizes or [0]))
 
     async def count(self, at_most: int) -> int:
-        """Count the blobs up to a limit, including unfinished ones; this reads one key of each."""
+        """Count the blobs, including unfinished ones, but stop at `at_most`.
+
+        This reads one key of each blob.
+        """
         start = self._key(0)
         end = self._keys.root + b"blobs0"
 

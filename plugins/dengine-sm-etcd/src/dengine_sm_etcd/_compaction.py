@@ -1,7 +1,10 @@
 """Decides whether a deletion is followed by a compaction, which frees its space and erases it.
 
-etcd never merges compactions, and each one walks through all retained records. Under a long
-history, a compaction for each deletion would queue up, and etcd would free its space ever later.
+etcd never merges compactions, and each one walks through all retained records. A log with a long
+retention has many records and snapshots. If each of its deletions asked for a compaction, the
+compactions would queue up, and etcd would free its space ever later.
+
+A *page* is a group of consecutive records that are deleted together; see `_store.py`.
 """
 
 from __future__ import annotations
@@ -9,7 +12,10 @@ from __future__ import annotations
 from enum import Enum, auto
 
 FEW_SNAPSHOTS = 4
-"""A purge, or a log without a retention, keeps two snapshots; the others allow for uploads."""
+"""A log with at most this many snapshots has a short history, and compacts after each deletion.
+
+A purge, or a log without a retention, keeps two snapshots. The other two allow for uploads.
+"""
 
 
 class Compact(Enum):
@@ -25,7 +31,8 @@ def when_to_compact(snapshots: int, deleted_pages: range, retained_pages: int) -
     """Decide on a compaction after a deletion.
 
     Args:
-        snapshots: how many are still stored; all numbers above `FEW_SNAPSHOTS` mean the same.
+        snapshots: how many snapshots are still stored; all numbers above `FEW_SNAPSHOTS` mean the
+            same.
         deleted_pages: the numbers of the pages of records that were just deleted, if any.
         retained_pages: how many full pages remain.
     """
@@ -40,9 +47,9 @@ def when_to_compact(snapshots: int, deleted_pages: range, retained_pages: int) -
 def _step(retained_pages: int) -> int:
     """Return the largest power of two that is at most an eighth of the pages, but at least 1.
 
-    Under a long history, a compaction is due when the deleted pages pass a multiple of this step.
-    Such a multiple is also a multiple of all smaller steps. So the hosts agree without shared
-    state, even while the history grows or shrinks.
+    In a log with many snapshots, a compaction is due when the number of the oldest page passes a
+    multiple of this step. A multiple of one step is also a multiple of all smaller steps. So the
+    hosts agree on when to compact without shared state, even while the log grows or shrinks.
     """
     eighth = max(1, retained_pages // 8)
     return 1 << (eighth.bit_length() - 1)

@@ -26,7 +26,7 @@ class _Member(NamedTuple):
 
 
 class Copies:
-    """Compares the members' copies for one store, and reports each damaged one once.
+    """Compares the members' copies of a value, and logs each damaged copy once.
 
     Args:
         advice: tells the operator what to do about a damaged member.
@@ -41,7 +41,10 @@ class Copies:
     async def find_whole(
         self, link: Link, what: str, request: Any, check: Callable[[Entries], object]
     ) -> Entries:
-        """Return the first copy that passes a check, or that really has a newer format.
+        """Read a value from each member, and return the first copy that passes `check`.
+
+        A copy that seems to have a newer format is returned too, if two members have the same copy,
+        or if all endpoints lead to one member.
 
         Args:
             link: reaches the members.
@@ -63,7 +66,8 @@ class Copies:
                 if isinstance(response, CommitLogError):
                     failures.append(str(response))
                     continue
-                if not (copy := [*response.kvs]):  # the next attempt finds it trimmed
+                # If the value was trimmed meanwhile, the caller's next attempt finds that out.
+                if not (copy := [*response.kvs]):
                     failures.append(f"etcd at {address} does not have it")
                     continue
 

@@ -43,7 +43,7 @@ _ABSENT = re.compile(
     r"cannot connect to (?!.*\[SSL: (?!UNEXPECTED_EOF))|connection lost: (?!the answer is not)"
     "|etcdserver: (.*leader|server stopped|not capable)"
 )
-"""The texts for a member that is unreachable, starts or stops, or waits for an election."""
+"""Matches the errors of a member that is unreachable, starts or stops, or waits for an election."""
 
 logger = logging.getLogger("dengine_sm.log")
 
@@ -74,27 +74,36 @@ class Endpoint:
         self._needs_token = bool(options.user)
         self._has_warned = False
         self.is_starting = True
-        """True until the link is open. Later, a refused password or certificate may be rotating."""
+        """True until `Link.open` succeeds; until then, a refused password or certificate is final.
+
+        A later refusal is retried, because the credentials may be in rotation.
+        """
         self.replaced_connections = 0
-        """How many of the channel's spent connections have a successor that the link has probed."""
+        """How many of the channel's spent connections have a successor that `Link` has tested.
+
+        A connection is spent when it has used all its HTTP/2 stream ids.
+        """
 
     @property
     def is_replacing(self) -> bool:
-        """Whether a connection has used all its stream ids, and the next has passed no probe."""
+        """Whether a connection has used all its stream ids, and its successor is still untested."""
         return self.replaced_connections < self.channel.spent_connections
 
     def disconnect(self) -> None:
         """Drop the connection and its token.
 
-        A token names a Raft index. After a restore, etcd holds each call that has an old token
-        until it reaches that index again.
+        A token names a Raft index. A restore of etcd goes back to a lower index, and etcd then
+        blocks each call with an old token until the cluster reaches the token's index again.
         """
         self.channel.disconnect()
         self.replaced_connections = self.channel.spent_connections
         self._needs_token = bool(self._options.user)
 
     async def call(self, request: Any) -> Any:
-        """Return the response; get a token first, or a new one if it has expired."""
+        """Send a request, and return the response.
+
+        If a user is configured, this logs in on a new connection, and when the token has expired.
+        """
         if not self._needs_token and self.channel.is_connected:
             try:
                 return await send(self.channel, request, self.metadata)
@@ -106,7 +115,10 @@ class Endpoint:
         return await self._log_in_for(request)
 
     async def _log_in_for(self, request: Any) -> Any:
-        """Send a request that needs a new connection or token, unless a login was just refused."""
+        """Log in if a user is configured, and send a request that needs a new connection or token.
+
+        Shortly after the member has refused a login, this raises that refusal again instead.
+        """
         self._logins.check()
         try:
             if self._options.user:
@@ -129,7 +141,7 @@ class Endpoint:
         self._logins.note(cause if is_refusal else None, is_known=False)
 
     async def open(self, request: Any) -> ClientCall:
-        """Start a stream with its first request; the caller cancels it."""
+        """Start a stream, and send its first request; the caller has to cancel the stream."""
         call = await self.channel.open(_METHODS[request.DESCRIPTOR.name][0], None, self.metadata)
         try:
             await call.send(request.SerializeToString())

@@ -3,6 +3,9 @@
 An endpoint may lead to another cluster: a member that came back empty, or a copy that was restored
 from a snapshot. A restore of the whole cluster also changes its ID, so a new ID alone is no fault.
 The log has moved when most endpoints show it under the same new ID.
+
+The log's *head key* is the etcd key whose value identifies the log. A *refusal* is an endpoint's
+error that is not retried, which is any error but `StoreUnavailableError`.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ logger = logging.getLogger("dengine_sm.log")
 
 
 class Home(NamedTuple):
-    """A cluster, and the log that it has under the prefix."""
+    """An etcd cluster, together with the log that this cluster has under the configured prefix."""
 
     cluster_id: int
     head: bytes
@@ -56,7 +59,7 @@ class Survey:
         return 2 * count > len(self.outcomes)
 
     def majority(self) -> Home | None:
-        """Return the log that most endpoints show, if there is one."""
+        """Return the cluster and log that more than half of all endpoints show, or None."""
         homes = Counter(answer.home for answer in self.answers.values() if answer.home.head)
         return next((home for home, count in homes.items() if self.is_majority(count)), None)
 
@@ -64,7 +67,7 @@ class Survey:
         """Return where a starting node finds its log, or else where the log would be created.
 
         Args:
-            identity: that of the log of which the node has data; may be empty.
+            identity: the identity of the log of which the node has data; may be empty.
         """
         homes = {answer.home for answer in self.answers.values()}
         logs = {place for place in homes if place.head}
@@ -78,14 +81,18 @@ class Survey:
                 f"the endpoints belong to different etcd clusters: {self}", is_lasting=True
             )
 
-        if (
-            len({place.cluster_id for place in homes}) > 1
-        ):  # a new log may appear between two answers
+        # Compare only the cluster IDs. Two members of one cluster may show different head keys,
+        # because a new log may be created between their answers.
+        if len({place.cluster_id for place in homes}) > 1:
             logger.warning("this node uses only the etcd cluster %x: %s", home.cluster_id, self)
         return home
 
     def next_home(self, home: Home) -> Home:
-        """Return where the log has moved, now that no endpoint shows it in its cluster."""
+        """Return the cluster to which the log has moved, now that no endpoint shows it at `home`.
+
+        Unless most endpoints show the same log in one cluster, this raises the error that best
+        explains their answers.
+        """
         moved = self.majority()
         if moved is not None and moved.head == home.head:
             text = "the log has moved from the etcd cluster %x to %x, as after a restore"

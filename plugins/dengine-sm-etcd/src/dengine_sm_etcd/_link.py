@@ -1,12 +1,13 @@
 """Calls to an etcd cluster: the choice of a member, and failover.
 
-A follower forwards a write to its leader. If that has died, etcd lets the caller wait for seven
-seconds, though a new leader is elected in one or two. So while a call stalls, the link probes all
-members for their Raft term, and gives the call up as soon as there is a newer one.
+A follower forwards a write to its leader. If the leader has died, etcd lets the caller wait for
+seven seconds, though a new leader is elected in one or two. So while a call stalls, the link probes
+all members for their Raft term, and gives the call up as soon as a member shows a newer term.
 
-A probe is a linearizable read of the log's head. A learner refuses it, grpc-proxy does not answer
-it from its cache, and it shows which cluster and log are behind an endpoint. Calls use only a
-connection that has passed a probe, and a probe that times out ends its connection.
+A probe is a linearizable read of the log's *head key*, whose value identifies the log. A learner
+refuses such a read, and grpc-proxy does not answer it from its cache. The answer shows the
+endpoint's `Home`: which cluster and log are behind it. Calls use only a connection that has passed
+a probe, and a probe that times out ends its connection. A *survey* probes all endpoints at once.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from dengine_sm_etcd._identity import Answer, Home, Survey
 _STALL_S = 0.2
 _PROBE_PAUSE_S = 0.03
 _GRACE_S = 0.5
-"""How much later than another member the one in use may answer a probe, and still be kept."""
+"""How much later than another member the member in use may answer a probe, and still be kept."""
 _SEARCH_S = 2.0
 _PROBE_S = 4.0
 """The timeout of a probe.
@@ -37,7 +38,10 @@ It includes connecting, so the link never waits for the long pauses between TCP'
 _CALL_S = 8.0
 """The timeout of a call. It is longer than etcd's own timeout, whose message says more."""
 _RETURN_S = 60.0
-"""How long `prefer` avoids a member that has failed; it may answer probes and nothing else."""
+"""How long `prefer` avoids a member that has failed.
+
+A probe is not enough to trust the member again, because it may answer probes and fail other calls.
+"""
 
 logger = logging.getLogger("dengine_sm.log")
 
@@ -46,7 +50,7 @@ class Link:
     """Sends each call to one working member of the cluster that holds the log.
 
     Args:
-        endpoints: those of the members.
+        endpoints: the connections to the members.
         head_key: the key whose value identifies the log.
     """
 
@@ -70,7 +74,7 @@ class Link:
         """Choose the cluster, and return the value of its head key; empty if it has no log.
 
         Args:
-            identity: that of the log of which the node has data; may be empty.
+            identity: the identity of the log of which the node has data; may be empty.
         """
 
         def is_expected(home: Home | None) -> bool:
@@ -90,8 +94,13 @@ class Link:
         return self._home.head
 
     async def _accounts_for_all(self, survey: Survey) -> bool:
-        """Tell whether the endpoints that have not answered can be taken for the same cluster."""
-        # Members that came back empty with the default flags all have the same IDs.
+        """Tell whether the endpoints that have not answered can be assumed to be in our cluster.
+
+        That holds if all endpoints have answered, if a majority are distinct members of the chosen
+        cluster, or if the cluster's list of members has the addresses of the silent endpoints.
+        """
+        # Count distinct IDs and not endpoints, because members that came back empty with the
+        # default flags all have the same IDs.
         member_ids = {
             answer.member_id for answer in survey.answers.values() if answer.home == self._home
         }
@@ -108,11 +117,14 @@ class Link:
         return not silent
 
     def expect(self, head: bytes) -> None:
-        """Accept only endpoints with this log, now that it has been created."""
+        """Accept only endpoints whose head key has this value, now that the log was created."""
         self._home = self._home._replace(head=head)
 
     def is_foreign(self, header: Any) -> bool:
-        """Tell whether a response comes from another cluster; grpc-proxy's own have no ID."""
+        """Tell whether a response comes from another cluster.
+
+        The cluster ID 0 is accepted, because the responses that grpc-proxy makes itself have no ID.
+        """
         return header.cluster_id not in (self._home.cluster_id, 0)
 
     async def close(self) -> None:
@@ -146,11 +158,13 @@ class Link:
                     del self._calls[timer]
                     stall_alarm.cancel()
         except TimeoutError:
-            if timer.when():  # else it was given up, and the link has moved on already
+            # `_give_up_calls` sets the deadline to 0. The link has then moved on already, so only a
+            # real timeout ends the connection.
+            if timer.when():
                 self._disconnect(endpoint)
             raise StoreUnavailableError(f"etcd at {endpoint.address}: no answer") from None
         except RpcError as exc:
-            if "revision has been compacted" in exc.message:  # another node was faster
+            if "revision has been compacted" in exc.message:  # another node has compacted first
                 return pb.CompactionResponse()
             error = endpoint.error(exc, request)
             if isinstance(error, StoreUnavailableError):
@@ -213,7 +227,10 @@ class Link:
             raise StoreUnavailableError("the connection is closed", is_in_doubt=False)
 
     async def watch(self, request: Any) -> ClientCall:
-        """Start a watch in place of any earlier one; it ends when the link leaves its member."""
+        """Start a watch, and cancel any earlier watch.
+
+        The new watch ends when the link stops using the member that serves it.
+        """
         endpoint = await self._choose()
         try:
             async with asyncio.timeout(_SEARCH_S):
@@ -230,7 +247,11 @@ class Link:
         return call
 
     async def prefer(self, address: str) -> None:
-        """Move to a member if it passes a probe. Calls under way go on, and the watch ends."""
+        """Switch to the member at `address`, if a probe shows the same cluster, log and term.
+
+        Nothing changes if no member is in use, or if that member has just failed. After a switch,
+        calls under way go on, and the watch ends.
+        """
         endpoint = self._endpoints[address]
         if self.current in (None, endpoint) or self._has_just_failed(endpoint):
             return
@@ -245,7 +266,10 @@ class Link:
                 self._stream.cancel()
 
     def _has_just_failed(self, endpoint: Endpoint) -> bool:
-        """Tell whether the link has left a member lately, and no election explains that."""
+        """Tell whether an endpoint is the last that has failed, recently and in the current term.
+
+        A failure in an earlier term does not count, because the election explains it.
+        """
         is_recent = asyncio.get_running_loop().time() < self._failed_s + _RETURN_S
         return endpoint is self._failed and is_recent and self._failed_term == self._term
 
@@ -273,7 +297,8 @@ class Link:
                 timer.reschedule(0)
 
     async def _choose(self) -> Endpoint:
-        # This is a loop because a probe under way may still be on the spent connection.
+        # A connection that has used all its stream ids is replaced, and its successor needs a
+        # probe. This is a loop because a probe under way may still be on the old connection.
         while self.current is not None and self.current.is_replacing:
             await self._probed(self.current)
 
@@ -282,7 +307,7 @@ class Link:
                 return self.current
             self._disconnect(self.current)  # a new connection may reach another server
         endpoint, term = await self._search()
-        if self.current is None:  # else another call was faster
+        if self.current is None:  # otherwise a concurrent call has chosen a member meanwhile
             self._use(endpoint, term)
         return self.current or endpoint
 
@@ -300,7 +325,10 @@ class Link:
             await asyncio.sleep(_PROBE_PAUSE_S)
 
     async def _search(self) -> tuple[Endpoint, int]:
-        """Return a member that has the log and a leader, and its term; prefer the one in use."""
+        """Return a member that has the log and a leader, together with its term.
+
+        The highest term wins, and among equal terms the member in use.
+        """
         survey = await self._survey(self._members)
         if not self._members(survey):
             self._home = survey.next_home(self._home)
@@ -308,7 +336,7 @@ class Link:
         return self._member(survey)
 
     def _members(self, survey: Survey) -> list[tuple[Endpoint, int]]:
-        """Return the endpoints that may be used, each with its term."""
+        """Return the endpoints that have shown the expected cluster and log, each with its term."""
         return [
             (self._endpoints[address], answer.term)
             for address, answer in survey.answers.items()
@@ -323,12 +351,18 @@ class Link:
         )
 
     async def _survey(self, is_enough: Callable[[Survey], object]) -> Survey:
-        """Probe all endpoints, until there are enough answers or the time is over."""
+        """Probe all endpoints until `is_enough` accepts the survey, or for `_SEARCH_S` at most.
+
+        The survey also ends once each endpoint has answered, or has failed in a way that is not
+        retried.
+        """
         survey = Survey([*self._endpoints])
 
         async def ask(endpoint: Endpoint) -> None:
+            # Let the others answer before the member that has failed last, because that member may
+            # answer probes and fail other calls.
             if endpoint is self._failed and len(self._endpoints) > 1:
-                await asyncio.sleep(_PROBE_PAUSE_S * 3)  # it may answer probes and nothing else
+                await asyncio.sleep(_PROBE_PAUSE_S * 3)
 
             while not self._is_closed:
                 outcome = await asyncio.shield(self._probe(endpoint))
@@ -387,7 +421,7 @@ class Link:
     async def _replace_connection(self, endpoint: Endpoint) -> Answer | CommitLogError:
         """Probe the successor of a connection that has used all its stream ids.
 
-        The spent connection keeps its calls and the watch.
+        The calls under way and the watch stay on the old connection.
         """
         spent = endpoint.channel.spent_connections
         outcome = await self._read_head(endpoint)

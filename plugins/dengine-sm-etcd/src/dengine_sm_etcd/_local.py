@@ -32,9 +32,10 @@ class LocalCluster:
 
     Args:
         directory: for their data and logs.
-        port: clients connect from `port + 10` on, and peers from `port + 20` on.
+        port: the members' ports for clients begin at `port + 10`, and those for Raft at
+            `port + 20`.
         size: how many members there are.
-        flags: more arguments of etcd; they override the others.
+        flags: more arguments of etcd; they override the flags that `start_member` sets itself.
     """
 
     def __init__(
@@ -66,8 +67,8 @@ class LocalCluster:
         }
         arguments = [f"--{flag}={value}" for flag, value in settings.items()]
 
-        # etcd refuses a variable whose flag is also given. Besides, the variables describe the
-        # user's other servers.
+        # Leave out the ETCD_ variables. etcd refuses a variable whose flag is also given, and the
+        # variables are meant for the user's other etcd servers.
         environment = {
             key: value
             for key, value in os.environ.items()
@@ -90,7 +91,7 @@ class LocalCluster:
     def start(self) -> Iterator[tuple[subprocess.Popen[bytes], Mapping[str, str]]]:
         """Start all members."""
         port_file = self.directory / "etcd-peer-port"
-        if port_file.exists():  # the members' data has each other's addresses
+        if port_file.exists():  # each member has stored the others' addresses, so the ports stay
             first_port = int(port_file.read_text())
             if first_port != self.peer_ports[0]:
                 raise ConfigError(
@@ -105,7 +106,7 @@ class LocalCluster:
         port_file.write_text(str(self.peer_ports[0]))
 
     def options(self) -> Mapping[str, Any]:
-        """Return the endpoints."""
+        """Return the `[log.options]` with which a node reaches these members."""
         return {"endpoints": [f"{_HOST}:{port}" for port in self.ports]}
 
     def ask(self, number: int, path: str, **request: Any) -> dict[str, Any]:
@@ -136,7 +137,10 @@ class LocalCluster:
         self.processes[number].wait()
 
     def stop(self) -> None:
-        """End the members in turn; a leader that stops with its followers waits for them."""
+        """End the members one after the other.
+
+        If all stopped at once, the leader would wait for its followers.
+        """
         for number, process in self.processes.items():
             process.terminate()
             with suppress(subprocess.TimeoutExpired):

@@ -1,21 +1,30 @@
 """The `LogStore` on etcd.
 
-Its keys, after the prefix:
+Its keys follow, without the prefix. Words in capitals are placeholders.
 
-    @records/head            format, identity, creation time; its version is the last position + 1
-    @records/PAGE/KEY-SIZE   a record; page N has the positions (64 N, 64 N + 64], in revision order
-    @blobs/ID/NUMBER         a chunk; ID is the revision at which `@blob` was written for it
-    @manifest
-    @members/NAME            under a lease
+    @records/head            the *head key*, which identifies the log
+    @records/PAGE/KEY-SIZE   a record
+    @blobs/ID/NUMBER         a chunk of a snapshot; ID is the revision at which the upload wrote the
+                             key `@blob`
+    @manifest                the list of the published snapshots
+    @members/NAME            a live node, under a lease
 
-The head is `etcd-log/1 IDENTITY CREATED`, in Unix seconds; a node refuses any other format. Numbers
-in keys are decimal with leading zeros, except SIZE, and KEY, which is the tag in 16 hex digits. A
-record is its kind in 1 byte (0 log, 1 mark, 2 state), the writer's Unix milliseconds in 8 bytes,
-big-endian, and SIZE bytes of data. The manifest names a blob as [id, pieces]. A member is JSON
-[name, address, position, elapsed milliseconds], and its lease lasts 3 s.
+The head key has the value `etcd-log/1 IDENTITY CREATED`, with CREATED in Unix seconds; a node
+refuses any other format. Each append writes the head key again, so etcd's version of that key is
+the last position + 1.
+
+A *page* is a group of 64 records: page N has the positions 64 N + 1 to 64 N + 64, in the order of
+their revisions. KEY is the record's *tag* in 16 hex digits, which is the number that its writer has
+passed to `append`. The other numbers in keys are decimal, with leading zeros except in SIZE.
+
+A record's value is its kind in 1 byte (0 log, 1 mark, 2 state), the writer's Unix milliseconds in 8
+bytes, big-endian, and SIZE bytes of data. The manifest names a blob as [id, number of chunks]. A
+node's value is JSON [name, address, position, elapsed milliseconds], and its lease lasts 3 s.
 
 An append names a page and not a position, so nodes conflict only when a page is full. Only live
 keys are needed, never their history, so any compaction is harmless.
+
+In this module, an *entry* is a key with its value and revisions, as etcd returns it.
 """
 
 from __future__ import annotations
@@ -56,7 +65,7 @@ _FORMAT = "etcd-log/1"
 _IDENTITY = re.compile("[0-9a-f]{32}")
 _PAGE = 64
 _UNREAD = 8
-"""More records than other nodes usually append between a node's last read and its own append."""
+"""Other nodes usually append fewer records than this between a node's last read and its append."""
 _KINDS = "log", "mark", "state"
 _RECORD = struct.Struct(">BQ")
 """The kind, and the writer's time in milliseconds; the data follows."""
@@ -70,15 +79,18 @@ _WAIT_S = 1.0
 _MEMBER_TTL_S = 3
 _COMPACT_S = 300.0
 _IDLE_S = 1.0
-"""A member that has no compaction under way says so within this time."""
+"""A member that has no compaction under way answers `_is_compacting` within this time."""
 _WATCH_ID = 1 << 40
-"""A member gives a watch the ID that the client asks for; grpc-proxy numbers them itself."""
+"""The ID that each watch asks for, which reveals whether a proxy serves the watch.
+
+A member gives a watch the ID that the client asks for, whereas grpc-proxy chooses its own.
+"""
 
 logger = logging.getLogger("dengine_sm.log")
 
 
 class _Watch:
-    """Turns the events of a watch into the entries of the records after a place."""
+    """An etcd watch that yields the entries of the new records after `place`, in order."""
 
     def __init__(self, link: Link, call: ClientCall, place: Place, head_key: bytes) -> None:
         self._link = link
@@ -91,11 +103,17 @@ class _Watch:
 
     @property
     def is_direct(self) -> bool:
-        """Whether it is open and served by a member. A proxy's watch outlives a restore."""
+        """Whether the watch is open, and is served by a member and not by a proxy.
+
+        A member's watch ends when etcd is restored from a snapshot, but a proxy's watch goes on.
+        """
         return self._has_own_id and not self.call.is_closed
 
     async def next(self) -> Entries:
-        """Wait for records; return none if the watch has ended. Cancelling loses nothing."""
+        """Wait for the next records; the result is empty only if the watch has ended.
+
+        Cancelling this call loses no record.
+        """
         records: list[Any] = []
         with suppress(RpcError):
             async for message in self.call:
@@ -122,7 +140,9 @@ class _Watch:
             entry = event.kv
             record = self._record
             if entry.key != self._head_key:
-                self._record = entry  # the head follows, perhaps in the next fragment
+                # An append writes the record and then the head key. The event of the head key may
+                # come only with the next response.
+                self._record = entry
                 continue
 
             is_pair = record is not None and record.mod_revision == entry.mod_revision
@@ -136,7 +156,7 @@ class _Watch:
 
 
 class EtcdStore:
-    """One log under one prefix."""
+    """Stores one shared log in etcd, in the keys under one prefix."""
 
     snapshot_share = 1 / 5
     """A snapshot's share of the quota.
@@ -179,7 +199,11 @@ class EtcdStore:
     async def _change(
         self, *operations: Any, only_if: Sequence[Any] = (), otherwise: Sequence[Any] = ()
     ) -> Any:
-        """Run a transaction, unless the log was deleted or replaced."""
+        """Run a transaction, unless the log was deleted or replaced.
+
+        Without `only_if`, a deleted or replaced log raises `DataLossError`. With it, any failed
+        condition runs `otherwise`, and the caller has to check `succeeded` in the response.
+        """
         is_ours = pb.Compare(key=self._head_key, target="VALUE", value=self._head_value)
         request = pb.TxnRequest(compare=[is_ours, *only_if], success=operations, failure=otherwise)
         response = await self._open_link.call(request)
@@ -196,7 +220,8 @@ class EtcdStore:
         try:
             count = await self._send_deletion(pb.DeleteRangeRequest(key=start, range_end=end))
         except StoreUnavailableError:
-            # Only the answer may be lost, and the next attempt then finds nothing to delete.
+            # etcd may have deleted the keys although its answer was lost. The next attempt would
+            # then find nothing to delete, and would not ask for a compaction.
             self._has_deleted = True
             raise
 
@@ -257,7 +282,7 @@ class EtcdStore:
                 raise CommitLogError(f"{text}; upgrade this plugin", is_lasting=True)
 
     async def _check_right_to_compact(self) -> None:
-        """Report at the start that etcd will fill up, unless something else compacts it."""
+        """Log a warning if etcd refuses compactions, because it may then fill up."""
         try:
             # This revision always counts as compacted, so the request changes nothing.
             await self._open_link.call(pb.CompactionRequest(revision=-1))
@@ -287,7 +312,11 @@ class EtcdStore:
         return sorted(response.kvs, key=lambda entry: entry.mod_revision)
 
     async def _head(self, after: Place) -> tuple[int, int]:
-        """Return the last position, and a revision at which it is the last."""
+        """Return the log's last position, and the etcd revision at which it was read.
+
+        Raises:
+            DataLossError: the log was deleted or replaced, or it ends before `after`.
+        """
         response = await self._range(self._head_key)
         if not response.kvs or response.kvs[0].value != self._head_value:
             raise DataLossError(f"{self.name} was deleted or replaced")
@@ -297,10 +326,14 @@ class EtcdStore:
         return last, response.header.revision
 
     async def _listing(self, page: int, last: int, revision: int) -> list[Any]:
-        """Return the keys that a page had at a revision; none if the page was trimmed."""
+        """Return the entries that a page had at a revision, without values; none if it was trimmed.
+
+        `last` is the log's last position at that revision, and tells how many entries to expect.
+        """
         entries = await self._page(page, keys_only=True, max_mod_revision=revision)
         expected = min(_PAGE, last - page * _PAGE)
-        # The page may have been filled and trimmed since that revision.
+        # An empty page is no loss if the log has passed the page's end by now: the page may have
+        # been filled and trimmed since that revision.
         if len(entries) != expected and (
             entries or (await self._head(Place()))[0] < (page + 1) * _PAGE
         ):
@@ -311,11 +344,16 @@ class EtcdStore:
         return entries
 
     async def _check(self, after: Place) -> tuple[int, int]:
-        """Return the result of `_head`, and check that the record at `after` has the same tag."""
+        """Return the log's last position and a revision, after checking that `after` is in the log.
+
+        This raises `DataLossError` if the record at `after.position` has another tag than
+        `after.tag`, as after a restore of etcd. An unknown tag or a trimmed record is not checked.
+        """
         watch = self._watch
         is_followed = watch is not None and watch.place == after
         last, revision = await self._head(after)
-        # A member's watch has seen the place, and would have ended with a restore.
+        # The tag needs no check if a watch on a member has just reached `after`, because a restore
+        # would have ended that watch.
         if after.tag and not (is_followed and watch and watch.is_direct):
             page, index = divmod(after.position - 1, _PAGE)
             entries = await self._listing(page, last, revision)
@@ -324,28 +362,35 @@ class EtcdStore:
         return last, revision
 
     async def append(self, key: int, kind: str, data: bytes, after: Place) -> int:
-        """Store a record in the last page, once it is certain that no full page has the record."""
+        """Store a record at the end of the log, and return its position.
+
+        An earlier attempt may have stored the record already. So this moves on to the next page
+        only once it is certain that the full page lacks the record.
+        """
         name = b"%016x-%d" % (key, len(data))
         page = after.position // _PAGE
         value = _RECORD.pack(_KINDS.index(kind), time.time_ns() // 1_000_000) + data
         while True:
             path = self._page_key(page) + name
             head = self._head_key
-            # An attempt that arrives late finds its key, or its page full.
+            # An attempt that arrives late stores no duplicate: it finds either that the record's
+            # key exists, or that the page is full.
             conditions = [
                 pb.Compare(key=path, version=0),
                 pb.Compare(key=head, result="GREATER", version=max(after.position, page * _PAGE)),
                 pb.Compare(key=head, result="LESS", version=(page + 1) * _PAGE + 1),
             ]
             puts = _put(path, value), _put(head, self._head_value, prev_kv=True)
-            # A refusal usually means that others have just filled the page. Then these counts save
-            # the four round trips of `_find`.
+            # If a condition fails, other nodes have usually just filled the page. These counts then
+            # show that in the same response, and save the four round trips of `_find`.
             is_near_end = page == after.position // _PAGE < (after.position + _UNREAD) // _PAGE
             counts = [_count(path), _count(*self._page_range(page))] if is_near_end else []
 
             try:
                 response = await self._change(*puts, only_if=conditions, otherwise=counts)
-            except NoSpaceError:  # also the answer to the write that crosses the quota
+            except NoSpaceError:
+                # The record may be stored all the same: etcd also gives this answer to the write
+                # that crosses the quota.
                 try:
                     position, _ = await self._find(name, page, after)
                 except (CommitLogError, PurgedError) as exc:
@@ -366,7 +411,11 @@ class EtcdStore:
                 return position
 
     async def _find(self, name: bytes, first_page: int, after: Place) -> tuple[int, int]:
-        """Return the position of a record or 0, and the page that takes the next record."""
+        """Look for a record from `first_page` on, by the last part of its key.
+
+        Returns:
+            The record's position, or 0 if it is not there; and the page that takes the next record.
+        """
         last_page = (await self._head(after))[0] // _PAGE
         for page in range(first_page, last_page + 1):
             path = self._page_key(page) + name
@@ -376,8 +425,8 @@ class EtcdStore:
                     raise PurgedError(f"the records after {after.position} were trimmed")
                 return page * _PAGE + keys.index(path) + 1, last_page
 
-        # This check comes last. The oldest page is trimmed first, so if it is still there, the
-        # loop has missed no page.
+        # Check for a trim only after the loop. The oldest page is trimmed first, so if `first_page`
+        # is still there, no page was trimmed before the loop had searched it.
         start, end = self._page_range(first_page)
         if first_page < last_page and not (await self._range(start, end, count_only=True)).count:
             raise PurgedError(f"the records after {after.position} were trimmed")
@@ -395,7 +444,8 @@ class EtcdStore:
                 record = _record(position, entry)
                 check_record(record)
             except (CorruptionError, CommitLogError):
-                # The search may fail, so it waits until the caller has the earlier records.
+                # The search for an intact copy may fail. So return the earlier records first, and
+                # leave the search to the next call.
                 return records or [await self._whole_record(position, entry.key)]
             records.append(record)
         return records
@@ -410,7 +460,11 @@ class EtcdStore:
         return _record(position, entry)
 
     async def _next_entries(self, after: Place) -> Entries:
-        """Return entries from the watch; without one, read pages up to the end and start one."""
+        """Return the entries of the next records; possibly none, if none comes within `_WAIT_S`.
+
+        They come from the watch, if it is open and has reached `after`. Otherwise each call reads
+        from one page, and the call that reaches the end of the log starts a new watch.
+        """
         watch = self._watch
         if watch is None or watch.place != after or watch.call.is_closed:
             self._stop_watching()
@@ -427,17 +481,20 @@ class EtcdStore:
             async with asyncio.timeout(_WAIT_S):
                 records = await watch.next()
         except TimeoutError:
-            # A member that is cut off is as silent as an idle log.
+            # The watch of a member that is cut off is as silent as that of an idle log. So ask
+            # whether the log has grown, and drop the watch if it has.
             if (await self._check(after))[0] > after.position:
                 self._stop_watching()
             return []
 
-        if records and not watch.is_direct:  # a proxy's records may continue a restored log
+        # A proxy's watch goes on after a restore of etcd, so its records may follow other records
+        # than those that this node has read.
+        if records and not watch.is_direct:
             await self._check(after)
         return records
 
     async def _start_watch(self, end: Place, revision: int) -> _Watch:
-        """Watch for the records after the one that was the last at a revision."""
+        """Watch for the records after `end`, which was the log's last record at `revision`."""
         start = self._root + b"records/"
         request = pb.WatchCreateRequest(
             key=start,
@@ -493,7 +550,12 @@ class EtcdStore:
     # Compactions
 
     async def __erase_trimmed__(self) -> None:
-        """Compact for a purge, even if other hosts' uploads make the history look long."""
+        """Compact etcd at once, so that the values which a purge has trimmed become unreadable.
+
+        The trim itself may have postponed the compaction: it does so if etcd has many snapshots,
+        and the uploads of other hosts count among them. Without the option `compact`, this does
+        nothing.
+        """
         try:
             await self._compact()
         except StoreUnavailableError as exc:
@@ -504,8 +566,8 @@ class EtcdStore:
         if not (self._options.compact and self._has_deleted):
             return
 
-        # The count follows the deletion. Records and snapshots are deleted in either order, and the
-        # later deletion has to see if only a few snapshots are left.
+        # Count the snapshots only now, after the deletion. Records and snapshots are deleted in
+        # either order, and whichever deletion comes last has to see that few snapshots are left.
         snapshots = await self._blobs.count(at_most=FEW_SNAPSHOTS + 1)
         when = when_to_compact(snapshots, deleted_pages, retained_pages)
         if when is Compact.NOW or (when is Compact.IF_IDLE and not await self._is_compacting()):
@@ -519,19 +581,21 @@ class EtcdStore:
 
         try:
             async with asyncio.timeout(wait_s):
-                with suppress(CommitLogError):  # the compaction then fails too, and is reported
+                # After an error, the caller's compaction fails too, and that failure is logged.
+                with suppress(CommitLogError):
                     await self._open_link.call(request)
         except TimeoutError:
             return True
         return False
 
     async def _compact(self) -> None:
-        """Free the space of deleted and replaced values, if the operator has asked for it."""
+        """Free the space of deleted and replaced values, if the option `compact` is set."""
         if not self._options.compact:
             return
 
         self._compacted_s = time.monotonic()
-        # This precedes the read of the revision, which does not cover a deletion that ends later.
+        # Clear the flag before the revision is read. The compaction does not cover a deletion that
+        # ends after that read, so such a deletion has to leave the flag set.
         self._has_deleted = False
         try:
             revision = (await self._head(Place()))[1]
@@ -551,15 +615,15 @@ class EtcdStore:
     # Snapshots
 
     async def write_blob(self, chunks: AsyncIterator[bytes]) -> Any:
-        """Store a key for each chunk; return the blob's id, and how many there are."""
+        """Store each chunk under its own key; return the blob's id and its number of chunks."""
         return [*await self._blobs.write(chunks)]
 
     def read_blob(self, reference: Any) -> AsyncGenerator[bytes]:
-        """Yield the chunks."""
+        """Yield the chunks of a blob in order."""
         return self._blobs.read(Blob(*reference))
 
     async def estimate_blob_bytes(self, reference: Any) -> int:
-        """Return the size of a blob without downloading it."""
+        """Estimate the size of a blob from a few of its chunks."""
         return await self._blobs.estimate_bytes(Blob(*reference))
 
     async def trim_blobs(self, reference: Any) -> None:
@@ -581,33 +645,40 @@ class EtcdStore:
     # Nodes
 
     async def announce(self, member: Member) -> None:
-        """Renew the lease of this node, and write its key."""
+        """Show the other nodes that this node is alive: renew its lease, and write its key."""
         call = self._open_link.call
-        # grpc-proxy drops or stalls a single renewal, so the key then moves to a new lease.
+        # grpc-proxy drops or stalls a single renewal. So unless the watch shows that this node
+        # talks directly to a member, take a new lease each time, and move the key to it.
         can_renew = self._lease and self._watch is not None and self._watch.is_direct
         if not can_renew or (await call(pb.LeaseKeepAliveRequest(ID=self._lease))).TTL <= 0:
             self._lease = (await call(pb.LeaseGrantRequest(TTL=_MEMBER_TTL_S))).ID
         key = self._root + b"members/" + member.name.encode()
         await self._change(_put(key, json.dumps(member).encode(), lease=self._lease))
-        # These writes leave history, too.
+        # Each announcement leaves an old value in etcd's history, so compact from time to time.
         if time.monotonic() > self._compacted_s + self._compact_s:
             await self._try_to_compact()
 
     async def members(self) -> Sequence[Member]:
-        """Return the nodes whose leases live. etcd has no clock that would tell their age."""
+        """Return the nodes whose leases have not expired.
+
+        Their `elapsed_ms` is as announced, because etcd does not tell how long ago that was.
+        """
         start = self._root + b"members/"
         entries = (await self._range(start, _end(start))).kvs
         return [Member(*json.loads(entry.value)) for entry in entries]
 
     async def measure_space(self) -> Space:
-        """Compare etcd's size with its quota, which it tells only since 3.6."""
+        """Return the space that etcd uses, and its quota.
+
+        etcd tells its quota only since 3.6. Before that, the option `quota_bytes` stands in for it.
+        """
         status = await self._open_link.call(pb.StatusRequest())
         limit = status.dbSizeQuota
         setting = "etcd's --quota-backend-bytes"
         if limit <= 0:
             limit = self._options.quota_bytes
             setting = f"{setting}, going by the option quota_bytes"
-        # etcd reuses the free pages of its file, but not while the alarm is raised.
+        # etcd reuses the free pages of its file, but not while its alarm NOSPACE is raised.
         is_full = any("NOSPACE" in error for error in status.errors)
         return Space(max(status.dbSize, limit) if is_full else status.dbSizeInUse, limit, setting)
 

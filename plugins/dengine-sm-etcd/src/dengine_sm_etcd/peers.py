@@ -39,7 +39,7 @@ def _create_command() -> click.Command:
 
 @hookimpl
 def dengine_sm_commit_logs() -> list[LogBackend]:
-    """Return the log."""
+    """Register the log `peers`."""
     return [
         LogBackend(
             "peers",

@@ -1,11 +1,12 @@
 """The program of a helper process, which is the only place that imports obstore.
 
-obstore has one Tokio runtime in a process. A fork does not copy its threads, so every request of
-the child hangs, even on a new store. A new process is safe, and can be killed to end a request.
+obstore has one Tokio runtime in a process. A fork does not copy the runtime's threads, so every
+request of a forked child hangs, even on a new store. A newly started process is safe, and can be
+killed to end a request.
 
-The arguments are the descriptors of sockets, and a thread serves each. The parent sends a request
-over one. The thread answers with any number of `more` messages, and then `done` or `error`. The
-helper starts without importing dengine_sm.
+The program's arguments are the descriptors of sockets, and one thread serves each socket. The
+parent sends a request over a socket. The thread answers with any number of `more` messages, and
+then `done` or `error`. The helper starts without importing dengine_sm.
 """
 
 from __future__ import annotations
@@ -30,7 +31,10 @@ _CLIENT_OPTIONS = (
     *("http2_keep_alive_interval", "http2_keep_alive_timeout", "http2_keep_alive_while_idle"),
     *("proxy_url", "proxy_ca_certificate", "proxy_excludes"),
 )
-"""obstore ignores the variables of all these as soon as it is given one client option."""
+"""The client options that `_open` copies from environment variables.
+
+obstore ignores those variables as soon as it is given any client option, and `_open` gives it some.
+"""
 _OPENING = threading.Lock()
 _VARIABLE_PREFIXES = {"s3": "AWS_", "gs": "GOOGLE_", "az": "AZURE_"}
 
@@ -93,14 +97,16 @@ def _perform(store: Any, action: str, name: str, data: bytes) -> Iterator[bytes]
         try:
             put()
         except Exception as exc:
-            # MinIO drops a connection after it has refused a write, and obstore retries no create.
+            # MinIO drops a connection after it has refused a write, so the next request fails to be
+            # sent. obstore never retries a create, so retry it once here.
             if "error sending request" not in str(exc):
                 raise
             put()
     elif action == "read":
         yield from map(bytes, store.get(name).stream(min_chunk_size=64 << 10))
     elif action == "list":
-        # obstore lists whole folders only, so this stops at the first page that leaves the prefix.
+        # Here `name` is a prefix, but obstore lists only whole folders. So filter the names, and
+        # stop at the first sorted page whose last name comes after all names with the prefix.
         folder = name.rpartition("/")[0]
         offset = data.decode()
         for page in store.list(folder or None, offset=offset or None, chunk_size=1000):
@@ -132,7 +138,8 @@ def _serve(parent: socket.socket, store_of: Callable[[bool], Any], ended: thread
 
 
 def _main() -> None:
-    # A service manager signals all processes at once, and the parent still has entries to ship.
+    # Ignore SIGTERM. A service manager signals all processes at once, and the parent still needs
+    # this helper to upload its last entries.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
 
     sockets = [socket.socket(fileno=int(argument)) for argument in sys.argv[1:]]
@@ -143,8 +150,8 @@ def _main() -> None:
     for connection in sockets:
         threading.Thread(target=_serve, args=(connection, store_of, ended), daemon=True).start()
 
-    # A fork that skips Python's hooks keeps the sockets open, so waiting for them to close would
-    # not be enough.
+    # End when a socket closes or the parent dies. The sockets alone would not show its death: a
+    # child that the parent has forked without Python's hooks keeps them open.
     while os.getppid() == parent_id and not ended.wait(1):
         pass
     os._exit(0)  # threads may be inside obstore

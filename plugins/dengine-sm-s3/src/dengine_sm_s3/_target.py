@@ -25,9 +25,9 @@ _ABSENT = ".absent"
 _REQUESTS_AT_ONCE = 16
 _NO_BUCKET = "NoSuchBucket|ContainerNotFound"
 _REFUSED = re.compile("status code: 40[13]|InvalidCertificate")
-"""The failures that end a start at once.
+"""Matches a refused login, permission or certificate, which ends a node's start at once.
 
-A missing bucket is not among them, because another job may be creating it.
+A missing bucket does not match, because another job may be creating it.
 """
 _SLOWEST_BYTES_PER_S = 128 << 10
 _SECRET_VARIABLE = re.compile("(?i)(AWS|AZURE|GOOGLE)_.*(KEY|SECRET|TOKEN|ACCOUNT$)")
@@ -62,7 +62,8 @@ class _Helper:
             )
             ours.pop_all()
 
-        # The sockets close once no request holds the helper: another thread may be reading one.
+        # The sockets close only once no request refers to this helper any more, because another
+        # thread may still be reading from one.
         self.release = weakref.finalize(self, _release, self.owner, self.process, [*self.idle])
         self.release.atexit = False  # a node that closes at exit still uploads
         _all_helpers().add(self)
@@ -84,9 +85,10 @@ class _Helper:
 
 @cache
 def _all_helpers() -> weakref.WeakSet[_Helper]:
-    """Return the set of all helpers, which the child of a fork releases.
+    """Return the set of all helpers; after a fork, the child closes its copies of their sockets.
 
-    Otherwise the child's copies of greenlets would take the answers that the parent waits for.
+    Otherwise a greenlet that the fork has copied would read, in the child, the answer that the
+    parent waits for.
     """
     helpers: weakref.WeakSet[_Helper] = weakref.WeakSet()
     os.register_at_fork(after_in_child=lambda: [helper.release() for helper in helpers])
@@ -119,7 +121,10 @@ class ObjectStoreTarget:
         self._has_conditional_writes = self._has_listed = False
         self._has_checksums = True
         self._allowed: set[str] = set()
-        """The actions that have worked. If one is refused later, the key may be in rotation."""
+        """The actions that have worked.
+
+        A later refusal of such an action is no lasting error, because the key may be in rotation.
+        """
         self._helpers: list[_Helper] = []
         self._locks: dict[int, threading.Lock] = {}
         """One for each process id, because a fork might copy a lock while it is held."""
@@ -153,7 +158,7 @@ class ObjectStoreTarget:
             try:
                 self._request("delete", names[0], "\n".join(names).encode())
                 return
-            except ObjectMissingError:  # other stores than S3 stop at the first that is missing
+            except ObjectMissingError:  # stores other than S3 stop at the first missing object
                 pass
             except StorageError as exc:
                 if not _UNKNOWN_REQUEST.search(str(exc)):
@@ -197,7 +202,8 @@ class ObjectStoreTarget:
     def _require_storage(self) -> None:
         """Refuse a server that answers every request with a web page, which looks like no objects.
 
-        Such a page parses as an empty list, so this reads an object that does not exist.
+        Such a page parses as an empty listing. So this reads an object that does not exist, which
+        real object storage answers with an error.
         """
         try:
             self._request("read", _ABSENT)
@@ -241,7 +247,9 @@ class ObjectStoreTarget:
             while (message := _helper.receive(peer))[0] == ["more"]:
                 parts.append(message[1])
         except BaseException:
-            helper.kill()  # nothing else ends the request; the callers of its other requests retry
+            # Only a kill ends the request in the helper. That also fails the helper's other
+            # requests, whose callers retry.
+            helper.kill()
             peer.close()
             raise
 
@@ -278,7 +286,11 @@ class ObjectStoreTarget:
 
 
 def _offset(prefix: str, after: str) -> str:
-    """Return where a listing starts: a name that obstore accepts, just before the wanted ones."""
+    """Return the name after which a listing starts, or "" to list the whole folder.
+
+    The wanted names begin with `prefix` and sort after `after`. The result sorts shortly before
+    them, and is cut to a name that obstore accepts.
+    """
     before = prefix[:-1]
     if re.fullmatch("[1-9b-z]", prefix[-1:]):
         before += chr(ord(prefix[-1]) - 1) + "zz"
@@ -288,8 +300,9 @@ def _offset(prefix: str, after: str) -> str:
 
 
 def _error_class(scheme: str, action: str, kind: str, text: str) -> type[StorageError]:
+    # After a ConditionalRequestConflict, it is possible that neither writer has succeeded.
     if kind == "AlreadyExistsError" and "ConditionalRequestConflict" not in text:
-        return ObjectExistsError  # after that conflict, neither writer may have succeeded
+        return ObjectExistsError
 
     # A proxy whose server is down may answer 404 too, so only the store's own error code counts.
     is_missing = "NoSuchKey" in text if scheme == "s3" else not re.search(_NO_BUCKET, text)

@@ -1,7 +1,8 @@
 """The log `peers`: each host runs one member of etcd under a *keeper*.
 
 Raft is etcd's job. This package adds one rule: an empty disk never inherits a vote. Begin with
-`rules.py`, which explains the rule and its terms. Each row uses only the rows before it:
+`rules.py`, which explains the rule and its terms. The table lists the modules and their subjects. A
+module imports only from its own row and the rows above it:
 
     addresses, options            the URL
     secret, directory, greeting   the format `peers/1`

@@ -15,7 +15,7 @@ _LONGEST_NAME = 253
 
 
 class Port(IntEnum):
-    """The three ports of a host, as offsets from the listed one."""
+    """The three ports of a host, as offsets from the port in its `NAME:PORT`."""
 
     CLIENT = 0
     RAFT = 1
@@ -23,7 +23,7 @@ class Port(IntEnum):
 
 
 def normalized(text: str) -> str:
-    """Return a host with its port, or raise a `ValueError` that does not quote the text."""
+    """Return a host as `NAME:PORT`, or raise a `ValueError` that does not quote the text."""
     match = _HOST.fullmatch(text.strip().lower())
     if not match or len(match[1]) > _LONGEST_NAME:
         raise ValueError("expected each host as HOST, HOST:PORT, [IPV6] or [IPV6]:PORT")
@@ -75,7 +75,7 @@ def resolved(name: str) -> list[str]:
 
 
 def family_of(ip: str) -> socket.AddressFamily:
-    """Tell whether an IP address is of IPv4 or IPv6."""
+    """Return the socket family of an IP address: IPv4 or IPv6."""
     return socket.AF_INET6 if ":" in ip else socket.AF_INET
 
 
@@ -94,7 +94,10 @@ def is_local(ip: str) -> bool:
 
 
 def is_gone(ip: str) -> bool:
-    """Tell whether this computer certainly lacks an IP address; a lack of ports does not count."""
+    """Tell whether this computer certainly lacks an IP address.
+
+    The test binds a socket to the address. Other failures, such as no free port, do not count.
+    """
     error = _bind_error(ip)
     return error is not None and error.errno == errno.EADDRNOTAVAIL
 

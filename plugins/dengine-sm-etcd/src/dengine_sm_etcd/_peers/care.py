@@ -21,7 +21,7 @@ class Care:
     """The calls of a keeper to its own member.
 
     Args:
-        options: those of the log, with `me` filled in.
+        options: the options of the log, with `me` filled in.
         cluster: carries the calls.
         health: receives the results of the checks.
     """
@@ -35,7 +35,11 @@ class Care:
         self._quota = Quota(cluster, options.me, options.quota_bytes)
 
     async def check(self, on_answer: Callable[[], None]) -> None:
-        """Report the member's state; call `on_answer` first if it answers after a problem."""
+        """Check the member, and record its state in `health`; ask to promote it if it is a learner.
+
+        Args:
+            on_answer: is called as soon as the member answers, if its last state had a problem.
+        """
         try:
             await self._check(on_answer)
         except RpcError:
@@ -54,7 +58,8 @@ class Care:
 
         warning = ""
         members = await self._cluster.members(self._host)
-        # A removed host is listed but is no member. Its own row of the status shows that.
+        # Warn only of members that the URL does not list. The opposite case is a listed host that
+        # was removed, and that host's own row in `peers status` shows it.
         if not members.keys() <= set(self._options.hosts):
             warning = (
                 f"{difference(members, self._options.hosts)}. Once all members vote, restart it "
@@ -77,7 +82,11 @@ class Care:
                 return
 
     async def hand_over(self) -> None:
-        """Pass the leadership on; at SIGTERM, etcd would first wait for its clients to leave."""
+        """If the member is the leader, try to make another voting member the leader.
+
+        The keeper calls this before it stops the member. At SIGTERM, etcd would hand over only
+        after waiting for its clients to leave.
+        """
         cluster = self._cluster
         with suppress(RpcError, TimeoutError):
             async with asyncio.timeout(_HANDOVER_S):

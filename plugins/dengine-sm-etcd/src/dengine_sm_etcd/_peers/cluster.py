@@ -1,4 +1,8 @@
-"""Asks the keepers and the members for their state, and adds and removes members."""
+"""Asks the keepers and the members for their state, and adds and removes members.
+
+A *voter* is a member that counts for the majority, even while it is down. A host *votes* if its
+member is a voter and reaches a majority now. A *greeting* is a keeper's description of its state.
+"""
 
 from __future__ import annotations
 
@@ -118,7 +122,10 @@ class Cluster:
         return True
 
     async def voting(self, hosts: Iterable[str], timeout_s: float | None = None) -> list[str]:
-        """Return those of the hosts that vote; each has then applied all earlier changes."""
+        """Return those of the hosts that vote.
+
+        The test is a linearizable read, so each of them has applied all earlier changes afterwards.
+        """
         asked = [*hosts]
         answers = await asyncio.gather(*(self.votes(host, timeout_s) for host in asked))
         return [host for host, votes in zip(asked, answers, strict=True) if votes]
@@ -131,7 +138,7 @@ class Cluster:
         }
 
     async def quorum(self, hosts: Iterable[str]) -> Quorum | None:
-        """Ask some hosts for the members; None if none of them reaches a majority."""
+        """Return the cluster's members, as told by one of `hosts` that votes; None if none does."""
         voting = await self.voting(hosts)
         for host in voting:
             with suppress(RpcError):
@@ -174,7 +181,7 @@ class Cluster:
         return ""
 
     async def status_of(self, host: str) -> HostStatus:
-        """Describe one host, without asking any other."""
+        """Describe one host, without asking any other host."""
         known = self._healthy.get(host)
         if known and time.monotonic() < known.until_s and (role := await self.role(host)):
             return attrs.evolve(known.status, state=role)
@@ -203,7 +210,9 @@ class Cluster:
         )
 
     async def add_learner(self, host: str, quorum: Quorum) -> list[str]:
-        """Add a host as a new learner, replacing its earlier one; return the hosts of all members.
+        """Add a host as a new learner, and return the hosts of all members.
+
+        If the host has a learner already, that learner is removed first.
 
         Raises:
             RpcError: the cluster does not answer, or another host has just become its learner.
@@ -215,7 +224,8 @@ class Cluster:
 
         request = pb.MemberAddRequest(peerURLs=[url_of(host, Port.RAFT)], isLearner=True)
         added = await self.call(via, request, _CHANGE_S)
-        # The new etcd may ask any member for its id. This read makes each apply the addition.
+        # The new etcd process may ask any member for its own id. So make each voting member apply
+        # the addition now, by a linearizable read.
         await self.voting(quorum.voting)
         return [host_at(member.peerURLs[0]) for member in added.members]
 
@@ -232,7 +242,10 @@ class Cluster:
             raise ClientError(text, code="UNKNOWN", outcome_known=False) from exc
 
     async def _wait_for_quorum(self) -> Quorum:
-        """Wait for an election, because the lost member may have been the leader."""
+        """Wait until a majority confirms the members, or raise `ClientError`.
+
+        That may take an election, because the member to be removed may have been the leader.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(min(_CHANGE_S, self._options.timeout_s)):
                 while True:

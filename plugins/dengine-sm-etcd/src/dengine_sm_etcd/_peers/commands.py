@@ -1,4 +1,7 @@
-"""`dengine-sm peers`. The commands import late, so that the help works without the extra."""
+"""The commands of `dengine-sm peers`.
+
+They import most modules only when they run, so that `--help` works without the extra `peers`.
+"""
 
 from __future__ import annotations
 
@@ -146,7 +149,7 @@ def member(url: str) -> None:
     to wait or its data is damaged, the keeper logs the remedy, and stays to show it.
     """
     # Linux drops a signal for which a container's first process has no handler. The keeper replaces
-    # this one before it starts a member.
+    # this handler with its own before it starts a member.
     if os.getpid() == 1:
         signal.signal(signal.SIGTERM, lambda _number, _frame: os._exit(0))
 
@@ -159,13 +162,18 @@ def member(url: str) -> None:
 
 
 def _answering_the_probe(url: str, options: PeersLogOptions) -> AbstractContextManager[None]:
-    if "://" not in os.path.expandvars(url):  # a .toml file may change while the keeper runs
+    # An argument without a scheme names a .toml file. That file may change while the keeper runs,
+    # so the keeper cannot answer `status --me` from the options that it has read.
+    if "://" not in os.path.expandvars(url):
         return nullcontext()
     return answering_probes(["peers", "status", url, "--me"], lambda: _probe(options))
 
 
 def _probe(options: PeersLogOptions) -> tuple[str, int]:
-    """Return the output and exit code of `status --me`, which rereads the secret and uses TCP."""
+    """Return the output and exit code of `status --me`, for the keeper to answer that command.
+
+    Like the command itself, this reads the secret again and asks the member over TCP.
+    """
     hosts = asyncio.run(_survey(options, only_me=True))
     return f"{_table(hosts)}\n", _exit_code(_all_vote(hosts))
 

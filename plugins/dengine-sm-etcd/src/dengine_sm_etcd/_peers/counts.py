@@ -1,8 +1,11 @@
 """The counts by which keepers recognize an old copy of a disk.
 
-A keeper raises the count of its disk id while its member votes, and remembers the others' counts.
-It announces its own count only once that is synced, so only an old copy can have a lower count than
-the other keepers know.
+A *disk id* is a random id in a keeper's directory, so a copy of the directory has the same id. Each
+disk id has a *count*. A keeper raises its own count while its member votes, and remembers the other
+keepers' counts, which it learns from their greetings.
+
+A keeper announces its own count only once that count is synced. So if its disk has a lower count
+than the other keepers know, the disk must be an old copy.
 
 The file has the format `counts/1`: JSON with the keys `format` and `counts`, and then its CRC-32.
 If the host's own disk id is missing from the counts, its count is unknown.
@@ -26,9 +29,15 @@ from dengine_sm_etcd._peers.greeting import Greeting, Silence
 
 _FORMAT = "counts/1"
 _MOST_DISKS = 100
-"""A greeting has a limit, so the disks that have been silent for longest are forgotten."""
+"""How many other disks a keeper remembers, because the size of a greeting is limited.
+
+The disks that have been silent for longest are forgotten.
+"""
 _LEAP = 1_000_000
-"""Added to a lost count that is learnt from the others; a higher one may still be on its way."""
+"""The margin that a keeper adds when it has lost its own count, and learns it from the others.
+
+A higher count than they have told may still be on its way to them.
+"""
 
 logger = logging.getLogger("dengine_sm.peers")
 
@@ -36,7 +45,7 @@ logger = logging.getLogger("dengine_sm.peers")
 def merged(
     known: Mapping[str, int], own: str, answers: Collection[Greeting | Silence]
 ) -> dict[str, int]:
-    """Return the known counts, with what the answers say about other disks than `own`."""
+    """Return the known counts, raised to those in the answers; the count of `own` stays."""
     counts = dict(known)
     for answer in answers:
         if isinstance(answer, Greeting) and answer.counts and answer.disk_id != own:
@@ -51,7 +60,11 @@ def merged(
 def raised(
     known: Mapping[str, int], own: str, answers: Collection[Greeting | Silence]
 ) -> dict[str, int]:
-    """Return the counts with that of `own` raised; if it is unknown, every host must answer."""
+    """Return the counts with that of the disk `own` raised by one.
+
+    If the count of `own` is unknown, it becomes the highest that the answers have, plus `_LEAP`.
+    That needs the counts of every other host; without them, the count stays unknown.
+    """
     if own in known:
         return {**known, own: known[own] + 1}
 
@@ -98,14 +111,15 @@ class Counts:
         return {}
 
     async def update(self, answers: Collection[Greeting | Silence], *, votes: bool) -> None:
-        """Learn from the answers of all other hosts, and count up if this host's member votes."""
+        """Learn the other hosts' counts, raise this disk's count if `votes`, and save them."""
         self.known = merged(self.known, self._own, answers)
         counts = raised(self.known, self._own, answers) if votes else self.known
         if counts == self._stored:
             return
 
         content = json.dumps({"format": _FORMAT, "counts": counts}).encode()
-        with suppress(StorageError):  # the disk is full, or has no member yet
+        # The write fails if the disk is full, or if the member's directory does not exist yet.
+        with suppress(StorageError):
             await asyncio.wrap_future(self._writer.submit(write_file, self._path, content))
             self._stored = counts
             self.known = counts

@@ -1,5 +1,8 @@
 """The directory of a member, which the option `data` names.
 
+CODE, TIME and DIGEST are placeholders. `rules.py` explains the terms *disk id*, *founder* and
+`init`.
+
     PEERS                  the `Record` as JSON, followed by its CRC-32
     SUPERVISED             exists once `dengine-sm peers member` has run here; that command locks it
     FOUND-CODE             exists once `dengine-sm peers found` has run here with that code
@@ -7,8 +10,9 @@
     etcd/member/COUNTS     see `counts.py`; it is beside the WAL, so that a copy has both
     etcd-new/              a founder's data while it is being prepared
     etcd-lost-TIME/        what was left of a member without its WAL
-    workers-DIGEST         locked by each process that wants a keeper with certain settings
-    keeper.log, etcd.log   each with one older file
+    workers-DIGEST         locked by each process that wants a keeper; DIGEST is a hash of the
+                           settings that the process wants
+    keeper.log, etcd.log   the logs, each with one older file
 
 A keeper and its etcd hold a lock on the directory itself, which outlasts a deletion of the files.
 """
@@ -48,7 +52,10 @@ class Record:
     host: str
     disk_id: str
     init: str = ""
-    """While the `init` of this host is unused, the fingerprint of the secret that it wrote."""
+    """The fingerprint of the secret that `peers init` wrote on this host.
+
+    It permits the host to found one cluster, and is cleared once the host knows of a cluster.
+    """
     founders: dict[str, str] = attrs.field(factory=dict)
     """The disk id of each host at the founding; empty until this host learns of a cluster."""
     has_run: bool = False
@@ -62,11 +69,18 @@ class Record:
 
     @property
     def may_found(self) -> bool:
-        """Whether the `init` is unused, and no other host's secret was copied over its own."""
+        """Whether this host may found a cluster because `peers init` has run here.
+
+        That permission must be unused, and the secret file must still have the line that `init`
+        wrote. Another host's secret may have been copied over it.
+        """
         return self.init in self.authorities
 
     def renewed(self) -> Record:
-        """Return the record of an empty disk, which has neither a vote nor an `init`."""
+        """Return the record with which this host begins again as an empty disk.
+
+        It has a new disk id, so it inherits neither a vote nor the permission to found a cluster.
+        """
         return Record(
             host=self.host,
             disk_id=new_disk_id(),
@@ -115,8 +129,9 @@ class Directory:
         return bool(wal_files(self.member))
 
     def read(self, host: str) -> Record | None:
-        """Return the record; None if the directory has neither a record nor a member."""
-        # A keeper writes the record before the WAL, so this order cannot miss a new record.
+        """Return the record; None if the directory has neither a record nor a WAL."""
+        # Look for the WAL first. A keeper writes the record before the WAL, so in this order a
+        # keeper that is just starting cannot seem to have a WAL without a record.
         has_wal = self.has_wal()
         try:
             if self.record.exists():
@@ -169,7 +184,10 @@ class Directory:
 
 
 def wal_files(member: Path) -> list[Path]:
-    """Return the files of a member's write-ahead log; an unreadable one is an error, not a loss."""
+    """Return the files of a member's write-ahead log; none if their directory is missing.
+
+    A directory that cannot be read raises an error, so that it is not mistaken for a lost WAL.
+    """
     wal = member / "member" / "wal"
     with storage_errors(wal, "list"), suppress(FileNotFoundError):
         return [file for file in wal.iterdir() if file.suffix == ".wal"]
@@ -179,7 +197,7 @@ def wal_files(member: Path) -> list[Path]:
 def lock(
     path: Path, wait_s: float, *, is_shared: bool = False, creates: bool = False
 ) -> int | None:
-    """Lock a file or directory, and return its descriptor; None if another process holds it."""
+    """Lock a file or directory, and return its descriptor; None if it stays locked for `wait_s`."""
     descriptor = os.open(path, os.O_RDONLY | (os.O_CREAT if creates else 0), 0o600)
     deadline_s = time.monotonic() + wait_s
     while True:

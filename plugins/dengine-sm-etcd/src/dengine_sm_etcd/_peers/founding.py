@@ -1,7 +1,8 @@
 """`dengine-sm peers found`: an operator lets this host's keeper found a cluster on certain disks.
 
-The operator names the disks by their *code*, which is a hash of their ids. The command only leaves
-that code in the directory. The keeper compares it with the disks again, in `rules.py`.
+Each keeper's directory has a random *disk id*. The operator names the disks by their *code*, which
+is a hash of those ids. The command only leaves that code in the directory. The keeper compares the
+code with the disks again before it founds the cluster, in `rules.py`.
 """
 
 from __future__ import annotations
@@ -24,8 +25,8 @@ async def found(options: PeersLogOptions, code: str, tell: Callable[[str], None]
     """Found the cluster, and wait until all hosts vote; return False if it existed already.
 
     Args:
-        options: those of this host's keeper.
-        code: as the waiting keepers show it.
+        options: the options of this host's keeper.
+        code: the code of the disks, as the waiting keepers show it.
         tell: shows the progress.
     """
     directory = writable_directory(options)

@@ -41,7 +41,7 @@ class Greeting:
     """The fingerprints of the CAs that the member trusts; it signs with the first."""
     etcd_version: tuple[int, int, int]
     may_found: bool = False
-    """Whether this host has an unused `init`."""
+    """Whether `peers init` has permitted this host to found a cluster, and that is still to do."""
     has_member: bool = False
     """Whether a member runs or is being started, and has not been failing."""
     problem: str = ""
@@ -49,7 +49,10 @@ class Greeting:
     warning: str = ""
     """What else an operator should know."""
     counts: dict[str, int] | None = None
-    """The highest count that the keeper knows of each disk id; None from a keeper of 0.11.0."""
+    """The highest count that the keeper knows of each disk id; None from a keeper of 0.11.0.
+
+    The counts reveal an old copy of a disk; see `counts.py`.
+    """
 
 
 @attrs.frozen
@@ -64,7 +67,7 @@ class Silence:
 async def serve(
     listener: socket.socket, context: ssl.SSLContext, current: Callable[[], Greeting]
 ) -> asyncio.Server:
-    """Greet each client of a listening socket."""
+    """Start a server that sends the greeting `current()` to each client of a listening socket."""
 
     class Greeter(asyncio.Protocol):
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -83,7 +86,7 @@ async def serve(
 
 
 async def ask(address: str, context: ssl.SSLContext, timeout_s: float) -> Greeting | Silence:
-    """Return the greeting of the keeper at a host's address."""
+    """Return the greeting of the keeper at a host's address, or the reason why there is none."""
     port = port_of(address, Port.GREETING)
     try:
         async with asyncio.timeout(timeout_s):
@@ -108,7 +111,10 @@ async def ask(address: str, context: ssl.SSLContext, timeout_s: float) -> Greeti
 
 
 class _Asking(asyncio.StreamReaderProtocol):
-    """Keeps its transport for closing, even if the caller is cancelled as the handshake ends."""
+    """A protocol that keeps its transport, so that the connection can always be closed.
+
+    A caller that is cancelled just as the TLS handshake ends never gets the transport otherwise.
+    """
 
     transport: asyncio.Transport | None = None
 
@@ -138,7 +144,9 @@ async def _read_line(name: str, port: int, context: ssl.SSLContext) -> bytes:
 
 
 def _parsed(line: bytes) -> Greeting | Silence:
-    if not line:  # TLS 1.3 refuses a client's certificate only after the client's handshake
+    # With TLS 1.3, a server refuses a client's certificate only after the client has finished its
+    # handshake. Such a refusal therefore looks like a connection that closes without a greeting.
+    if not line:
         return Silence("its keeper is stopping, or does not trust the first line of this secret")
     try:
         fields = json.loads(line)

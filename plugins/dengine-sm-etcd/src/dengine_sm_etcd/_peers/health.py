@@ -22,7 +22,7 @@ class Health:
         """How many starts have failed since the member last answered."""
 
     def report(self, problem: str, *, has_member: bool, warning: str = "") -> None:
-        """Replace the state."""
+        """Replace the state, and log it if the problem or the warning has changed."""
         if (problem, warning) != (self.problem, self.warning):
             level = logging.INFO if has_member and not warning else logging.WARNING
             logger.log(level, "%s: %s", self._host, problem or warning or "its member votes")
@@ -36,6 +36,9 @@ class Health:
         self.report(f"its member cannot run: {cause}", has_member=False)
 
     def report_no_majority(self) -> None:
-        """Report a running member that does not vote."""
-        if not self.failures:  # otherwise the cause stays visible until a start succeeds
+        """Report a running member that does not vote, unless its last start has failed.
+
+        The cause of a failed start stays visible until a start succeeds.
+        """
+        if not self.failures:
             self.report("its member runs, and waits for a majority", has_member=True)

@@ -48,7 +48,11 @@ def writable_directory(options: PeersLogOptions) -> Directory:
 
 
 def on_this_host(options: PeersLogOptions) -> PeersLogOptions:
-    """Return the options with `me` filled in, or raise `ConfigError`."""
+    """Return the options with `me` set to the listed host that this computer is.
+
+    Raises:
+        ConfigError: this computer has the address of no listed host, or of several.
+    """
     if options.me and options.bind:
         return options
 
@@ -70,7 +74,7 @@ def on_this_host(options: PeersLogOptions) -> PeersLogOptions:
 
 
 def listening_ip(options: PeersLogOptions) -> str:
-    """Return the IP address of the ports of the host `me`, or raise `ConfigError`."""
+    """Return the IP address on which this host listens, or raise `ConfigError`."""
     name = options.bind or name_of(options.me)
     if not (ip := local_ip(name)):
         raise ConfigError(f"cannot listen on {name}: this computer does not have that address")
@@ -92,7 +96,7 @@ def listening_ip(options: PeersLogOptions) -> str:
 
 
 def next_ip(options: PeersLogOptions, old: str) -> str:
-    """Return the successor of the IP address that this host has lost, or raise `ConfigError`."""
+    """Return the IP address to listen on now that `old` is gone, or raise `ConfigError`."""
     ip = listening_ip(options)
 
     # While the other names do not resolve, `listening_ip` accepts a loopback address. A keeper
@@ -103,7 +107,7 @@ def next_ip(options: PeersLogOptions, old: str) -> str:
 
 
 def where_listening(options: PeersLogOptions, ip: str) -> str:
-    """Describe the address on which the host `me` listens, with advice if it had a choice."""
+    """Describe where this host listens; add advice if its name has other IP addresses too."""
     text = f"its keeper listens on {joined(ip, port_of(options.me))} and the next two ports"
     name = name_of(options.me)
     if not options.bind and (unused := sorted({*resolved(name)} - {ip})):
@@ -170,7 +174,8 @@ def initialize(options: PeersLogOptions) -> Record:
             sync_path(path)
             sync_path(path.parent)
             directory.write(record)
-        except BaseException:  # a secret without its `init` could never found a cluster
+        except BaseException:
+            # Only the record permits the founding, so a secret without it could never be used.
             path.unlink()
             raise
     return record

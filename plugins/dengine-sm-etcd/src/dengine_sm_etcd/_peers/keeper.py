@@ -1,7 +1,8 @@
 """The keeper's process: its locks, its logs, and when it stops.
 
-`dengine-sm peers member` runs it in the foreground. An application runs this module as a program,
-which reports wrong settings and then goes into the background, so that it belongs to no worker.
+`dengine-sm peers member` runs the keeper in the foreground. Otherwise an application runs this
+module as a program. The program reports wrong settings, and then goes into the background, so that
+the keeper belongs to no worker.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ from dengine_sm_etcd._peers.options import PeersLogOptions
 from dengine_sm_etcd._peers.secret import warning_on_mode
 
 LINGER_S = 10.0
-"""How long a keeper waits for a new worker, or at SIGTERM for its workers to end."""
+"""How long a keeper that an application has started stays after the last worker has ended.
+
+At SIGTERM, such a keeper also waits this long for the workers to end.
+"""
 _LOCK_S = 1.0
 """How long to wait for a lock, because other processes take it for a moment to test it."""
 _TAKEOVER_S = 30.0
@@ -39,10 +43,10 @@ _LOG_FORMAT = "%(asctime)s %(levelname)s %(message)s"
 
 
 class _Keeper:
-    """Runs a host's member, and greets the other hosts.
+    """Runs a host's member, and tells the other hosts about its state.
 
     Args:
-        options: those of the log.
+        options: the options of the log.
         digest: a hash of the settings of the workers that have started this keeper; None if
             `dengine-sm peers member` runs it.
     """
@@ -54,7 +58,7 @@ class _Keeper:
         self._member = OwnMember(self._options, self.directory)
 
     def open(self, wait_s: float) -> bool:
-        """Take the directory and the ports; return False if another keeper has the directory."""
+        """Lock the directory and take the ports; return False if another keeper has the lock."""
         descriptor = lock(self.directory.path, wait_s)
         if descriptor is None:
             return False
@@ -93,11 +97,18 @@ class _Keeper:
             task.cancel()
         await asyncio.wait(tasks)
 
-        greeter.cancel()  # last, because `peers remove` must hear of a member until it has ended
+        # Stop answering the other hosts only now. `peers remove` relies on this keeper to say that
+        # the member runs, for as long as it does.
+        greeter.cancel()
         await asyncio.wait([greeter])
         done.pop().result()
 
     async def _until_stop(self, signalled: asyncio.Event) -> None:
+        """Return when the keeper should stop; raise if its directory was emptied or replaced.
+
+        Every keeper stops after a signal. A keeper that an application has started also stops when
+        no worker wants its settings any more, or when `peers member` takes over.
+        """
         directory = self.directory
         used_s = time.monotonic()
         signalled_s = math.inf

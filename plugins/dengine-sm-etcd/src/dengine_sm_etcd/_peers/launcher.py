@@ -1,9 +1,11 @@
 """Keeps a keeper running for as long as this process lives.
 
-The keeper follows the process and not a store, because stores open and close too often.
+The keeper lives as long as the process and not as long as a `PeersStore`, because stores open and
+close too often.
 
-The process locks a file that is named after its settings. A keeper stops when no process has its
-settings any more, so a restart of the application also brings a new list, secret or etcd.
+The process locks a file that is named after a hash of its settings. A keeper stops when no process
+locks the file of its settings any more. So a restart of the application also brings a keeper with
+a new list of hosts, a new secret or a new release of etcd.
 """
 
 from __future__ import annotations
@@ -34,7 +36,10 @@ _OVERLAP_S = 30.0
 """For how long workers with other settings cause no warning, as during a deploy."""
 
 _LAUNCHERS: dict[tuple[int, str], _Launcher] = {}
-"""By process id and settings; a forked child does not have its parent's thread."""
+"""The launchers by process id and settings.
+
+A forked child needs a launcher of its own, because it does not inherit its parent's thread.
+"""
 
 logger = logging.getLogger("dengine_sm.log")
 
@@ -60,7 +65,10 @@ def keep_member(options: PeersLogOptions, secret: Secret) -> PeersLogOptions:
 
 
 def why_not_started(options: PeersLogOptions) -> str:
-    """Return why this process starts no keeper although its URL has `data`; otherwise empty."""
+    """Return why this process starts no keeper although its URL has `data`; otherwise empty.
+
+    This names two causes: the directory belongs to another user, or `peers member` has run in it.
+    """
     if options.data is None:
         return ""
     directory = Directory(options.data)
@@ -108,7 +116,8 @@ class _Launcher:
             if self._is_watching:
                 return
 
-            # A keeper that lingers must not make room for one that cannot start.
+            # Check etcd before locking the file of these settings. That lock makes a keeper of an
+            # earlier process stop, which it must not do for a keeper that cannot start.
             program = program_at(program_path())
             if record is not None and self._directory.has_wal():
                 program.require_for(self._directory.path, record.etcd_minor)

@@ -20,7 +20,7 @@ _LOOK_S = 1.0
 
 
 class Listener:
-    """Serves the greetings of a member's keeper.
+    """Serves the keeper's greeting, which tells the other hosts about its state.
 
     The constructor raises `ConfigError` unless all three ports of the host are free.
     """

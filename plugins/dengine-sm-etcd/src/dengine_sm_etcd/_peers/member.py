@@ -1,4 +1,9 @@
-"""Carries out the steps of `rules.py` for one host: it starts and ends the member's process."""
+"""Carries out the steps of `rules.py` for one host: it starts and ends the member's process.
+
+The *record* is what the keeper remembers across restarts, in the file PEERS. Its *greeting* tells
+the other hosts about its state. The *counts* in the greetings reveal an old copy of a disk; see
+`counts.py`. `rules.py` explains *disk id* and *founder*.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +66,7 @@ class OwnMember:
     """The member of this host. The constructor checks the settings, and writes nothing.
 
     Args:
-        options: those of the log, with `me` filled in.
+        options: the options of the log, with `me` filled in.
         directory: the directory that the option `data` names.
     """
 
@@ -93,7 +98,7 @@ class OwnMember:
         return record
 
     def open(self, lock: int) -> None:
-        """Load or create the record, once the descriptor `lock` holds the directory's lock."""
+        """Load or create the record; `lock` is the descriptor that holds the directory's lock."""
         self._lock = lock
         record = self._read_record()
         if record is None:
@@ -105,7 +110,10 @@ class OwnMember:
         self._store(attrs.evolve(record, authorities=self.secret.authorities))
 
     def read_counts(self) -> None:
-        """Load the counts, which may log a warning. The first greeting needs them."""
+        """Load the counts from their file, and log a warning if it is damaged.
+
+        Call this before `greeting`, which includes the counts.
+        """
         self._counts = Counts(self._directory.counts, self._record.disk_id)
 
     def _store(self, record: Record) -> None:
@@ -153,7 +161,10 @@ class OwnMember:
                     await asyncio.sleep(min(self._health.failures * _IDLE_S, _LONGEST_PAUSE_S))
 
     def _warn_of_program(self) -> None:
-        """Log a known fault of etcd. It stays out of the greeting, where it would cause alerts."""
+        """Log a known fault of the installed release of etcd, if it has one.
+
+        The warning stays out of the greeting, where it would cause alerts.
+        """
         if self._program.warning:
             logger.warning("%s: %s", self._host, self._program.warning)
 
@@ -184,7 +195,7 @@ class OwnMember:
                 await self._run_etcd(program.resuming(self._host))
 
     def _refuse_old_copy(self) -> NoReturn:
-        # The record keeps the verdict: at a later start, the hosts that know it may all be silent.
+        # Store that this is an old copy. At a later start, the hosts that know so may be silent.
         with suppress(StorageError):
             self._store(attrs.evolve(self._record, is_rolled_back=True))
 
@@ -248,7 +259,10 @@ class OwnMember:
                 yield etcd
 
     async def _prepare(self) -> None:
-        """Create a founder's WAL under a CA that nobody trusts, so that it cannot vote yet."""
+        """Create a founder's WAL, without letting its member vote yet.
+
+        etcd runs only briefly, with a certificate that no other member trusts.
+        """
         new_directory = self._directory.new_member
         remove_directory(new_directory)
         any_port = f"https://{joined(self.ip, 0)}"
@@ -280,7 +294,10 @@ class OwnMember:
         return False
 
     async def _run_etcd(self, origin: Sequence[str]) -> None:
-        """Run the member until it ends; raise unless it may be started again at once."""
+        """Run the member until it ends; raise unless it may be started again at once.
+
+        If the installed etcd has changed, this starts nothing, so that the keeper decides again.
+        """
         # A package manager may have replaced the program since the last start.
         decided_for = self._program
         self._program = await asyncio.to_thread(program.program_at, decided_for.path)
@@ -344,14 +361,15 @@ class OwnMember:
             if is_old_copy(self._record.disk_id, self._counts.known, answers):
                 self._refuse_old_copy()
 
-            # Count up only under a used disk id: only such an id is replaced if the counts are
-            # lost together with the WAL.
+            # Raise the count only once `has_run` is set. The counts may be lost together with the
+            # WAL, and only with `has_run` does the keeper then take a new disk id. Under its old
+            # id, the disk would look like an old copy.
             votes = self._record.has_run and await self._cluster.votes(self._host)
             await self._counts.update(answers.values(), votes=votes)
             await asyncio.sleep(began_s + (_COUNT_S if votes else _IDLE_S) - loop.time())
 
     async def _tend(self) -> None:
-        """Look after the running member; return if its WAL vanishes."""
+        """Check the running member again and again; return if it has run and its WAL is gone."""
         while self._directory.has_wal() or not self._record.has_run:
             await self._care.check(self._record_run)
             await asyncio.sleep(_LOOK_S if self._health.problem else _IDLE_S)

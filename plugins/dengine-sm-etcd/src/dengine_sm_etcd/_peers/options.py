@@ -87,14 +87,18 @@ class PeersLogOptions:
 
 
 def route_to(host: str, options: PeersLogOptions) -> str:
-    """Return where this computer reaches a host; NAT may hide its own listed address from it."""
+    """Return the address at which this computer reaches a host.
+
+    That is the listed address, except for this host itself if `bind` is set: behind NAT, a host
+    may be unable to reach its own listed address.
+    """
     if host != options.me or not options.bind:
         return host
     return joined(_LOOPBACK_OF.get(options.bind, options.bind), port_of(host))
 
 
 def start_timeout_s(options: PeersLogOptions) -> float | None:
-    """Return how long a starting service waits for the other hosts, unless that is `timeout_s`."""
+    """Return how long a starting service waits for the other hosts; None means `timeout_s`."""
     return options.start_timeout_s or (max(600.0, options.timeout_s) if options.data else None)
 
 

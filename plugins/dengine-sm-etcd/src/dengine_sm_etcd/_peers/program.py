@@ -73,7 +73,12 @@ class Program(NamedTuple):
         )
 
     def require_for(self, data: Path, minor: int | None) -> None:
-        """Raise `ConfigError` if this release is too far from the one that wrote a directory."""
+        """Raise `ConfigError` if this etcd is more than one minor release from a directory's.
+
+        Args:
+            data: the directory, for the message.
+            minor: the minor release that has last used the directory; None if that is unknown.
+        """
         if minor is not None and abs(self.minor - minor) > 1:
             raise ConfigError(
                 f"{data} was last used with etcd 3.{minor}, but {self.path} is 3.{self.minor}. No "
@@ -95,7 +100,7 @@ def program_path() -> str:
 
 
 def program_at(path: str) -> Program:
-    """Ask etcd for its version; raise `ConfigError` unless that is safe to use."""
+    """Ask the etcd at `path` for its version; raise `ConfigError` unless it is safe to use."""
     try:
         printed = subprocess.run(  # noqa: S603 - the user's etcd
             [path, "--version"],
@@ -122,7 +127,7 @@ def program_at(path: str) -> Program:
 
 
 def _environment() -> dict[str, str]:
-    """Return the environment for etcd, without the variables of other etcd servers.
+    """Return the environment for etcd, without the `ETCD_` variables, which are for other servers.
 
     The proxy variables are left out too, because etcd would use them for Raft.
     """
@@ -145,11 +150,15 @@ class Launch:
     """The member listens on this URL for Raft, and on `client_url` for clients."""
     quota_bytes: int
     origin: Sequence[str]
-    """The flags of `founding`, `joining`, `resuming` or `alone`."""
+    """The flags that tell etcd its cluster, from `founding`, `joining`, `resuming` or `alone`."""
 
 
 def founding(founders: Mapping[str, str]) -> list[str]:
-    """Return the flags that create a founder's WAL; the disk ids make the cluster's token."""
+    """Return the flags that create the WAL of one of a new cluster's first members.
+
+    `founders` maps each of their hosts to the random id of its disk. The cluster's token is a hash
+    of those hosts and ids.
+    """
     listed = ",".join(f"{host}={founders[host]}" for host in sorted(founders))
     token = hashlib.sha256(listed.encode()).hexdigest()
     return [
@@ -165,7 +174,10 @@ def joining(hosts: Iterable[str]) -> list[str]:
 
 
 def resuming(host: str) -> list[str]:
-    """Return the flags of a member with a WAL. If the WAL has just vanished, etcd then fails."""
+    """Return the flags that restart a member from its WAL.
+
+    If the WAL has just vanished, these flags make etcd fail instead of beginning a new cluster.
+    """
     return joining([host])
 
 
@@ -212,8 +224,9 @@ def _command(launch: Launch, files: PemFiles) -> list[str]:
         flags[f"{stage}snapshot-catchup-entries"] = 1000
 
     # From 3.5 on, a compaction reads and hashes every value, and no write proceeds during one of
-    # its steps. With the usual 1,000 keys, a step over chunks that are not in memory takes seconds.
-    # Shorter steps need shorter pauses, or compactions would lag behind many small records.
+    # its steps. With the usual 1,000 keys, a step takes seconds if they hold snapshot chunks that
+    # are not in memory. So use shorter steps. Those need shorter pauses between them, or the
+    # compactions would fall behind a log with many small records.
     if launch.program.version >= _PACES_COMPACTION_FROM:
         flags[f"{stage}compaction-batch-limit"] = 32
         flags[f"{stage}compaction-sleep-interval"] = "3ms"
@@ -243,7 +256,7 @@ class Etcd:
         self.is_rolled_back = False
         """Whether the member lacks entries that it has acknowledged."""
         self.ended = asyncio.create_task(self._follow())
-        """Gives the exit code, which is negative after a signal."""
+        """A task that ends with the process; its result is the exit code, negative for a signal."""
 
     @property
     def cause(self) -> str:
@@ -289,7 +302,10 @@ class Etcd:
 
 @asynccontextmanager
 async def running(launch: Launch, files: PemFiles, *locks: int) -> AsyncIterator[Etcd]:
-    """Run etcd, which is killed when the block or this thread ends; it inherits the locks."""
+    """Run etcd, and kill it when the block or this thread ends.
+
+    The process inherits the descriptors in `locks`, and so holds those locks while it runs.
+    """
     process = await asyncio.create_subprocess_exec(
         *_command(launch, files),
         env=_environment(),

@@ -12,7 +12,10 @@ from dengine_sm_etcd._peers.cluster import Cluster
 RAISE_QUOTA = "raise quota_bytes in the URL of every host, and restart one keeper at a time"
 _FULL_RATIO = 0.9
 _REQUEST_BYTES = 2 << 20
-"""More than the largest write, which etcd refuses if its file would then exceed the quota."""
+"""More than the size of the largest write.
+
+etcd refuses a write that would take its file over the quota, so a file this close to it is full.
+"""
 _LONG_S = 600.0
 
 
@@ -27,11 +30,14 @@ class Quota:
         """False from an attempt to defragment a full member until that member has room again."""
 
     async def has_room(self) -> bool:
-        """Call `make_room`; if the member still refuses writes, defragment it to see if it is full.
+        """Free the space of deleted data; return False if the member is still full.
 
-        etcd counts the pages that a compaction has freed only after later writes, and its alarm
-        prevents those. A defragmentation stops the member, so it is not repeated while the member
-        stays full.
+        If `make_room` finds the member full and etcd's alarm is raised, this defragments the member
+        and tries again.
+
+        The member may only seem full: etcd counts the pages that a compaction has freed only after
+        later writes, and the alarm prevents those writes. A defragmentation stops the member, so it
+        is not repeated while the member stays full.
 
         Raises:
             RpcError: the member does not answer.
@@ -57,14 +63,17 @@ class Quota:
 
 
 async def make_room(cluster: Cluster, host: str, quota_bytes: int) -> bool:
-    """Free the space of deleted data if that is needed; return False if live data fills the quota.
+    """Free the space of deleted data if that is needed; return False if the member stays full.
+
+    A member is full if its data in use takes `_FULL_RATIO` of the quota.
 
     Raises:
         RpcError: the member does not answer.
     """
     full_bytes = _FULL_RATIO * quota_bytes
     status = await cluster.call(host, pb.StatusRequest())
-    # The size counts too, because a member with a smaller file may have cleared the alarm.
+    # Test the size and not only the alarm, because the keeper of a member with a smaller file may
+    # have cleared the alarm.
     is_at_quota = status.dbSize >= max(full_bytes, quota_bytes - _REQUEST_BYTES)
     refuses = is_at_quota or _has_alarm(status.errors)
     if status.dbSizeInUse < full_bytes and not refuses:
@@ -78,14 +87,16 @@ async def make_room(cluster: Cluster, host: str, quota_bytes: int) -> bool:
     if status.dbSizeInUse >= full_bytes:
         return False
 
-    # A defragmentation stops the member for long, and all members are equally full. Until etcd
-    # refuses writes, it reuses the free pages of its file.
+    # Defragment only once etcd refuses writes; until then, it reuses the free pages of its file. A
+    # defragmentation stops a member for long. All members are equally full, so their keepers would
+    # stop them all at once.
     if not refuses:
         return True
     if status.dbSize >= full_bytes:
         await cluster.call(host, pb.DefragmentRequest(), _LONG_S)
 
-    # Any member's alarm stops the whole cluster, even if that member is down.
+    # Clear the alarms of all members. Any member's alarm stops the writes of the whole cluster,
+    # even if that member is down.
     for alarm in (await cluster.call(host, pb.AlarmRequest(action="GET"))).alarms:
         request = pb.AlarmRequest(action="DEACTIVATE", memberID=alarm.memberID, alarm="NOSPACE")
         await cluster.call(host, request)

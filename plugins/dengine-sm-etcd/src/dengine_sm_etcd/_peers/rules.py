@@ -1,20 +1,27 @@
 """Decides whether a host founds, joins, resumes or waits. An empty disk never inherits a vote.
 
-A *disk id* is a random id that a keeper stores in its directory's record. The *founders* are the
-hosts that began the cluster, each with the disk id that it had then.
+A *disk id* is a random id that a keeper stores in its *record*, the file PEERS of its directory.
+The *founders* are the hosts that began the cluster, each with the disk id that it had then. A
+*greeting* is what a keeper tells the others about its state. A host's *list* is the hosts in its
+URL.
+
+An operator permits a founding in one of two ways. `peers init` stores an `init` in the record of
+one host, which is good for one founding. `peers found` takes a *code*, which is a hash of the disk
+ids of all hosts.
 
 Three facts keep an empty disk from inheriting a vote, wherever a keeper is killed and whichever
 files are lost:
 
 1. An operator allows one set of founders. Either one write stores them and uses up the `init`, or
    the code that was given to `found` names exactly their disks.
-2. A founder's vote belongs to its disk id. The id is marked as used after its WAL exists, and
-   before its member meets another. A used id without a WAL is replaced.
+2. A founder's vote belongs to its disk id. The id is marked as used (`has_run`) after its WAL
+   exists, and before its member talks to another member. A used id without a WAL is replaced.
 3. Any other disk becomes a member only as a new learner, which a majority has accepted.
 
-An old copy of a disk has the id of its original. It is recognized by the counts of `counts.py`.
+An old copy of a disk has the id of its original. It is recognized by its *count*, a number that
+each keeper keeps raising and that the others remember; see `counts.py`.
 
-A restart of a member is a kill like any other, so `reason_to_restart` cannot break any of that.
+A restart of a member is a kill like any other, so `reason_to_restart` cannot break these facts.
 """
 
 from __future__ import annotations
@@ -33,7 +40,7 @@ from dengine_sm_etcd._peers.options import SIZES
 from dengine_sm_etcd._peers.sockets import Connection
 
 _WAITS_FOR_TCP_FROM = 5
-"""The first minor release of etcd that does not replace a silent stream."""
+"""The first minor release of etcd that waits for TCP instead of replacing a silent Raft stream."""
 _FIRST_RESTART_WAIT_S = 30
 _LONGEST_RESTART_WAIT_S = 600
 _SMALL_BYTES = 1200
@@ -72,7 +79,7 @@ class View:
     counts: Mapping[str, int]
     """The counts by disk id that the keeper knew before it asked the others."""
     codes: Collection[str]
-    """What an operator has given to `dengine-sm peers found` on this host."""
+    """The codes that an operator has given to `dengine-sm peers found` on this host."""
 
 
 @attrs.frozen(kw_only=True)
@@ -92,7 +99,10 @@ class StreamView:
     addresses: Mapping[str, Collection[str]]
     """The IP addresses of each host that has answered."""
     restarts: int
-    """The value of `restarts_in_vain` before the last restart for this cause, plus one."""
+    """How many restarts for stuck connections there were in a row, including the last one.
+
+    At each such restart, this becomes `restarts_in_vain` plus one.
+    """
     since_restart_s: float
     has_voted_since: bool
 
@@ -151,7 +161,11 @@ def _greetings(answers: Answers) -> list[Greeting]:
 
 
 def _is_init_used_up(view: View) -> bool:
-    """Tell whether the directory is a copy from before the founding that its `init` allowed."""
+    """Tell whether the record has an unused `init`, although this disk has founded a cluster.
+
+    Another keeper then names this disk id as a founder, so the directory is a copy from before the
+    founding.
+    """
     record = view.record
     founded_on = [greeting.founders.get(record.host) for greeting in _greetings(view.others)]
     return record.may_found and record.disk_id in founded_on
@@ -281,7 +295,8 @@ def _adopt_voters_founders(view: View) -> Store | Wait | None:
 
 def _wait_for_others(view: View) -> Wait | None:
     for greeting in _greetings(view.others):
-        # That keeper may have started its member while this one was silent.
+        # The other keeper may have started its member on an old copy of its disk, because this
+        # keeper, which knows the higher count, was silent at the time.
         if greeting.has_member and _is_behind(greeting.disk_id, greeting.counts or {}, view.counts):
             return Wait(
                 f"it waits until {greeting.host} has stopped its member, which runs on an old copy "
@@ -366,7 +381,9 @@ def restarts_in_vain(view: StreamView) -> int:
     if not view.has_voted_since:
         return view.restarts
 
-    # Where only large packets are lost, a new process votes until its first large message.
+    # A vote since the restart does not prove a cure: on a path that loses only large packets, a new
+    # process votes until its first large message. So begin again at 0 only if a small message is
+    # stuck too, or if the restart was long ago.
     loses_small_packets = any(size <= _SMALL_BYTES for size in view.stuck.values())
     if loses_small_packets or view.since_restart_s > 2 * _LONGEST_RESTART_WAIT_S:
         return 0
@@ -381,13 +398,18 @@ def restart_wait_s(restarts: int) -> int:
 
 
 def _reachable_receivers(view: StreamView) -> set[str]:
-    """Return the other ends of stuck Raft connections, unless all may be hosts that are down."""
+    """Return the receivers of stuck Raft connections that are known to be up.
+
+    These are the hosts whose keepers have answered. If no stuck connection leads to such a host,
+    the result is the remote IP addresses of the stuck incoming streams, provided that there are
+    more of those addresses than silent hosts.
+    """
     own_port = port_of(view.host, Port.RAFT)
     stream_ips = {
         connection.remote_ip for connection in view.stuck if connection.local_port == own_port
     }
-    # A member sends on the streams that the others have dialled. After a restart it may have none
-    # for minutes, and then it sends on connections of its own.
+    # A member sends on the streams that the others have dialled. After a restart it may have no
+    # such stream for minutes, and then it sends on connections that it has dialled itself.
     dialled = {(connection.remote_ip, connection.remote_port) for connection in view.stuck}
 
     hosts = {
@@ -444,7 +466,7 @@ def obstacle_to_removal(
 
 
 def _between_sizes(voters: set[str]) -> str:
-    """Explain why none of two or four voters may be removed."""
+    """Explain why no member may be removed while the cluster has two or four voters."""
     cause = (
         "a member was removed already, and its successor does not vote yet; start that host, and "
         "wait until 'dengine-sm peers status URL' shows it as a follower"

@@ -42,7 +42,7 @@ def salvage(
     """Run `dengine-sm backup` on a copy of this host's member, and return the backup's log index.
 
     Args:
-        options: name the directory, which is only read, and the log.
+        options: name the log, and the member's directory; that directory is only read.
         file: the path of the backup.
         machine: the class of a custom state machine, as MODULE:CLASS.
         tell: shows the progress.

@@ -1,9 +1,9 @@
 """The cluster's secret, and the certificates that follow from it.
 
 Each line of the secret file is 32 random bytes in hex, and stands for one CA. The CA's Ed25519 key
-is the HMAC-SHA256 of `dengine-sm peers/1 CA` under those bytes. Its name is the organization
-FINGERPRINT, which is the first 16 hex digits of the SHA-256 of its raw public key. A process trusts
-the CAs of all lines, and signs a new certificate for itself with the first.
+is the HMAC-SHA256 of `dengine-sm peers/1 CA` under those bytes. The CA's name has only an
+organization, which is its *fingerprint*: the first 16 hex digits of the SHA-256 of its raw public
+key. A process trusts the CAs of all lines, and signs a new certificate for itself with the first.
 """
 
 from __future__ import annotations
@@ -41,7 +41,8 @@ _PURPOSE = b"dengine-sm peers/1 CA"
 _MOST_BYTES = 1024
 _FEWEST_DIGITS = 8
 """The fewest different digits in a line. A random line has fewer only once in 10**19 times."""
-# Whoever has the secret can sign a new certificate, so an expiry would only depend on the clocks.
+# The certificates never expire. Any process with the secret can sign a new certificate, so an
+# expiry would protect nothing, and would only make connections depend on the clocks.
 _VALID_FROM = datetime(1970, 1, 1, tzinfo=UTC)
 _VALID_UNTIL = datetime(9999, 12, 31, tzinfo=UTC)
 
@@ -64,7 +65,7 @@ class PemFiles(NamedTuple):
 
 
 class Secret:
-    """The CAs of a secret file's lines."""
+    """The CAs that a secret file stands for, one for each line; it makes TLS contexts and files."""
 
     def __init__(self, lines: Sequence[str]) -> None:
         seeds = [hmac.digest(bytes.fromhex(line), _PURPOSE, "sha256") for line in lines]
@@ -140,13 +141,17 @@ def read_secret(path: Path | None) -> Secret:
 
 
 def warning_on_mode(path: Path | None) -> str:
-    """Return a warning if all users may read a secret; its remedy never locks this user out."""
+    """Return a warning if all users may read the secret file; otherwise an empty text.
+
+    The remedy in the warning always leaves the file readable for the user of this process.
+    """
     assert path is not None  # the options require it
     status = path.stat()
     if not status.st_mode & stat.S_IROTH:
         return ""
 
-    # A container cannot see the directory of a file that is mounted alone, as Compose does it.
+    # A directory that is closed to others protects the file. Do not warn of a file that is mounted
+    # alone either, as Compose does it, because a container cannot see that file's real directory.
     target = path.resolve()
     if _is_mounted(target) or not all(
         folder.stat().st_mode & stat.S_IXOTH for folder in target.parents

@@ -43,9 +43,10 @@ class Backlog(NamedTuple):
 
 
 def stuck_connections(pid: int) -> dict[Connection, int]:
-    """Return the waiting bytes of each stuck connection of a process; none if that is unknown.
+    """Return each stuck connection of a process, with the number of its unacknowledged bytes.
 
-    The kernel acknowledges for a slow or paused process too, so only a lost path or host counts.
+    The result is empty if the kernel's tables cannot be read. A receiver that is only slow or
+    paused does not make a connection stuck, because its kernel still acknowledges the packets.
     """
     try:
         by_connection = backlogs(pid)

@@ -1,4 +1,7 @@
-"""The `LogStore` of `peers`: an `EtcdStore` that starts its keeper and watches the hosts."""
+"""The `LogStore` of `peers`: an `EtcdStore` that starts its keeper and watches the hosts.
+
+A *survey* asks each host for its state. A keeper's answer is its *greeting*.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +61,8 @@ class PeersStore(EtcdStore):
         self.name = f"the peers log {options.name!r}"
         self.own_log_hint = "give the URL another path, as in peers://HOST,HOST,HOST/NAME"
 
-        # Each compaction reads all snapshots, whereas heartbeats fill a large quota only slowly.
+        # With a large quota, compact on the timer less often. Each compaction reads all snapshots,
+        # and the old values that `announce` leaves behind fill a large quota only slowly.
         self._compact_s *= max(1, options.quota_bytes // _SMALL_QUOTA_BYTES)
 
         self._peers = options
@@ -102,7 +106,7 @@ class PeersStore(EtcdStore):
         return log_identity
 
     async def close(self) -> None:
-        """Disconnect. The keeper stays, because it follows the process and not this store."""
+        """Disconnect. The keeper goes on running for as long as this process lives."""
         watching = self._watching
         self._watching = None
         try:
@@ -125,7 +129,10 @@ class PeersStore(EtcdStore):
             return await super().write_blob(pieces)
 
     async def announce(self, member: Member) -> None:
-        """Announce this node, and from then on watch the hosts; a mere reader does neither."""
+        """Show the other nodes that this node is alive; the first call starts the regular surveys.
+
+        A process that only reads the log never calls this, so it does not watch the hosts.
+        """
         if self._watching is None and self._link is not None:
             self._watching = asyncio.create_task(self._watch_hosts())
         await super().announce(member)
@@ -134,9 +141,9 @@ class PeersStore(EtcdStore):
         while True:
             await self._survey("needs attention")
 
-            # A starting node first downloads its snapshot from whichever member has answered.
-            # Otherwise all starts would load the leader, and depend on its copy, whose chunks have
-            # no checksums.
+            # Switch to the leader only once this node reads records. A starting node thus downloads
+            # its snapshot from whichever member has answered. Otherwise all starts would load the
+            # leader, and depend on the leader's copy, whose chunks have no checksums.
             with suppress(TimeoutError):
                 async with asyncio.timeout(_WATCH_S):
                     await self._follows.wait()
@@ -144,13 +151,16 @@ class PeersStore(EtcdStore):
                 await asyncio.sleep(_WATCH_S)
 
     async def read(self, after: Place) -> Sequence[Record]:
-        """Return the next records, and note that an announced node follows the log."""
+        """Return the next records; after `announce`, a read also allows a switch to the leader."""
         if self._watching is not None:
             self._follows.set()
         return await super().read(after)
 
     async def _choose_member(self) -> None:
-        """Use the leader, to which the others would forward each call; but skip damaged members."""
+        """Send future calls to the leader, because a follower would forward them to it anyway.
+
+        A member that has returned a damaged value is skipped in favour of another that votes.
+        """
         voters = [status for status in self._hosts if status.listed and status.votes]
         for voter in sorted(voters, key=lambda status: status.state != "leader"):
             address = route_to(voter.host, self._peers)
@@ -159,7 +169,11 @@ class PeersStore(EtcdStore):
                 return
 
     async def _survey(self, headline: str) -> None:
-        """Ask all hosts; log their problems once, unless they are gone by the next survey."""
+        """Ask all hosts for their state, and log a warning about lasting problems.
+
+        A problem is lasting if its host had a problem at the previous survey too. The same warning
+        is not logged twice in a row.
+        """
         earlier = {status.host for status in self._hosts if status.problem}
         self._hosts = await self._ask_hosts()
 

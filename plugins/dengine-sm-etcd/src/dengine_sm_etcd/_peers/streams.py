@@ -27,8 +27,8 @@ class StreamWatch:
     """Applies `rules.reason_to_restart` to a member, and remembers the member's earlier restarts.
 
     Args:
-        options: those of the log, with `me` filled in.
-        cluster: carries the greetings.
+        options: the options of the log, with `me` filled in.
+        cluster: reaches this member and the other hosts' keepers.
         health: tells whether the member has voted at the keeper's last check.
     """
 
@@ -74,7 +74,8 @@ class StreamWatch:
         }
         votes = await self._cluster.votes(self._host)
 
-        # A fault may have begun after the greetings, or TCP may have recovered meanwhile.
+        # Count only connections that are stuck both before and after the other keepers were asked.
+        # A fault may have begun after they answered, or TCP may have recovered meanwhile.
         after = await asyncio.to_thread(stuck_connections, pid)
         return StreamView(
             host=self._host,
@@ -92,7 +93,8 @@ class StreamWatch:
 async def _addresses_of(host: str) -> list[str]:
     """Return the IP addresses of a host that has just answered; none if the lookup fails.
 
-    If the name server is slow, this reuses the answer that the greeting got from it.
+    If the name server is slow, this reuses the result of the lookup that was just made to reach the
+    host's keeper.
     """
     with suppress(OSError):
         return await lookups.addresses_of(name_of(host))

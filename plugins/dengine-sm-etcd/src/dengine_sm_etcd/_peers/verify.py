@@ -16,7 +16,7 @@ from dengine_sm_etcd._peers.cluster import Cluster, HostStatus
 _ROUNDS = 5
 _PAUSE_S = 0.5
 _HASH_S = 60.0
-"""A member reads all of its data for a hash."""
+"""The timeout of a request for a hash. It is long, because the member reads all of its data."""
 _CURRENT = 0
 """As a revision, this stands for the newest one of each member."""
 _NO_VOTE = "it does not vote"
@@ -74,7 +74,10 @@ class Comparison:
 
 
 def compared(answers: Mapping[str, Digest | str]) -> Comparison:
-    """Compare the digests of the most common span; a string is the reason for a missing digest."""
+    """Group the hosts by their hashes, comparing only the digests of the most common span.
+
+    In `answers`, a string in place of a digest is the reason why that host has no digest.
+    """
     spans = Counter(answer.span for answer in answers.values() if isinstance(answer, Digest))
     common = next((span for span, count in spans.most_common(1) if count > 1), None)
 
@@ -99,7 +102,11 @@ def compared(answers: Mapping[str, Digest | str]) -> Comparison:
 
 
 async def verify(cluster: Cluster, hosts: Sequence[HostStatus]) -> Comparison:
-    """Compare the members that vote, with retries; return the most telling attempt."""
+    """Compare the data of the members that vote; try again a few times until all are compared.
+
+    Of all attempts, return the one that has found the most groups of differing members, and among
+    those the one that has left out the fewest hosts.
+    """
     voting = [status.host for status in hosts if status.votes]
     absent = {status.host: _NO_VOTE for status in hosts if not status.votes}
 
@@ -114,14 +121,16 @@ async def verify(cluster: Cluster, hosts: Sequence[HostStatus]) -> Comparison:
 
 
 async def _round(cluster: Cluster, voting: list[str], absent: dict[str, str]) -> list[Comparison]:
-    # An idle cluster may be compacted up to its newest revision. If a request named that one, etcd
-    # would refuse it, or answer from a cache.
+    # First ask each member for the hash at its newest revision, without naming a number. An idle
+    # cluster may be compacted up to that revision, and etcd would then refuse the number, or answer
+    # from a cache.
     current = await _digests(cluster, voting, _CURRENT)
     revisions = {answer.span.revision for answer in current.values() if isinstance(answer, Digest)}
     if len(revisions) < 2:
         return [compared(current | absent)]
 
-    # At a lower revision than the highest, a member that has lost the last writes would agree.
+    # The members are at different revisions, so compare them at the highest. At a lower revision, a
+    # member that has lost the last writes would agree with the others.
     highest = await _digests(cluster, voting, max(revisions))
     return [compared(current | absent), compared(highest | absent)]
 
