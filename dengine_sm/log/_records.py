@@ -11,7 +11,8 @@ the writer's name, and `time` and `elapsed` are the wall-clock and the elapsed t
               that its node had read, in 8 bytes; in 9 if the other nodes may skip the snapshot
     state     CBOR [node, index, checksum]: a node has taken the snapshot at that index
               CBOR [node, "DSM3", is_question]: a node reads envelopes, and may ask who else does
-              CBOR [node, "retention", [when it was set, age, bytes]]: the limits on the history
+              CBOR [node, "retention", [when it was set, age, bytes]]: the limits on the history,
+              for all nodes of a URL
               CBOR [node, "format", format]: the snapshot format, while no snapshot is published
               CBOR [node, "version", format]: a custom machine's version at the log's beginning
               CBOR [node, "awaits", index]: an upgraded node waits for the snapshot at that index

@@ -7,7 +7,7 @@ time of reading all rows.
 A node that has accepted the files keeps the empty file `SEAL.open` locked. A kill leaves that file
 behind, and then only the engine can tell whether its files are as it left them.
 
-A start compares the seal only for a state of 16 MiB or more. After a kill, the engine `sqlite`
+For a state of 16 MiB or more, a start compares the seal; after a kill, the engine `sqlite`
 instead compares its file's inode and times with those at its last checkpoint. If they match, the
 node serves at once. A background check, the *scrub*, then counts all rows and looks up every key,
 and on `sqlite` it also checks every page. No snapshot is published until the scrub has passed, and
