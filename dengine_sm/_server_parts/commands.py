@@ -80,7 +80,8 @@ class Commands:
 
         Raises:
             UnsupportedError: the machine would misunderstand a command. Also raised if it has
-                rejected all commands, and each needs a feature that it is not known to have.
+                rejected all commands, and each needs a feature that it is not known to have,
+                unless a compare-and-swap among them has found another value.
         """
         needs = [] if self._is_trusted else [*map(self._need, commands)]
         if any(needs) and self._refuses_keys:

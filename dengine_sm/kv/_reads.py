@@ -2,7 +2,7 @@
 
 `_ranges.read_range` answers the ranges of logged transactions. Its limits decide which log entries
 are rejected, so they must never change. This module has separate code, whose limits in bytes count
-only the keys and values that are returned.
+only what is returned.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A snapshot is written into a directory whose name ends with `.new`. To *publish* it is to sync and
 verify it, and to rename that directory. A *stamp* is the inodes, sizes and times of its files,
-which show without a read whether the files have changed.
+which show without a read whether the files appear unchanged.
 """
 
 from __future__ import annotations

@@ -89,7 +89,7 @@ class LMDBView:
 
 
 class LMDBReader:
-    """Reads the state while a writer, in any process, has it open.
+    """Reads the state, whether or not a writer in any process has it open.
 
     The environment stays open until this reader and its views are closed or dropped.
     """

@@ -58,7 +58,7 @@ _Row = tuple[bytes, bytes]
 _MOST_LATER_KEYS = 32_768
 """The most keys of later writes that a `_BoundingView` records.
 
-After more writes than that, the view scans with an iterator that has no bound.
+After more keys than that, the view scans with an iterator that has no bound.
 """
 _BYTES_AFTER_PREFIX = (2, 3, 5, 7, 9)
 """Where `_ends_of_parts` divides a range: so many bytes after the common prefix of its ends.
@@ -211,7 +211,7 @@ class _BoundingView(RocksDBView):
     def _changed_keys(self, start: bytes, stop: bytes) -> list[bytes] | None:
         """Return the keys in a range that were written after the view was opened, in order.
 
-        A key may occur several times. The result is None if there were too many writes to record.
+        A key may occur several times. The result is None if there were too many keys to record.
         """
         keys = self._later_keys
         if keys is None:
