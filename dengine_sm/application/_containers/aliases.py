@@ -102,7 +102,9 @@ def _of_union(type_: OneOf) -> Collect:
         members = [member for member in type_.parts if type(value) in member.classes]
         if len(members) == 1:
             _collector(members[0])(value, found)
-        else:  # such as `list[int] | list[str]`, where only encoding would tell the member
+        else:
+            # The value's class does not identify one member of the union. For example, only
+            # encoding a list would show which member of `list[int] | list[str]` it belongs to.
             _collect_json(value, found)
 
     return collect

@@ -130,8 +130,8 @@ def _note_replaced(old: Any, contents: Any) -> None:
     """Note which stored records an assignment to a field overwrites, by key or by position.
 
     A stored record may have fields that newer code has added, and that this code does not know. A
-    record that the command has constructed lacks them. If their values get lost in that way, the
-    command fails at its end.
+    record that the command has constructed lacks these fields. If the assignment loses their stored
+    values, the command fails when it ends.
     """
     column = old._values
     if isinstance(old, StateList):
@@ -150,8 +150,9 @@ def _inner(container: Any) -> Any:
 def _fingerprint(value: Any) -> tuple[int, tuple[Any, ...]]:
     """Return a pair by which a later change of an assigned container can be noticed.
 
-    For a plain container, that is its length and its items. For a container that an assignment has
-    replaced, it is the number of its writes.
+    For a plain dict, list or set, the pair is its length and its items. For a container of the
+    state that an assignment has replaced, the pair is the number of its writes and an empty tuple.
+    For any other value, the pair is always `(0, ())`.
     """
     if isinstance(value, dict | list | set):
         return len(value), dict_contents(value) if isinstance(value, dict) else tuple(value)

@@ -1,8 +1,12 @@
-"""A sorted set of byte strings as a B+ tree of rows, so that it needs point reads only.
+"""A sorted set of byte strings, stored as a B+ tree that needs only reads of single rows.
 
-    prefix "o" -1       the number of the next page
-    prefix "o" 0        the root; absent while the set is empty
-    prefix "o" number   [entries, []] in a leaf, else [bounds, numbers of the children]
+The byte strings are the tree's *entries*. Each page of the tree is one row, whose key consists of
+the tree's prefix, the byte "o" and the page's number:
+
+    key                 value
+    prefix "o" -1       the next free page number
+    prefix "o" 0        the root page; absent while the set is empty
+    prefix "o" number   a leaf: [entries, []]; an inner page: [bounds, numbers of the children]
 
 A page is split when it grows, and deleted when it is empty; pages are never merged. The *bounds* of
 an inner page are its separator keys.
@@ -24,9 +28,10 @@ from dengine_sm.errors import CorruptionError
 from dengine_sm.storage._overlay import Overlay
 
 _PAGE_BYTES = 768
-"""The size at which an inner page is split; it is small, because a changed page is logged whole.
+"""The size at which an inner page is split.
 
-A leaf changes far more often than an inner page, so it is split at a third of this size.
+The size is small, because a changed page goes into the commit log whole. A leaf changes far more
+often than an inner page, so a leaf is split at a third of this size.
 """
 _LOADED_BYTES = _PAGE_BYTES * 3 // 4
 _LEAST_ENTRIES = 4
@@ -178,7 +183,8 @@ class Tree:
             self._store(number, (entries, children))
             return [], []
 
-        # If the root is split, all parts get new numbers, because their new parent is the root.
+        # The first part keeps the page's number. If the root is split, all parts get new numbers
+        # instead, because their new parent becomes the root.
         first = self.span()[1]
         kept = [] if number == _ROOT else [number]
         numbers = [*kept, *range(first, first + len(cuts) + 1 - len(kept))]
@@ -203,7 +209,8 @@ class Tree:
             for number, run in enumerate(runs, count):
                 page = (entries[run][1:], children[run]) if children else (entries[run], [])
                 self._set(number, encode(page))
-            # Keep the least entry below each page. An inner page has no bound for its first child.
+            # The next level is built from the least entry below each page. These entries become the
+            # bounds of the inner pages, except that a page needs no bound for its first child.
             entries = [entries[run.start] for run in runs]
             children, count = [*range(count, count + len(runs))], count + len(runs)
             self._set(_COUNT, encode(count))
@@ -222,7 +229,11 @@ class Tree:
                     pending.difference_update(stored)
 
     def _shrink(self, path: list[_Step], number: int, entries: list[bytes]) -> None:
-        """Store what is left of the leaf at the end of a path, and delete the empty pages."""
+        """Store `entries` as the leaf `number`, or delete that leaf if there are none.
+
+        `path` leads from the root to the leaf. Each inner page on it that is left without children
+        is deleted too.
+        """
         children: list[int] = []
         while not (entries or children):
             self._set(number, None)
@@ -365,7 +376,10 @@ class Additions(list[bytes]):
 
 
 def _size(leaf: bytes) -> int:
-    """Return the number of entries in the row of a leaf, from the head of their CBOR array."""
+    """Return the number of entries in the row of a leaf.
+
+    Up to 255 entries are counted from the head of their CBOR array, without decoding them.
+    """
     if leaf[1] < 0x98:
         return leaf[1] - 0x80
     return leaf[2] if leaf[1] == 0x98 else len(decode_prefix(leaf)[0])
@@ -384,7 +398,11 @@ def _runs(entries: Sequence[bytes]) -> Iterator[slice]:
 
 
 def _cuts(entries: list[bytes], children: list[int], is_appended: bool) -> list[int]:
-    """Return where to split the children of a page or the entries of a leaf, if anywhere."""
+    """Return the indexes at which to split a page; an empty list if the page stays whole.
+
+    The indexes refer to `children` in an inner page, and to `entries` in a leaf. `is_appended` says
+    that the leaf's new entries were added after its old ones.
+    """
     if len(entries) < _LEAST_ENTRIES:
         return []
 
@@ -401,8 +419,9 @@ def _cuts(entries: list[bytes], children: list[int], is_appended: bool) -> list[
     least = _LEAST_ENTRIES // 2
     per_page = max(count * limit // size, least)
     if is_appended:
-        # Ascending entries leave full leaves behind. The last leaf gets at least two entries, or
-        # else entries that descend towards a full leaf would each get a leaf of their own.
+        # While entries are added in ascending order, all leaves but the last are filled up. The
+        # last leaf gets at least two entries. Otherwise, later entries that come in descending
+        # order, just above a full leaf, would each get a leaf of their own.
         per_page = min(per_page, count - least)
         return [*range(per_page, count - least + 1, per_page)]
 

@@ -50,8 +50,9 @@ class Watch:
         """Tell whether the command still holds an object that lets it change an indexed field.
 
         For an index on `address.city`, that is the row, its `address`, or the `__dict__` of either.
-        This is found out from reference counts, less this watch's own references. `fewest` is the
-        reference count of an object that only its owner refers to.
+        The answer comes from reference counts, less this watch's own references; a weak reference
+        counts as holding too. `fewest` is the reference count of an object that only its owner
+        refers to.
         """
         owners = [step[1] for step in self._steps] + [record[0] for record in self._parts.values()]
         owners += [vars(owner) for owner in owners if hasattr(owner, "__dict__")]

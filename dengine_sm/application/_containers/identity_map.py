@@ -2,10 +2,12 @@
 
 The identity map decodes a mutable value once per call, and returns the same object for each later
 read. When the outermost command ends, the map is flushed: each tracked value is encoded again, and
-stored if its row differs. A *flat* value, whose parts cannot change, is first compared with the
-objects that it held, which usually shows without encoding whether it has changed. Those objects are
-immutable, so queries share them through a cache, and each query builds its own value from them
-instead of decoding a row.
+stored if its row differs.
+
+A value is *flat* if its parts cannot change in place, as in a list of numbers. The map remembers
+the parts of a flat value, and comparing them usually shows without encoding whether the value has
+changed. The parts are immutable, so queries share them through a cache. Each query builds its own
+value from the cached parts, instead of decoding a row.
 """
 
 from __future__ import annotations
@@ -98,8 +100,9 @@ class Tracked:
 class _Call:
     """The undo record of a nested call, which is a command or query that another one has called.
 
-    `reached` has what the identity map held at each slot before the call touched it. `objects` and
-    `arguments` can undo the call's changes to those values, and to its own arguments.
+    `reached` has what the identity map held at each slot before the call touched the slot.
+    `objects` can undo the call's changes to those values, and `arguments` can undo the call's
+    changes to its own arguments.
     """
 
     __slots__ = ("arguments", "objects", "reached")
@@ -155,14 +158,19 @@ class IdentityMap:
     def load(
         self, slot: Slot, row: bytes, column: Column, save: Callable[[Any, Any], object]
     ) -> Any:
-        """Return the decoded value of a row, which is the same object until the command ends."""
+        """Return the decoded value of the row at `slot`, and track the value for changes.
+
+        While the value is tracked, each call for that slot returns the same object. If the value is
+        changed, `save(place, value)` will write it back.
+        """
         tracked = self._note(slot) if self._calls else self._held.get(slot)
         if tracked is not None:
             return tracked.value
 
         recent = self.recent
         cache = column.contents_cache
-        # A command mostly replaces the rows that it reads, so only queries use the cache.
+        # Only queries use the cache (`recent` is None in a command). A command mostly replaces the
+        # rows that it reads, so their cached parts would not be needed again.
         if recent is None or cache is None or not cache.is_repeated(row):
             tracked = Tracked(column.unpack(row), row, column, save)
         elif contents := cache.get((column, row)):
@@ -180,7 +188,10 @@ class IdentityMap:
         return tracked.value
 
     def _sweep(self, recent: list[Slot]) -> None:
-        """Evict the values that a query no longer refers to, so that a scan needs little memory."""
+        """Stop tracking the unchanged values at the slots `recent` that the query no longer holds.
+
+        A query that scans many rows thus needs little memory.
+        """
         held = self._held
         references = _FEWEST_REFERENCES
         for slot in recent:
@@ -195,7 +206,7 @@ class IdentityMap:
         self._held[slot], self._has_stored = tracked, True
 
     def take(self, slot: Slot) -> Tracked | None:
-        """Stop tracking the value at a place, and return it; None if none was tracked there."""
+        """Stop tracking the value at `slot`; return its `Tracked`, or None if there was none."""
         self._note(slot)
         return self._held.pop(slot, None)
 
@@ -229,9 +240,10 @@ class IdentityMap:
     def save_indexed(self, field: bytes) -> bool:
         """Save the rows of a table that the command has mutated; return whether there were any.
 
-        This runs before each index lookup, so that the index is up to date. A row has to be checked
-        each time, for as long as the command holds a reference to it. Finding out whether it still
-        does is costly, so that is done only after 1, 2, 4, 8 and so on lookups.
+        This runs before each index lookup, so that the index is up to date. It does nothing while a
+        query runs. A row has to be checked each time, for as long as the command holds a reference
+        to the row. Finding out whether the command still holds one is costly, so that is done only
+        after 1, 2, 4, 8 and so on lookups.
         """
         if self.queries or not (places := self._indexed.get(field)):
             return False
@@ -254,7 +266,10 @@ class IdentityMap:
         return has_saved
 
     def has_unsaved(self, field: bytes) -> bool:
-        """Tell whether a table's values may have in-place changes that its indexes lack."""
+        """Tell whether a table's values may have in-place changes that its indexes lack.
+
+        While a query runs, the answer is always False.
+        """
         if self.queries or not (places := self._indexed.get(field)):
             return False
         return any(watched is None or watched[0].has_changed() for watched in places.values())
@@ -266,7 +281,7 @@ class IdentityMap:
         """
         places = self._indexed[field]
         tracked = self._held.get((field, place))
-        # The old watch goes first, because its references would count as the command's.
+        # Drop the old `Watch` first. `is_held` would take its references for the command's own.
         since = (places[place] or (None, self._lookups))[1]
         places[place] = None
         if tracked is None:
@@ -283,8 +298,8 @@ class IdentityMap:
             warn(WarningKind.INVALID_ROW)
             return False
 
-        # An index inherited from an earlier version has no types, and its paths have only stored
-        # names, so the whole value is watched.
+        # An index that is inherited from an earlier version has no types. Its paths have only the
+        # stored names of the fields, and not the class's names, so the whole value is watched.
         orders = self.orders[field].values()
         paths = {path if order.types else () for order in orders for path in order.paths}
         if (watch := Watch(tracked.value, paths)).is_held(_FEWEST_REFERENCES):
@@ -332,7 +347,8 @@ class IdentityMap:
     def begin(self, arguments: Iterable[Any]) -> None:
         """Make a savepoint for a call from within another command or query."""
         self._calls.append(call := _Call())
-        if self._held:  # otherwise no argument is a part of the state
+        # An argument can be a part of the state only if some value is tracked.
+        if self._held:
             call.arguments.record(arguments)
 
     def has_changed(self) -> bool:
@@ -362,7 +378,10 @@ class IdentityMap:
                 outer.objects.setdefault(key, call.arguments.get(key, snapshot))
 
     def rollback(self, *, is_outermost: bool) -> None:
-        """End a call that has failed, and undo its in-place changes."""
+        """End a call that has failed, and undo its in-place changes.
+
+        After the outermost call, the tracked values are only forgotten, so that none is saved.
+        """
         if is_outermost:
             self._held, self._calls, self._indexed, self.checks = {}, [], {}, []
             self.recent = None
@@ -458,7 +477,10 @@ class TrackingDict(_Tracking, StateDict[K, V]):
 
 
 class TrackingList(_Tracking, StateList[V]):
-    """A list of mutable values; a loop sees changes, as one over Python's own list does."""
+    """A list of mutable values.
+
+    A loop sees the changes that are made to the list while the loop runs, as in Python.
+    """
 
     __slots__ = ("identity_map",)
 

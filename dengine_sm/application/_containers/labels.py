@@ -31,7 +31,10 @@ class Label(NamedTuple):
         self._add(error, f"{self.name}[{_MASK if self.hides_keys else f'{key!r:.80}'}]")
 
     def add_key(self, error: Exception, key: Any, *, is_set: bool = False) -> None:
-        """Name the field in an error about a key, or about an item of a set."""
+        """Name the field in an error about a key, or about an item of a set.
+
+        If the field's keys are secret, the key is also masked in the error's message.
+        """
         if self.hides_keys and self._can_add(error):
             error.args = (_SHOWN.sub(_MASK, error.args[0]),)
         if is_set:

@@ -1,19 +1,24 @@
-"""The rows of an application, format `machine NAME/2`.
+"""The rows in which a `Machine` stores its state, in the format `machine NAME/2`.
 
-    00 "S"                      position in the log and turns, see `effects.Progress`
+The left column has the parts of a row's key: a first byte in hex, literal text in quotes, and
+variable parts as plain words. The right column says what the row holds.
+
+    00 "S"                      log position and write lease; see `effects.Progress`
     00 "e" due timer            a timer on elapsed time; 00 "w": on the wall clock
     00 "p" number               a part of an effect that is not complete
-    01 name                     the node's own: a value, or the header of a container
+    01 name                     the node's bookkeeping: a value, or the header of a container
     01 "#" name                 the highest integer key that a table has given out or deleted
     01 "call " id               the parameters of a command; see `commit_metadata.py`
     01 "task trace " id         the trace context of a task, if its command's span was sampled
     01 "crashed " ...           timers that wait for a retry; see `crashed_timers.py`
     02 name                     a field: its value, or the header of its container
     03 generation "k" identity  an item of a dict or set: position, stamp, value
-    03 generation "o" position  its place in the insertion order; or an item of a list
+    03 generation "o" position  a dict's or set's key, in insertion order; or an item of a list
 
-A table has such rows in a form of its own, see `table.py`.
-A container gets a new generation when it is cleared. The old rows are collected later.
+A *generation* is a number that all item rows of one container share. A container gets a new one
+when it is cleared, and the old rows are deleted later. An *identity* is an item's encoded key, and
+a *position* numbers the items in their order. `Column` explains the *stamp*. A table has its item
+rows in a form of its own, see `table.py`.
 
 Earlier releases read this format too, and ignore what they do not know:
 
@@ -28,8 +33,8 @@ Earlier releases read this format too, and ignore what they do not know:
 the exception's class, file and line, but not its text. Only 0.4.0 records one-off timers there.
 
 "task trace" is a CBOR map with `traceparent` and `tracestate`, and is deleted with its task. A node
-of 0.3.0 leaves it, so each start deletes up to 10,000 such rows, unless more than 1,000 tasks are
-stored.
+of 0.3.0 deletes only the task. So each start deletes up to 10,000 leftover traces, unless more than
+1,000 tasks are stored.
 """
 
 from __future__ import annotations
@@ -141,7 +146,7 @@ def last_key_row(field: bytes) -> bytes:
 
 
 def read(rows: Rows, key: bytes, default: Any = None) -> Any:
-    """Decode one of the node's own rows."""
+    """Return the decoded value of a bookkeeping row such as `SCHEMA`, or `default` without one."""
     row = rows.get(key)
     return default if row is None else decode_prefix(row)
 
@@ -224,13 +229,14 @@ class Column:
         self.stored: Shape = ScalarShape("", "")
         """The shape that the stored schema has for the values."""
         self.marked: Shape | None = None
-        """A description of the values' type that flags the record fields which are stored, but
-        which this code's classes do not declare. It serves to keep their data. It is None without
-        such fields.
+        """The shape of the values, in which the *unknown* record fields are flagged. These fields
+        are stored, but this code's classes do not declare them. `replacing` uses the flags to keep
+        the data of such fields. The attribute is None if there are no unknown fields.
         """
         self.is_behind = False
-        """Whether this code, or the caller of the command, is older than the stored types. If it is
-        False, a stored field that this code lacks is one that its deploy will drop.
+        """Whether this code, or the caller of the command, is older than the stored types. If this
+        is False and the code lacks a stored field, the code is newer, and its deploy will drop the
+        field.
         """
 
         self.contents: Contents | None = None
@@ -250,7 +256,10 @@ class Column:
         self._max_bytes = max_bytes
 
     def pack(self, value: Any) -> bytes:
-        """Return the row of a value; raise TypeError if it has a wrong type."""
+        """Return the row of a value.
+
+        Raise TypeError if the value has a wrong type, and ValueError if it exceeds `max_bytes`.
+        """
         data = encode(self.codec.encode(value))
         if self._max_bytes is not None and len(data) > self._max_bytes:
             raise ValueError(
@@ -301,4 +310,4 @@ def _same(value: Any) -> Any:
 
 
 PLAIN = Column(Codec(_same, _same))
-"""The column of the node's own containers, whose values are CBOR's data and need no codec."""
+"""The column of the node's bookkeeping containers, whose values CBOR encodes without a codec."""

@@ -50,7 +50,7 @@ ValueError for an entry of another kind of selection.
 class Page(Generic[K, V]):
     """Some rows of a `Selection`; a query may return it.
 
-    It is a record, and so always true: test its `items`.
+    A page is truthy even if it has no rows, so test its `items`.
     """
 
     items: list[tuple[K, V]]
@@ -113,7 +113,7 @@ class Selection(Rows, Generic[K, V]):
         stop: bytes,
         reverse: bool,
         renew: Renew = bytes,
-        skip: object = None,  # a released name
+        skip: object = None,  # unused; kept from the signature of an earlier release
     ) -> None:
         """Make a selection of a table; `range` and `find` call this."""
         self._open = walk
@@ -148,7 +148,11 @@ class Selection(Rows, Generic[K, V]):
         warn(WarningKind.NONE_IN_RANGE, f"the index {order.label!r}" if order.name else "keys")
 
     def _skip(self, reader: Reader, spans: Spans, most: int, reverse: bool) -> tuple[int, Spans]:
-        """Skip up to `most` rows; return how many were skipped, and the spans of the rest."""
+        """Skip up to `most` rows, without reading their values.
+
+        `spans` has the intervals of the index to go through. Return how many rows were skipped, and
+        the intervals that hold the remaining rows.
+        """
         count, entry = reader.skip(spans, most, reverse)
         rest: Spans = ()
         if entry is not None:
@@ -192,7 +196,8 @@ class Selection(Rows, Generic[K, V]):
         """
         try:
             waiting[0] = entries = [*waiting[0]]
-        # `list` ignores a TypeError from `len`, so the loop has to raise the error again.
+        # `list` ignores a TypeError from `len`. So give the iterator fresh entries, and it will
+        # raise the same error again when it is read.
         except TypeError:
             waiting[0] = self._entries(reader, self._spans, self._reverse)
             raise
@@ -331,7 +336,7 @@ class Index(Generic[K, V]):
         walk: Walk,
         order: Order,
         renew: Renew = bytes,
-        skip: object = None,  # a released name
+        skip: object = None,  # unused; kept from the signature of an earlier release
     ) -> None:
         """Make an index of a table; `Table.index` calls this."""
         self._open = walk
@@ -348,9 +353,9 @@ class Index(Generic[K, V]):
     ) -> Selection[K, V]:
         """Select the rows with `start <= field < stop`; None leaves that end open.
 
-        For several fields, a bound is a tuple, which may be shorter. `include_none` says whether
-        the rows are selected whose None a bound would be compared with. Without it, None sorts
-        first, and meeting such a row logs a warning, or raises in a strict machine.
+        For several fields, a bound is a tuple, which may be shorter. `include_none` says whether to
+        select the rows in which a bound would be compared with None. Without it, None sorts first,
+        and meeting such a row logs a warning, or raises in a strict machine.
 
         `include_none=True` keeps those rows even with a lower bound. With tuples, it applies as in
         SQL's `(show, seat) < (7, 20)`. Leading parts that both bounds share must be equal, so
@@ -376,7 +381,9 @@ class Index(Generic[K, V]):
     def _refuse(self, *_: object) -> NoReturn:
         raise TypeError("an index is no collection: write index.find(value) or index.range()")
 
-    if not TYPE_CHECKING:  # loops and `in` end up in `__getitem__`
+    # The class has no `__iter__`, so Python runs loops and `in` through `__getitem__`, and they are
+    # refused too.
+    if not TYPE_CHECKING:
         __getitem__ = __len__ = _refuse
 
         def __getattr__(self, name: str) -> Any:

@@ -1,4 +1,4 @@
-"""The keys, values and items of a `Selection`, and what they have in common with it."""
+"""The views `keys()`, `values()` and `items()` of a `Selection`, and the base class of all four."""
 
 from __future__ import annotations
 
@@ -43,7 +43,10 @@ class Rows:
         raise NotImplementedError
 
     def _from(self, offset: int, *, is_backwards: bool = False) -> Iterator[Any]:
-        """Return an iterator of the rows after an offset."""
+        """Return an iterator of the rows that skips the first `offset` of them.
+
+        With `is_backwards`, the iterator starts from the last row.
+        """
         selection, reader = self._source(pins=True)
         spans = selection._spans
         reverse = bool(selection._reverse) != is_backwards
@@ -83,7 +86,7 @@ class Rows:
             return NotImplemented
         return self._copy() == (other._copy() if isinstance(other, Rows) else other)
 
-    __hash__ = object.__hash__  # as released
+    __hash__ = object.__hash__  # hashable by identity, as in earlier releases
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Selected:
         return deepcopy(self._copy(), memo)
@@ -118,8 +121,8 @@ class _View(Rows, Generic[T]):
 
     By default, a second loop over a view continues where the first one stopped. Programs for
     earlier releases rely on that: they call `islice(view, 100)` until it yields nothing. Each loop
-    starts at the first row only in a strict machine, or after `list` or `sorted` has asked for the
-    view's length.
+    starts at the first row only in a view of items, in a strict machine, or after `list` or
+    `sorted` has asked for the view's length.
     """
 
     __slots__ = ("_is_of_call", "_loop", "_reader", "_selection", "_use", "_waiting")
@@ -136,7 +139,9 @@ class _View(Rows, Generic[T]):
         """
 
     def _source(self, *, pins: bool = False) -> tuple[Any, Reader]:
-        if self._has_outlived_call():  # for example, as a field of a rejection
+        # A view can outlive the command that made it, for example in a field of a `Rejected`. Its
+        # reader may then refer to rows that were rolled back, so a new reader is opened.
+        if self._has_outlived_call():
             return self._selection, self._selection._open(pins)
         return self._selection, self._reader
 

@@ -1,7 +1,8 @@
-"""The parts of a tree that a range selects, with or without the rows that have None.
+"""Computes the intervals of an index that a range selects, with or without rows that have None.
 
-SQL cannot tell whether a row is in a range if comparing it with a bound, part by part, meets a
-NULL. The sort keys of those rows begin with some parts of the bound, followed by None.
+Such an interval of sort keys is a *span*. SQL compares a row with a range's bound part by part, and
+cannot decide whether the row is in the range if that comparison reaches a NULL. This module calls
+such a row *undecided*. Its sort key begins with zero or more parts of the bound, followed by None.
 """
 
 from __future__ import annotations
@@ -53,7 +54,8 @@ def spans_of(low: bytes, high: bytes, is_compound: bool, include_none: bool) -> 
     A row is left out if its None would be compared with a bound, unless `include_none` is set.
     """
     below, above = _undecided(low, high, is_compound, with_own=not include_none)
-    if not (below or above):  # a range without bounds is about the first field
+    # Without a bound to compare with, `include_none` applies to the first field.
+    if not (below or above):
         below = above = (TUPLE * is_compound + _NONE,)
 
     cuts = {b"", END, low, high}.union(*map(span_of, below + above))
@@ -84,7 +86,8 @@ def _undecided(
         [*_parts(parse(bound)[0], 0)] if bound not in (b"", END) else [] for bound in (low, high)
     ]
     ends = [end for _, end in parts[0] + parts[1] if end]
-    # Leading parts that both bounds share select by equality, as `find` does.
+    # Leading parts that both bounds share have to be equal, as in `find`. A None in such a part
+    # thus does not make a row undecided.
     shared = [end for end in ends if end < max(ends) and low[:end] == high[:end]]
     first = max(shared, default=int(is_compound))
     return tuple(

@@ -1,4 +1,8 @@
-"""Reads the rows of a `Table` in the order of one of its trees."""
+"""Reads the rows of a `Table` in the order of its keys or of an index.
+
+Each of these orders is a B+ tree with *entries* that identify the rows. `table.py` describes the
+entries, and the *sort keys* that they consist of.
+"""
 
 from __future__ import annotations
 
@@ -102,10 +106,11 @@ class Reader:
         return skipped, None
 
     def read(self, waiting: list[Any], form: Form) -> Iterator[Any]:
-        """Yield the row of each index entry in `waiting[0]`; `form` selects its key, value or more.
+        """Yield the row of each index entry in `waiting[0]`, in the form that `form` names.
 
-        The entries are wrapped in a list so that `len` can count and replace them before the first
-        row is read. Reading the first row empties `waiting`.
+        Rows that were deleted since the reader was made are skipped. The entries are wrapped in a
+        list so that `len(selection)` can count and replace them before the first row is read.
+        Reading the first row empties `waiting`.
         """
         entries: Iterable[bytes] = waiting[0]
         waiting.clear()
@@ -120,7 +125,7 @@ class Reader:
         key_in = table._keys.unpack
         value_in = table._value
 
-        # This loop runs for every row, so it has `sort_key_in` and `item_key` written out.
+        # This loop runs for every row, so `sort_key_in` and `item_key` are inlined for speed.
         for entry in entries:
             sort = entry[-2 - (entry[-2] << 8 | entry[-1]) : -2] if name else entry
             place = prefix + sort if len(sort) <= layout.LONGEST_IDENTITY else item_key(items, sort)
@@ -160,7 +165,11 @@ class Reader:
 
 
 def item_key(prefix: bytes, sort: bytes) -> bytes:
-    """Return the key of an item's row, given the prefix of the tree of the keys."""
+    """Return the key of the row that stores a table's item.
+
+    `prefix` is the prefix of the tree that orders the table's keys, and `sort` is the sort key of
+    the item's key.
+    """
     return prefix + b"k" + layout.shortened(sort)
 
 

@@ -108,7 +108,11 @@ def _attribute(value: Any, name: str) -> Any:
 
 @lru_cache(1024)
 def _slots(cls: type) -> tuple[str, ...] | None:
-    """Return the slots of a record or model, and `__dict__`; None for another class."""
+    """Return the names of the attributes that hold the contents of a record class's instances.
+
+    These are the class's slots, and `__dict__` if the instances have one. The result is None for a
+    class that is neither a record nor a pydantic model.
+    """
     if not (records.has_fields(cls) or pydantic_support.is_model(cls)):
         return None
     members = chain.from_iterable(vars(base).items() for base in cls.__mro__)

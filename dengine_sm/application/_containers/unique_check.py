@@ -32,8 +32,8 @@ def require_free(table: Any, name: str, tree: Tree, fields: bytes, entry: bytes)
     """
     for other in tree.walk(fields, fields + END):
         if other != entry:
-            # The other row may have been changed in place, so `Table.__setitem__` saves it and
-            # tries again.
+            # The command may have changed the other row in place, so that it no longer conflicts.
+            # Note that row, so that `Table.__setitem__` saves it and tries again.
             if table._identity_map is not None:
                 table._identity_map.note_indexed(table._key, sort_key_in(other))
             raise UniqueViolation(index=table._in_force[name].label)
@@ -42,8 +42,9 @@ def require_free(table: Any, name: str, tree: Tree, fields: bytes, entry: bytes)
 def require_unique(table: Any, name: str, fields: bytes, sort: bytes) -> None:
     """Raise `UniqueViolation` if a changed row shares its value in a unique index with another.
 
-    `fields` is the sort key of that value, and `sort` that of the row's key. This runs when the
-    command ends, and passes if the row no longer has the value.
+    `fields` is the sort key of that value, and `sort` is the sort key of the row's key. This runs
+    when the command ends. It passes if the row no longer has the value, or if an assignment to the
+    field has replaced the whole table.
     """
     if not isinstance(table._rows, Detached) and (prefix := table._trees()[0].get(name)):
         entries = [*table._tree(prefix, {}).walk(fields, fields + END)]
