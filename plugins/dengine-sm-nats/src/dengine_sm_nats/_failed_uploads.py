@@ -1,9 +1,12 @@
 """Deletes the chunks of a node's failed uploads, where that breaks no other snapshot.
 
-Readers of every release treat a gap between the first and the last message of a blob as damage. So
-chunks that lie inside another upload stay, unless that upload has failed too. An upload ends with
-an empty message, which has a key (`Nats-Msg-Id`) if the upload has failed. An upload without such
-an end may still be under way.
+An *upload* writes the chunks of one snapshot as messages on a subject of its own. All uploads share
+one stream, so their messages may be interleaved. Readers of every release treat a gap in the stream
+between the first and the last message of an upload as damage. So chunks that lie between the
+messages of another upload are kept, unless that other upload has failed too.
+
+An upload ends with an empty message, which has a key (`Nats-Msg-Id`) if the upload has failed. An
+upload without that last message may still be under way.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ class FailedUploads:
         self._subjects.add(subject)
 
     async def delete(self) -> None:
-        """Try once to delete each upload; those that stay are left to the next call."""
+        """Try once to delete each failed upload; the next call tries again for any that remain."""
         for subject in [*self._subjects]:
             with suppress(DEngineError), translated():
                 await self._delete(subject)
@@ -45,19 +48,23 @@ class FailedUploads:
 
         assert last.seq
         if await self._is_apart(subject, last.seq):
-            # A chunk that arrives late was not checked, so it stays.
+            # Purge only up to `last`. A chunk that arrives later was not checked, so it stays.
             await js.purge_stream(self._stream, seq=last.seq + 1, subject=subject)
-        elif not _ends_failure(last):  # otherwise two failed uploads would keep each other
+        elif not _ends_failure(last):
+            # Mark the upload as failed. Otherwise, two interleaved failed uploads would each
+            # prevent the deletion of the other.
             await self._servers.publish(subject, b"", after=last.seq, key=last.seq)
 
     async def _is_apart(self, subject: str, last: int) -> bool:
-        """Tell whether an upload lies outside all other uploads that may be read.
+        """Tell whether deleting a failed upload would leave no gap in any other upload.
 
-        Only its messages up to the sequence `last` are checked.
+        The failed upload is the one on `subject`, and only its messages up to the sequence `last`
+        are checked. Other failed uploads are ignored, since nobody reads them.
         """
         js = self._servers.js
         state = (await js.stream_info(self._stream, f"{self._stream}.chunk.*")).state
-        if state.last_seq < last:  # a deposed leader has answered
+        # An answer that lacks the message `last` is stale: it comes from a deposed leader.
+        if state.last_seq < last:
             return False
 
         for other in (state.subjects or {}).keys() - self._subjects:

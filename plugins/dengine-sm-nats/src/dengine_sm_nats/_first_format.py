@@ -1,11 +1,15 @@
-"""Reads `nats-log/1`, the format of release d706cf8.
+"""Reads `nats-log/1`, the format of the first release (the 0.1 preview with the commit d706cf8).
 
-    dengine.<stream>.log          "DSML", CRC-32C, CBOR [1, kind, ...]
+The format keeps its data in a subject, two buckets and a local file:
+
+    where                         what
+    dengine.<stream>.log          messages: "DSML", CRC-32C, CBOR [1, kind, ...]
     KV_<stream>-snapshot-record   CBOR [1, stream id, [[log id, position, object, size, node], ...]]
     OBJ_<stream>-snapshots        the `.dsnap` files
     log/POSITIONS                 in a data directory: the stream's id, and what the node has read
 
-An entry has the time at which the servers stored its message.
+The leading 1 is the format's version. The time of a log entry is the time at which the servers
+stored its message.
 """
 
 from __future__ import annotations
@@ -33,7 +37,9 @@ from dengine_sm_nats.servers import FAILURES, Servers
 
 _MAGIC = b"DSML"
 _REJECTED = b"\xff"
-"""The single command that stands in for a message that is foreign or has arrived too late."""
+"""The command that takes the place of a message which is no valid message of this log, or which was
+stored more than `_LATEST_ARRIVAL_MS` after it was sent.
+"""
 _LATEST_ARRIVAL_MS = 60_000
 
 
@@ -69,7 +75,7 @@ def commands_of(message: Message) -> list[bytes]:
                 | [1, 3, bytes(), int(), int()]
                 | [1, 4, str(), bytes(), int(), int(), str(), bytes()]
             ):
-                return []  # a barrier, a mark, a checksum
+                return []  # barriers, snapshot marks and checksums have no commands
             case [version, *_] if version != 1:
                 raise unknown_format(what, f"DSML/{version}", "DSML/1")
 
@@ -79,7 +85,8 @@ def commands_of(message: Message) -> list[bytes]:
 def two_histories(what: str) -> CommitLogError:
     """Return the error for a stream that both release d706cf8 and release 6286cdb have written.
 
-    If its subjects were edited, 6286cdb opened a stream of d706cf8 as an empty log.
+    These are the first and the second 0.1 preview. If somebody had edited the subjects of a stream
+    of d706cf8, then 6286cdb opened that stream as an empty log, and began a second history in it.
     """
     return CommitLogError(
         f"{what} was written by release 6286cdb, but the stream by d706cf8: it holds two unrelated "
@@ -133,7 +140,10 @@ def _decode(data: bytes) -> Any:
 
 @attrs.frozen
 class Position:
-    """A message's sequence, with the log index and the time that are reached after the message."""
+    """A point in the old stream, just after the message with the number `sequence`.
+
+    `index` and `time_ms` are the log index and the time that the log has reached there.
+    """
 
     sequence: int = 0
     index: int = 0
@@ -159,7 +169,11 @@ class FirstStream:
         self._metadata = info.config.metadata or {}
 
     async def bases(self) -> list[Base]:
-        """Return the published snapshots, newest first, and then the beginning of the stream."""
+        """Return the points from which the stream can be replayed, newest first.
+
+        These are the published snapshots. The beginning of the stream comes last, unless the stream
+        was seeded from a snapshot.
+        """
         bases = await self._archives()
         last = (await self._servers.info(self._name)).state.last_seq
         if bases and bases[0].position.sequence > last:
@@ -193,7 +207,7 @@ class FirstStream:
         raise unknown_format(f"the record in the bucket {bucket!r}", record, "nats-snapshots/1")
 
     async def download(self, archive: str, path: Path, timeout_s: float) -> None:
-        """Download a snapshot, as long as it makes progress.
+        """Download the snapshot `archive` to `path`; give up if nothing arrives for `timeout_s`.
 
         Raises:
             SnapshotError: the snapshot is missing or damaged, or the servers stopped delivering it.
@@ -210,7 +224,9 @@ class FirstStream:
                 raise SnapshotError(f"cannot download the snapshot {archive!r}: {exc!r}") from exc
 
     async def entries(self, start: Position, end: int, spool: Path) -> Iterator[EntryBlock]:
-        """Copy the entries of the messages `(start.sequence, end]` to `spool`, and read them back.
+        """Return the log entries in the messages after `start`, up to the sequence `end`.
+
+        The entries are first copied to the file `spool`, and the iterator reads them from there.
 
         Raises:
             PurgedError, CorruptionError: a message is missing or damaged.

@@ -1,11 +1,15 @@
 """The format versions of the streams, which their metadata names.
 
-`_store.py` lists the subjects. The manifest names a blob as [subject, first, last]. In a migrated
-stream, a message on `fence` ends `nats-log/1`, which a node migrates when it starts. Streams of the
-second 0.1 preview have no `FORMAT_KEY`, and are version 2.
+`_store.py` lists the subjects. The manifest refers to a blob by its subject and the sequences of
+its first and last message.
 
-`CREATED_KEY` holds the log's identity: the time at which the stream was created, whose second is
-the term of all entries. Without that key, nodes use the creation time that the servers report.
+A node migrates a stream of the format `nats-log/1` when it starts. In a migrated stream, a message
+on the subject `fence` marks the end of the old messages. Streams of the second 0.1 preview have no
+`FORMAT_KEY`, and are version 2.
+
+`CREATED_KEY` holds the log's identity, which is the time at which the stream was created. That time
+in Unix seconds is the term of all log entries. Without the key, nodes use the creation time that
+the servers report.
 
 A node refuses any other format, a stream that holds only another program's subjects, a message that
 starts with `DSM` and a digit other than 2, 3 or 5, and a snapshot record of another shape. It skips
@@ -64,7 +68,7 @@ def is_from_first_release(config: StreamConfig) -> bool:
 def identity_of(info: StreamInfo) -> str:
     """Return a stream's identity, which is the time of its creation.
 
-    The time in the metadata takes precedence, because a restore changes `created`, and so may an
-    update of the stream on nats-server 2.12.3.
+    The time in the metadata takes precedence over `info.created`. Restoring a stream changes
+    `info.created`, and so may an update of the stream on nats-server 2.12.3.
     """
     return (info.config.metadata or {}).get(CREATED_KEY) or str(info.created)

@@ -1,7 +1,8 @@
 """A NATS client that tells a slow link from a dead one, and a lost request from a queued one.
 
-The client library's timeouts count only seconds. With them alone, a message never arrives if its
-transfer takes longer than the library waits for the answers to its pings.
+The client library's timeouts count only seconds, and ignore whether bytes are still moving. With
+these timeouts alone, a message would never arrive if its transfer took longer than the library
+waits for the answers to its pings.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from dengine_sm.plugin_support import LoginBackoff, TlsFiles, lookups
 
 PING_S = 1.0
 _QUEUED_S = 0.1
-"""A ping that takes longer than this has waited in a queue, so an answer may be queued too."""
+"""If a ping takes longer than this, it has waited in a queue, and a late answer may be there."""
 _LONGEST_S = 3600
 _STABLE_S = 5.0
 _SHORTEST_WAIT_S = 0.2
@@ -45,7 +46,8 @@ _HUNG_UP = "a server has ended the login; it may refuse the certificate, or be a
 _REFUSALS = 3
 """How many refused logins count as a server's final answer.
 
-A server also refuses a login if its authentication service is late.
+One refusal is not final, because a server also refuses a login if its authentication service
+answers late.
 """
 
 
@@ -58,7 +60,7 @@ class PostponedError(NatsError):
 
 
 class Link(Client):
-    """A client whose timeouts do not run while bytes are on their way."""
+    """A NATS client whose timeouts are extended while a message is still being transferred."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -88,8 +90,9 @@ class Link(Client):
 
         async def note_and_parse(data: bytes = b"") -> None:
             await parse(data)
-            # A complete message does not excuse a late pong, because heartbeats also arrive while
-            # nothing gets out.
+            # During a transfer, a late answer to a ping does not mean that the link is dead. Only a
+            # partly received message or a large request counts as a transfer. A complete message
+            # does not, because heartbeats also arrive while nothing that we send gets through.
             is_in_transit = self._ps.buf or self._ps.state != AWAITING_CONTROL_LINE
             if is_in_transit or self._large_requests:
                 self._active_until_s = max(self._active_until_s, time.monotonic())
@@ -98,7 +101,7 @@ class Link(Client):
 
     @property
     def is_clustered(self) -> bool:
-        """Whether the server is one of several, and so may lag."""
+        """Whether the connected server is part of a cluster, and so may lag behind the others."""
         return bool(self._server_info.get("cluster"))
 
     @property
@@ -107,7 +110,11 @@ class Link(Client):
         return self.tls_files.context() if self.tls_files else super().ssl_context
 
     def is_refused_by_all(self, error: Exception) -> bool:
-        """Count a failure to connect; tell whether all servers refuse the login or certificate."""
+        """Count an error from connecting, and tell whether all servers have finally refused.
+
+        Only an error about the login or a certificate counts. The result is True if this is such an
+        error, and each configured server has now refused at least `_REFUSALS` times.
+        """
         signs = _TLS if isinstance(error, ssl.SSLError) else _LOGIN
         if self._current_server is None or not signs.search(str(error)):
             return False
@@ -116,7 +123,11 @@ class Link(Client):
         return all(self._refusals[address] >= _REFUSALS for address in configured)
 
     async def _process_err(self, err_msg: str) -> None:
-        """Reconnect where the library would close for good, as after a new password or limit."""
+        """Handle an error that the server has sent.
+
+        A denied permission is noted, so that `request` can raise it. After any other error, such as
+        for a new password or limit, the client reconnects, where the library would close for good.
+        """
         if "permissions violation" not in err_msg.lower():
             error = NatsError("nats: " + err_msg.strip("'"))
             self._note_login(error)
@@ -135,8 +146,9 @@ class Link(Client):
         line = b""
         read_line = transport.readline
 
-        # The library raises the same error for a proxy that refuses in place of the greeting, and
-        # for one that only hangs up because its server is down.
+        # Keep the last line that the server has sent, to tell a refusal from silence. The library
+        # raises the same error for a proxy that sends a refusal in place of the server's greeting,
+        # and for a proxy that only hangs up because its server is down.
         async def read_and_keep() -> bytes:
             nonlocal line
             return (line := await read_line())
@@ -175,8 +187,9 @@ class Link(Client):
         await super()._send_ping(future)
 
     async def _attempt_reconnect(self) -> None:
-        # A login does not end the back-off, because a server may close the connection right after
-        # it, as at its max_subscriptions.
+        # The back-off between logins is reset only if the connection has lasted for `_STABLE_S`. A
+        # successful login is not enough, because a server may close the connection right after the
+        # login, as when it is at its max_subscriptions.
         if time.monotonic() > self._logged_in_s + _STABLE_S:
             self._logins.clear()
         self._logged_in_s = math.inf
@@ -189,7 +202,9 @@ class Link(Client):
         try:
             await self._connect_by_name(s)
         except OSError:
-            logins.note(None)  # a server that is down is tried often, so that it is found soon
+            # This is no refusal, so it causes no back-off. A server that is down is tried often, so
+            # that its return is noticed soon.
+            logins.note(None)
             raise
 
     async def _connect_by_name(self, server: Srv) -> None:
@@ -198,7 +213,8 @@ class Link(Client):
         The library would start a new DNS lookup with each attempt, and wait for a silent address.
         TLS and the login follow on this connection only, and TLS checks the name of `server`.
         """
-        if server.uri.scheme in ("ws", "wss"):  # their handshake needs the name
+        # The handshake of a WebSocket needs the server's name, so the library connects by itself.
+        if server.uri.scheme in ("ws", "wss"):
             return await super()._connect_to_server(server)
 
         timeout_s = self.options["connect_timeout"]
@@ -228,19 +244,25 @@ class Link(Client):
     def abort(self) -> None:
         """Drop the connection at once.
 
-        The library waits until its unsent bytes are out, and until the server has ended TLS. On a
-        dead connection, that lasts as long as TCP retransmits.
+        The library's `close` waits until the unsent bytes are out, and until the server has ended
+        TLS. On a dead connection, that lasts as long as TCP retransmits.
         """
         if (writer := getattr(self._transport, "_io_writer", None)) is not None:
             writer.transport.abort()
 
     def require_connection(self) -> None:
-        """Raise while disconnected; the library would queue all requests until the outage ends."""
+        """Raise `ConnectionError` if no server is connected.
+
+        Without this check, the library would queue all requests until the outage ends.
+        """
         if not self.is_connected:
             raise ConnectionError(self.absence)
 
     async def note_loss(self) -> None:
-        """Count a lost connection, and end all waits, because their answers went to it."""
+        """Count a lost connection, and wake all callers of `wait`.
+
+        The answers that they wait for were addressed to the lost connection, and cannot arrive.
+        """
         self.losses = self.losses + 1
         self._active_until_s = 0.0
         self._inbox_denial = ""
@@ -255,11 +277,12 @@ class Link(Client):
         old_style: bool = False,
         headers: dict[str, Any] | None = None,
     ) -> Msg:
-        """Send a request; give up early, since a server that hands over leadership drops requests.
+        """Send a request, and return its answer.
 
-        Idempotent calls of the JetStream API are repeated until the timeout. Other requests are
-        left to the caller to repeat: a message may have been stored, and a consumer may have been
-        placed on a dead server.
+        An attempt may be given up long before `timeout`, because a server that hands over its
+        leadership drops requests. Idempotent calls of the JetStream API are then repeated until the
+        timeout. Other requests raise `TimeoutError`, and are left to the caller to repeat: a
+        message may have been stored, and a consumer may have been placed on a dead server.
         """
         is_api = subject.startswith("$JS.API.")
         kind = ".".join(subject.split(".")[: 5 if is_api else 2])
@@ -273,10 +296,10 @@ class Link(Client):
         return answer
 
     async def _subscribe_again(self) -> None:
-        """Repeat the subscriptions after a denial, since the server has dropped the denied ones.
+        """Send all subscriptions again, if the server has denied the subscription to an inbox.
 
-        The server ignores the subscriptions that it still has, and denies the others again if the
-        permission is still missing.
+        The server drops a subscription that it denies. It ignores the repeated subscriptions that
+        it still has, and denies the others again if the permission is still missing.
         """
         if self._inbox_denial and self.is_connected:
             self._inbox_denial = ""
@@ -295,7 +318,9 @@ class Link(Client):
         began_s = time.monotonic()
         is_large = len(payload) > _LARGE_BYTES
         sending_s = len(payload) / self._rate
-        if is_large:  # nothing shows how much of the payload has been sent
+        # Nothing shows how much of a large payload has been sent. So the link counts as active for
+        # the time that sending is estimated to take.
+        if is_large:
             self._active_until_s = max(self._active_until_s, began_s + sending_s)
 
         wait_s = min(self._waits_s.get(kind, _SHORTEST_WAIT_S), most_s)
@@ -325,7 +350,10 @@ class Link(Client):
     async def _exchange(
         self, subject: str, payload: bytes, headers: dict[str, Any] | None, seconds: float
     ) -> Msg | None:
-        """Send a request, and `wait` for its answer; the library's `request` would need a task."""
+        """Send a request, and return its answer; None if `wait` gives up after `seconds`.
+
+        This does not use the library's `request`, which `wait` could watch only in an extra task.
+        """
         if not self._resp_sub_prefix:
             await self._init_request_sub()
         assert self._resp_sub_prefix
@@ -340,9 +368,10 @@ class Link(Client):
             self._resp_map.pop(token, None)
 
     async def _flush_pending(self, force_flush: bool = False) -> Any:
-        """Flush without waiting for room in a full buffer.
+        """Have the library send its buffered bytes, but never wait for room in its flush queue.
 
-        The library's wait has no time limit, and a request waits for its answer anyway.
+        The library's own wait for room has no time limit. Skipping it does no harm, because a
+        request waits for its answer anyway.
         """
         if self._flush_queue is None or not self._flush_queue.full():  # else a flush is due anyway
             return await super()._flush_pending()
@@ -353,7 +382,12 @@ class Link(Client):
         return await super().request(subject, timeout=1)
 
     async def wait(self, answer: asyncio.Future[Any], seconds: float) -> bool:
-        """Tell whether an answer comes within some seconds, not counting time in a queue."""
+        """Wait for the future `answer`, and tell whether it is done.
+
+        If the answer has not come after `seconds`, the server is pinged. A slow ping shows that
+        messages are queued on the link, and the answer then gets another `seconds`. Losing the
+        connection ends the wait.
+        """
         losses = self.losses
         await self._wait_for_any([answer], seconds)
         if not answer.done() and losses == self.losses and self.is_connected:

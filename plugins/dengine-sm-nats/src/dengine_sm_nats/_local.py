@@ -24,7 +24,7 @@ _STOP_S = 60.0
 
 
 class ThreeServers:
-    """The `LocalServers` of this log."""
+    """Three NATS servers on this host, which `cluster up` runs through `LocalServers`."""
 
     def __init__(self, directory: Path, port: int) -> None:
         self._directory = directory
@@ -32,7 +32,7 @@ class ThreeServers:
         self._processes: list[subprocess.Popen[bytes]] = []
 
     def start(self) -> Iterator[tuple[subprocess.Popen[bytes], Mapping[str, str]]]:
-        """Start the servers, and yield their addresses."""
+        """Start the servers one by one; yield the process, name and addresses of each."""
         directory = self._directory
         addresses = self.options()
         configure = configure_server
@@ -75,7 +75,8 @@ def spawn(command: list[str | Path], log: Path | None = None) -> subprocess.Pope
             stdout=output,
             stderr=output,
             preexec_fn=signal_at_parent_death(signal.SIGKILL),
-            start_new_session=True,  # Ctrl-C is for the parent, which stops the servers in order
+            # Only the parent gets Ctrl-C, so that it can shut the servers down properly.
+            start_new_session=True,
         )
 
 
@@ -91,7 +92,11 @@ def configure_server(directory: Path, number: int, count: int, port: int) -> Pat
 
 
 def _configure_first_layout(directory: Path, number: int, count: int, port: int) -> Path:
-    """Configure a server with the server, cluster and account names of the first release's data."""
+    """Write a server's configuration for data that the first release's `cluster up` has created.
+
+    The configuration has the same names of the server, the cluster and the account as that release
+    used. The result is the path of the file.
+    """
     config = directory / "servers" / f"n{number}.conf"
     with config.with_name("lock").open("a") as file:
         try:

@@ -1,14 +1,16 @@
 """Migrates a stream from `nats-log/1` in place; its state becomes the first published snapshot.
 
 1. Convert the state locally. Data that cannot be converted is refused before any change.
-2. Fence the old nodes: take their subject from the stream, and store a message that stops them.
-   They acknowledge only what they have read back, so every acknowledged write precedes the fence.
+2. Fence the nodes of the old release: remove their subject from the stream, and store a message
+   that stops them. They acknowledge a write only after reading it back, so every acknowledged write
+   precedes that message.
 3. Convert again if they have written meanwhile.
 4. Upload the snapshot, download it, and compare its checksum.
 5. Publish it by compare-and-swap. This is the commit point.
 
 Every step may be repeated, and by several nodes at once, so there is no lock that a killed node
-could leave. Nothing is deleted: the old messages go with the ordinary purge after later snapshots.
+could leave. Nothing is deleted here; the ordinary purge after later snapshots removes the old
+messages.
 """
 
 from __future__ import annotations
@@ -51,7 +53,9 @@ class Migration:
     """The directory of the node's log."""
     now_ms: Callable[[], int]
     machine: object
-    """What the node has passed to `use_machine`; None without a node."""
+    """The state machine that the old entries are replayed into, as the node has passed it to
+    `NatsLog.use_machine`. It is None if the log was opened without a node.
+    """
 
     @property
     def servers(self) -> Servers:
@@ -76,7 +80,9 @@ class Migration:
         Raises:
             DEngineError: the data is damaged, or belongs to another stream or state machine.
         """
-        # The order of these two reads matters, because another node may finish between them.
+        # Check for a published snapshot before reading the stream's format. In the other order,
+        # another node could finish the migration between the two reads, and the check below would
+        # report two histories.
         is_published = await self._state.is_published()
         info = await self.servers.open_stream(self._name, -1, created="by the first release")
         if (self.directory / "IDENTITY").exists():
@@ -89,7 +95,8 @@ class Migration:
                 with storage_errors(self._work, "migrate the stream"):
                     await self._migrate(info)
         except DEngineError:
-            # The node that finishes first purges what the others still use.
+            # The error does not matter if another node has finished the migration. That node may
+            # have caused the error, by purging messages that this node was still reading.
             if not await self._state.is_published():
                 raise
         finally:
@@ -152,7 +159,8 @@ class Migration:
         """Shut the old nodes out; return the sequence of the message that ends their log."""
         info = await self.servers.info(self._name)
         if not declared_format(config := info.config):
-            # Not `<stream>.>`: for the default name, that includes the old subject of every stream.
+            # List the subjects one by one. For the default stream name, the wildcard `<stream>.>`
+            # would include `dengine.<name>.log`, which is the old subject of every stream.
             config.subjects = LOG.subjects_of(self._name)
             config.metadata = {**(config.metadata or {}), FORMAT_KEY: LOG.name}
             await self.servers.pin(info, identity_of(info))

@@ -1,4 +1,7 @@
-"""`SnapshotBoard` and `Published` of release 6286cdb, on the core's `SnapshotManifest`."""
+"""Keeps `SnapshotBoard` and `Published` working for programs written for the second 0.1 preview.
+
+Both classes are deprecated wrappers around the core's `SnapshotManifest`.
+"""
 
 from __future__ import annotations
 

@@ -1,14 +1,18 @@
 """`NatsStore`: records in a JetStream stream, and blobs in a second one.
 
+    subject                             messages
     <stream>.log.<lane>                 commands; an empty message begins a lane
-    <stream>.mark, .state, .barrier     the other kinds
-    <stream>-snapshots.chunk.<upload>   pieces of a blob; a failed upload may end with a key
+    <stream>.mark, .state, .barrier     the records of the other kinds, each kind on its subject
+    <stream>-snapshots.chunk.<upload>   pieces of a blob; see also `_failed_uploads.py`
     <stream>-snapshots.newest           the manifest
 
 A *lane* is a subject that only one node writes. Each message names the sequence of the previous
 message in its lane, so the servers refuse a duplicate however late it comes. The other kinds of
 record share subjects; their duplicates are refused only within the stream's `duplicate_window`, and
 do no harm later.
+
+A *barrier* is an empty message that a node stores only to learn where the stream ends. A message's
+*sequence* is its number in the stream, which is the record's position.
 """
 
 from __future__ import annotations
@@ -54,9 +58,10 @@ _FIRST_BARRIERS = 16
 This lets tools open a full stream.
 """
 _FIRST_RECORDS = 8
-"""How many of a connection's first records of commands may use that room, if they are small.
+"""How many of a connection's first records of commands may use the room for snapshot marks.
 
-A node with a lower retention can thus start, and get as far as its snapshot.
+Only small records may. A node that is restarted with a lower retention can thus start on a full
+stream, and get as far as the snapshot that makes room.
 """
 
 
@@ -71,7 +76,10 @@ class NatsStore:
         self.own_log_hint = "name another stream as the URL's path, as in nats://HOST/STREAM"
         self.max_bytes = math.inf
         self.elapsed_ms: Callable[[], int] | None = None
-        """Reads this node's clock; if set, it replaces the estimate from the last announcement."""
+        """A function that reads this node's elapsed time, for answering nodes that start.
+
+        Without it, the time is estimated from the last call of `announce`.
+        """
         self._is_connected = False
         self._reader: Reader | None = None
 
@@ -91,7 +99,7 @@ class NatsStore:
         self._is_connected = True
         self._reader, self._reading = None, asyncio.Lock()
         self._member: tuple[Member, float] | None = None
-        """The last announcement, and its time."""
+        """The argument of the last call of `announce`, and the monotonic time of that call."""
         self._lane: tuple[str, int] | None = None
         """The subject of this node's lane, and the sequence of the last message there."""
         self._attempt: tuple[int, str, int] | None = None
@@ -166,7 +174,8 @@ class NatsStore:
                 self._records += 1
                 is_of_start = self._records <= _FIRST_RECORDS and len(data) < self.max_bytes / 256
                 await self._take_room(len(data), self.max_bytes / 10 if is_of_start else 0)
-                # Without an answer the lane is given up: the message may still arrive there.
+                # `_lane` is set again only when the servers answer. Without an answer, the message
+                # may still arrive in this lane, so the next record has to begin a new one.
                 self._attempt, self._lane = (key, *(self._lane or await self._new_lane())), None
 
             _, subject, last = self._attempt
@@ -178,7 +187,7 @@ class NatsStore:
                 self._lane = subject, sequence
                 return sequence
 
-            # The lane's last message was purged.
+            # The servers have refused the message, because the lane's last message was purged.
             if is_repeated and (await self._info()).state.first_seq > after.position + 1:
                 raise PurgedError("the message may have been stored and purged")
 
@@ -187,7 +196,8 @@ class NatsStore:
     async def _new_lane(self) -> tuple[str, int]:
         subject = f"{self._name}.log.{secrets.token_hex(8)}"
         try:
-            # Empty: when this message is purged, a late copy of it could be stored once more.
+            # The first message of a lane is empty. Once the lane is purged, the servers would
+            # accept a late copy of that message again, and an empty duplicate does no harm.
             return subject, (await self.servers.publish(subject, b"", after=0))[0]
         except StoreUnavailableError as exc:
             exc.is_in_doubt = False
@@ -196,8 +206,9 @@ class NatsStore:
     async def _take_room(self, size_bytes: int, reserve_bytes: float = 0) -> None:
         """Count a new message against the stream's free room; raise if there is none left.
 
-        The last eighth of the stream is closed to commands, and half of that to reads too, because
-        a snapshot that makes room has to store its mark first.
+        A snapshot that makes room has to store its mark first. So commands may not use the last
+        eighth of the stream, and the barriers of reads may not use the last sixteenth.
+        `reserve_bytes` is how much of the last eighth this message may use.
         """
         if self._room_bytes + reserve_bytes <= 0:
             await self._info()
@@ -209,7 +220,10 @@ class NatsStore:
         self._room_bytes -= size_bytes + _STORED_BYTES
 
     async def read(self, after: Place) -> Sequence[Record]:
-        """Return what this node's consumer delivers."""
+        """Return the next records after the place `after`; none if only a heartbeat has come.
+
+        The records come from this node's JetStream consumer.
+        """
         losses = self.servers.client.losses
         is_next = self._last_read[0] == after or not after.tag
         async with self._reading:
@@ -236,9 +250,10 @@ class NatsStore:
         return reader
 
     async def tail(self, after: Place) -> int:
-        """Store a barrier, and return its sequence.
+        """Return the position of the end of the log, by storing a barrier there.
 
-        Only a leader with a quorum can store a message, whereas a deposed leader still answers.
+        Asking for the last sequence would not do, because a deposed leader still answers. Only a
+        leader with a quorum can store a message.
         """
         if (after, self.servers.client.losses) not in (self._last_read, self._vouched):
             await self._check(after)
@@ -257,13 +272,24 @@ class NatsStore:
         return sequence
 
     async def _check(self, place: Place) -> None:
-        """Raise `DataLossError` if the stream lacks a place that was not purged."""
+        """Check that the stream still has the message that this node has read at `place`.
+
+        A purged message passes the check.
+
+        Raises:
+            DataLossError: the servers have lost the message, or have another one in its place.
+            StoreUnavailableError: the stream ends before the place, but the server that has
+                answered may only lag.
+        """
         losses = self.servers.client.losses
         if place.position and (end := (await self._info()).state.last_seq) < place.position:
             text = f"it ends at message {end}, the node has read {place.position}"
             if self._options.replicas == 1:
                 raise DataLossError(text)
-            if place.tag:  # without a tag, enough barriers would hide the loss
+            # A barrier tells a loss from a lag: after a loss, `_barrier` raises. But if the place
+            # has no tag, repeated barriers would extend the stream past the place, and nothing
+            # would reveal the loss any more.
+            if place.tag:
                 await self._barrier(place)
             text += ": the server lags, or the servers have lost what was acknowledged"
             raise StoreUnavailableError(text, is_in_doubt=False)
@@ -275,7 +301,10 @@ class NatsStore:
         self._vouched = place, losses
 
     async def _tag(self, sequence: int) -> int | None:
-        """Return a stored message's tag, or None; the library would round it to microseconds."""
+        """Return the time in nanoseconds at which a message was stored; None if it is missing.
+
+        That time is the record's tag. The library's own call would round it to microseconds.
+        """
         try:
             answer = await self.servers.api("STREAM.MSG.GET", self._name, {"seq": sequence})
         except NotFoundError:
@@ -287,7 +316,8 @@ class NatsStore:
 
     async def trim(self, position: int) -> None:
         """Purge the messages up to a sequence."""
-        if position:  # the servers take 1 to mean nothing, but 0 to mean everything
+        # The servers purge the messages before `seq`, so 1 means nothing, but 0 means everything.
+        if position:
             with translated():
                 await self.servers.js.purge_stream(self._name, seq=position + 1)
 
@@ -305,7 +335,7 @@ class NatsStore:
             return await self._upload(upload, chunks)
         except BaseException as exc:
             self._failed_uploads.add(upload)
-            if isinstance(exc, Exception):  # a cancelled call waits for no server
+            if isinstance(exc, Exception):  # a cancelled call must not wait for the servers
                 await self._failed_uploads.delete()
             raise
 
@@ -321,7 +351,8 @@ class NatsStore:
             last = await add(chunk)
             first = first or last
 
-        last = await add(b"")  # there may be no chunks
+        # An empty message ends the upload. It is also the first message if there were no chunks.
+        last = await add(b"")
         return [upload, first or last, last]
 
     async def read_blob(self, reference: Any) -> AsyncGenerator[bytes]:
@@ -342,7 +373,7 @@ class NatsStore:
         raise CommitLogError("the download of a snapshot was interrupted")
 
     async def trim_blobs(self, reference: Any) -> None:
-        """Purge what precedes an upload, except the manifest."""
+        """Purge the messages that were stored before the blob `reference`, but not the manifest."""
         first = reference[1]
         (_, version) = await self.read_manifest()
         subject = f"{self._blobs}.chunk.*" if 0 < version < first else None
@@ -350,7 +381,7 @@ class NatsStore:
             await self.servers.js.purge_stream(self._blobs, seq=first, subject=subject)
 
     async def read_manifest(self) -> tuple[bytes, int]:
-        """Return the last message on `newest`, and its sequence."""
+        """Return the manifest, and as its version the sequence of its message; 0 without one."""
         with translated():
             try:
                 message = await self.servers.js.get_last_msg(self._blobs, f"{self._blobs}.newest")
@@ -359,13 +390,17 @@ class NatsStore:
         return message.data or b"", message.seq or 0
 
     async def swap_manifest(self, data: bytes, version: int) -> None:
-        """Store a message on `newest`, if the last one there has this sequence."""
+        """Store a new manifest, if the present one's message has the sequence `version`."""
         await self.servers.publish(f"{self._blobs}.newest", data, after=version)
 
     # Nodes
 
     async def announce(self, member: Member) -> None:
-        """Make this node visible by its consumer, and tell its time to nodes that start."""
+        """Make this node visible to the other nodes, and check that the stream has a leader.
+
+        The node's JetStream consumer carries its name and address, where `members` finds them. From
+        the first call on, the node also answers starting nodes that ask for its elapsed time.
+        """
         before, self._member = self._member, (member, time.monotonic())
         with translated():
             if before is None:
@@ -391,15 +426,17 @@ class NatsStore:
             await request.respond(b"%d" % now_ms)
 
     async def members(self) -> Sequence[Member]:
-        """Return the nodes that have a consumer.
+        """Return the nodes that follow the log, which are found by their JetStream consumers.
 
-        Until this node has announced itself, they all carry the time that one of them reports.
+        Until this node has called `announce`, all members have the elapsed time that one of the
+        running nodes reports. Afterwards, their `elapsed_ms` is 0.
         """
         with translated():
             answer = await self.servers.api("CONSUMER.NAMES", self._name, {})
 
         names = answer.get("consumers") or []
-        # Ask for each consumer separately, because a list of all waits for servers that are gone.
+        # Ask for each consumer separately. A request for the details of all consumers would wait
+        # for servers that are gone.
         consumers = [
             consumer for consumer in await asyncio.gather(*map(self._consumer, names)) if consumer
         ]
@@ -435,7 +472,10 @@ class NatsStore:
             return 0
 
     async def measure_space(self) -> Space | None:
-        """Return the fullest of the two streams, the account, and the monitored servers."""
+        """Return the usage of the storage limit that is closest to being reached, or None.
+
+        The limits are those of the two streams, of the account, and of each monitored server.
+        """
         js = self.servers.js
         addresses = self._options.monitoring
         with translated():
@@ -454,7 +494,8 @@ class NatsStore:
             account = json.loads((await self.servers.client.request("$JS.API.INFO", b"", 1)).data)
             tier = account.get("tiers", {}).get(f"R{self._options.replicas}", account)
             limit = tier.get("limits", {}).get("max_storage", 0)
-            if tier is not account:  # its usage counts all replicas, but its limit only one
+            # A tier's usage counts all replicas of the data, but its limit counts only one.
+            if tier is not account:
                 limit *= self._options.replicas
             spaces.append(Space(tier.get("storage", 0), limit, "max_file of the account"))
 

@@ -1,6 +1,7 @@
 """Turns a `nats://` URL into `[log.options]`.
 
-No error quotes a part of the URL: an unescaped `/` or `?` moves half of a password anywhere.
+No error quotes a part of the URL. If a password has an unescaped `/` or `?`, a piece of it is
+parsed as another part of the URL, so any part may be secret.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Names of release 6286cdb; `dengine_sm.log.shared.SharedLog` counts the entries now."""
+"""Deprecated names from the second 0.1 preview, whose code has moved into the core.
+
+`dengine_sm.log.shared.SharedLog` now assigns the log indexes to the entries.
+"""
 
 from dengine_sm.plugin_support import old_names
 

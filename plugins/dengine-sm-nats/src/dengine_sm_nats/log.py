@@ -1,4 +1,7 @@
-"""The commit log `nats`: a `SharedLog` on JetStream, which also migrates the first format."""
+"""The commit log `nats`: a `SharedLog` on JetStream.
+
+When it is opened on a stream in the format `nats-log/1`, it migrates that stream.
+"""
 
 from __future__ import annotations
 
@@ -18,8 +21,8 @@ from dengine_sm_nats.options import NatsLogOptions
 class _StreamLossError(DataLossError, CommitLogError):
     """The servers have lost the stream's data.
 
-    It has both bases, because release 6286cdb raised `DataLossError` while it ran, and
-    `CommitLogError` at its start.
+    The class has both bases for compatibility. For this loss, the second 0.1 preview raised
+    `DataLossError` in a running node, and `CommitLogError` in a starting one.
     """
 
 
@@ -41,12 +44,16 @@ class NatsLog(SharedLog):
         super().__init__(directory, NatsStore(self._options), timeout_s=self._options.timeout_s)
 
     def use_machine(self, source: object) -> None:
-        """Take the node's state machine, which a migration replays the old entries into."""
+        """Keep the node's state machine, so that a migration can replay the old entries into it."""
         self._machine = source
 
     @property
     def max_append_bytes(self) -> int:
-        """Most bytes of commands in one message; the allowance for a record covers its headers."""
+        """Most bytes of commands in one message.
+
+        The store has deducted `HEADER_BYTES` from its limit. They are added back here, because the
+        overhead that `SharedLog` allows for each record covers the headers too.
+        """
         return super().max_append_bytes + HEADER_BYTES
 
     async def _open_store(self) -> Identity:
@@ -64,13 +71,16 @@ class NatsLog(SharedLog):
 
         identity = await store.open(self._expected, metadata.place)
         if await self._has_first_format() and not await self._manifest.published():
-            raise CommitLogError(  # servers that had just started did not know the stream yet
-                f"{store.name} of release d706cf8 is not migrated; start again"
-            )
+            # The check above missed the stream, because servers that had just started did not know
+            # it yet.
+            raise CommitLogError(f"{store.name} of release d706cf8 is not migrated; start again")
         return identity
 
     async def _has_first_format(self) -> bool:
-        """Tell whether this node's stream was made by d706cf8; it may have been migrated since."""
+        """Tell whether the stream was created in the format `nats-log/1`, even if migrated since.
+
+        The answer is False if the stream is missing, or if this node has data of another stream.
+        """
         with suppress(NotFoundError):
             info = await self.store.servers.info(self._options.stream)
             is_own = self._metadata.identity in ("", identity_of(info))

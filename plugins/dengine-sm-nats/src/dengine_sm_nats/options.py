@@ -35,7 +35,10 @@ def _file(given: str | os.PathLike[str] | None) -> Path | None:
 
 
 def _shown(address: str) -> str:
-    """Return scheme, host and port: user information, path and query may hold secrets."""
+    """Return only the scheme, host and port of an address, for use in messages.
+
+    The user information, the path and the query may hold secrets.
+    """
     match = re.fullmatch(r"(\w+://)?(?:[^?]*@)?([\w.-]+|\[[\w:.%]+\])(:\d+)?([/?].*)?", address)
     return "".join(filter(None, match.groups()[:3])) if match else "(malformed address)"
 

@@ -37,7 +37,8 @@ _MOST_BYTES_REQUESTED = 4 << 20
 _MOST_HOLES = 12
 """How many consumers may lack a message before it counts as lost.
 
-With one bad copy of three, the chance that all of them read the bad copy is one in half a million.
+If one of three servers has a bad copy, the chance that all these consumers are placed on that
+server is one in half a million.
 """
 
 logger = logging.getLogger("dengine_sm.nats")
@@ -51,9 +52,9 @@ class Message:
     subject: str
     data: bytes
     stored_ms: int = 0
-    """When it was stored, by the wall clock of the leader then; the same on every server."""
+    """When the message was stored, by the leader's wall clock; the same on every server."""
     reply: str = ""
-    """The reply subject of its delivery, which has that time in nanoseconds."""
+    """The reply subject of the message's delivery, which has the time of storing in nanoseconds."""
     has_key: bool = False
 
     @property
@@ -63,13 +64,17 @@ class Message:
 
     @property
     def kind(self) -> str:
-        """The kind of its `Record`; the empty message that begins a lane is a barrier."""
+        """The `Record.kind` of the message, which is the second part of its subject.
+
+        A node begins its own subject for commands with an empty message without a key. That message
+        has the kind `"barrier"`, since it holds no commands.
+        """
         kind = self.subject.split(".")[1]
         return "barrier" if kind == "log" and not (self.data or self.has_key) else kind
 
     @property
     def stored_ns(self) -> int:
-        """When it was stored, without the rounding of `stored_ms`."""
+        """When the message was stored, in nanoseconds and without the rounding of `stored_ms`."""
         tokens = self.reply.split(".")
         return int(tokens[7 if len(tokens) < 11 else 9])
 
@@ -115,20 +120,23 @@ class Reader:
         self._wanted = 0
         """How many more messages the consumer may send."""
         self._ahead = 0
-        """The sequence of a message that arrived instead of the next one."""
+        """The sequence of a message that arrived instead of the expected one; otherwise 0."""
         self._holes = 0
         self._silence_s = _SILENCE_S[0]
         self._end: Exception | None = None
         self._is_closed = False
 
     def close(self, error: Exception | None = None) -> None:
-        """End the reading, with an error if there is one."""
+        """Stop reading; `batches` then ends, and raises `error` if one is given."""
         self._is_closed = True
         self._end = error
         self._wake()
 
     def announce(self, address: str, name: str | None = None) -> None:
-        """Switch to a consumer that has another address or name."""
+        """Change the address, and optionally the name, that the other nodes see for this node.
+
+        The consumer carries both, so the next `attach` replaces it if they have changed.
+        """
         self._address, self._name = address, name or self._name
 
     async def batches(self) -> AsyncGenerator[list[Message]]:
@@ -144,13 +152,15 @@ class Reader:
             raise self._end
 
     async def read(self, check: Callable[[], Awaitable[None]] | None = None) -> list[Message]:
-        """Return the next messages, in order and without a gap; none after a heartbeat.
+        """Return the next messages, in order and without a gap.
+
+        The list may be empty, as when the consumer has only sent a heartbeat.
 
         Args:
             check: called before anything is taken from a new consumer.
 
         Raises:
-            StoreUnavailableError: the next call makes another consumer.
+            StoreUnavailableError: the consumer has failed; the next call makes another one.
             PurgedError: the next message was purged.
             CorruptionError: no server has the next message.
             DataLossError: the stream was deleted and recreated.
@@ -171,7 +181,10 @@ class Reader:
             raise
 
     async def attach(self) -> None:
-        """Make a consumer, unless there is a usable one; it also shows this node to the others."""
+        """Make a consumer, unless there is a usable one.
+
+        The consumer carries this node's name and address, and so shows the node to the others.
+        """
         client = self._servers.client
         wanted = self._name, self._address, client.losses
         if self._made_for == wanted:
@@ -203,7 +216,9 @@ class Reader:
         )
         try:
             consumer = await self._servers.js.add_consumer(self._stream, config)
-        except APIError as exc:  # also at a limit: consumers of nodes that are gone expire
+        except APIError as exc:
+            # Even a limit on the number of consumers is worth a retry, because the consumers of
+            # nodes that are gone expire.
             text = f"cannot make a consumer: {exc.description or 'no server answered'}"
             raise StoreUnavailableError(text, is_in_doubt=False) from exc
 
@@ -211,7 +226,10 @@ class Reader:
         self._made_for = wanted
 
     async def release(self) -> None:
-        """Delete the consumer, without waiting: its server may be gone."""
+        """Ask the servers to delete the consumer.
+
+        This does not wait for an answer, because the consumer's server may be gone.
+        """
         consumer = self._consumer
         subscription = self._subscription
         client = self._servers.client

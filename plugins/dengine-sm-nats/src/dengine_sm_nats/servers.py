@@ -48,12 +48,17 @@ _ATTEMPT_S = 2.0
 _PAUSE_S = 0.05
 _CLOSE_S = 2.0
 _TOO_FEW_SERVERS = 10005
-"""A JetStream error code that may pass, because some servers may just have been started."""
+"""The JetStream error code for too few servers. It is retried, since some may still be starting."""
 _NAME_IN_USE = 10058
-"""A node of another release may just have created the stream."""
+"""The JetStream error code for a stream name that is taken.
+
+It is retried, because a node of another release may just have created the stream.
+"""
 _TRANSIENT = (_TOO_FEW_SERVERS, _NAME_IN_USE)
 _UNFIT = (10039, 10047, 10076)
-"""The account or the server has no JetStream, or less storage than a new stream reserves."""
+"""The error codes for an account or server that has no JetStream, or has less storage than a new
+stream reserves.
+"""
 _TOO_LARGE = 10054
 _MAX_BYTES_REQUIRED = 10113
 _NOT_CLUSTERED = 10074
@@ -94,7 +99,11 @@ class _NoStorageError(StoreFullError):
 
 @contextmanager
 def translated(*, is_in_doubt: bool = False) -> Iterator[None]:
-    """Raise the failures of the client library as those of a `LogStore`."""
+    """Turn the client library's errors in a `with` block into the errors of a `LogStore`.
+
+    A request that the servers refuse as invalid raises `CommitLogError`. Any other failure raises
+    `StoreUnavailableError`, which gets `is_in_doubt`.
+    """
     try:
         yield
     except FAILURES as exc:
@@ -146,7 +155,7 @@ class Servers:
             self.client.connect(
                 servers=options.servers,
                 error_cb=note,
-                # Frozen servers are left after two unanswered pings.
+                # The client leaves a frozen server after two unanswered pings.
                 disconnected_cb=self.client.note_loss,
                 ping_interval=int(PING_S),
                 max_outstanding_pings=2,
@@ -199,7 +208,12 @@ class Servers:
             await self._refuse_lazy()
 
     async def _refuse_lazy(self) -> None:
-        """Refuse servers that acknowledge first and sync later, which is their default."""
+        """Raise `CommitLogError` unless the servers sync each message before they acknowledge it.
+
+        By default, a NATS server acknowledges first and syncs later. This asks the monitoring
+        addresses until a majority of the replicas confirms that it syncs, or the timeout is over.
+        One server that reports the opposite fails the check.
+        """
         addresses = self._options.monitoring
         deadline_s = time.monotonic() + self._options.timeout_s
         while True:
@@ -234,7 +248,11 @@ class Servers:
             await asyncio.sleep(_PAUSE_S)
 
     def _development_advice(self) -> str:
-        """Return advice with all settings that a single server needs, to spare a second refusal."""
+        """Return advice for an error message if the server is not in a cluster; otherwise "".
+
+        The advice names both settings that a single server needs, so that the user does not fix one
+        and then get a second error.
+        """
         if self.client.is_clustered:
             return ""
         return (
@@ -269,7 +287,8 @@ class Servers:
                 except NotFoundError as exc:
                     return exc
                 except APIError as exc:
-                    # A server of a cluster may lag behind the others.
+                    # The `_UNFIT` errors are final only on a single server. A server of a cluster
+                    # may just lag behind the others.
                     if exc.err_code not in _UNFIT or self.client.is_clustered:
                         raise
                     cause = str(exc.description)
@@ -281,7 +300,11 @@ class Servers:
         return answer
 
     async def api(self, verb: str, stream: str, request: object) -> Any:
-        """Make a request that the client library lacks, and raise its errors."""
+        """Send a request to the JetStream API, and return its decoded answer.
+
+        This is for requests that the client library has no method for. An error in the answer is
+        raised as the library's `APIError`.
+        """
         subject = f"$JS.API.{verb}.{stream}"
         reply = await self.client.request(subject, json.dumps(request).encode(), _ATTEMPT_S)
         if "error" in (answer := json.loads(reply.data)):
@@ -289,7 +312,10 @@ class Servers:
         return answer
 
     async def info(self, name: str, subjects: str | None = None) -> StreamInfo:
-        """Return a stream's configuration and state, with the matching subjects in use."""
+        """Return a stream's configuration and state.
+
+        If the pattern `subjects` is given, the state lists the matching subjects with messages.
+        """
         return await self.ask(
             f"ask about the stream {name!r}", lambda: self.js.stream_info(name, subjects)
         )
@@ -354,7 +380,8 @@ class Servers:
 
         async def find_or_make() -> StreamInfo:
             nonlocal missing_since_s
-            # `ask` tries again: servers that have just started may not have applied everything.
+            # Servers that have just started may not know the stream or its last messages yet. So
+            # this raises `NatsError` if either is missing, which makes `ask` try again.
             try:
                 info = await self.js.stream_info(name)
             except NotFoundError:
@@ -455,9 +482,10 @@ class Servers:
     async def publish(
         self, subject: str, data: bytes, *, after: int | None = None, key: int | None = None
     ) -> tuple[int, bool]:
-        """Make one attempt of `store`; also tell whether an earlier message had the same key.
+        """Try once to store a message; `after` has the same meaning as in `store`.
 
-        The servers remember a key for the stream's `duplicate_window`.
+        Return the sequence as `store` does, and whether the message was dropped as the duplicate of
+        one with the same `key`. The servers remember a key for the stream's `duplicate_window`.
         """
         headers: dict[str, str] = {}
         if after is not None:
@@ -474,7 +502,9 @@ class Servers:
         except MaxPayloadError as exc:
             text = f"a message exceeds the max_payload of {self.client.max_payload} bytes"
             raise CommitLogError(text, is_lasting=True) from exc
-        except DeniedError as exc:  # in doubt: the denial may be of the answer, or of another copy
+        except DeniedError as exc:
+            # The message is in doubt: the denial may concern only the subject of the answer, or
+            # another copy of the message.
             raise StoreUnavailableError(str(exc), is_lasting=True) from exc
         except FAILURES as exc:
             if isinstance(exc, APIError):
@@ -489,7 +519,8 @@ class Servers:
 
                 if exc.err_code in (*_ACCOUNT_FULL, _SERVER_FULL):
                     text += f", so their storage is full; {_LIMITS}"
-                    # One full server does not show that the other replicas lack a command.
+                    # If only one server is full, the other replicas may have stored the command. So
+                    # the error has to leave the command in doubt.
                     is_replicated = self._options.replicas > 1 and ".log." in subject and data
                     if exc.err_code == _SERVER_FULL and is_replicated:
                         raise StoreUnavailableError(text) from exc
@@ -521,7 +552,7 @@ def _tls_files(options: NatsLogOptions) -> TlsFiles | None:
 
 
 def _syncs(page: dict[str, Any]) -> bool | None:
-    """Return whether a server syncs before it acknowledges; None if it does not tell."""
+    """Tell from a server's page `/jsz` whether it syncs before it acknowledges; None if unknown."""
     config = page.get("config")
     return bool(config.get("sync_always")) if isinstance(config, dict) else None
 
