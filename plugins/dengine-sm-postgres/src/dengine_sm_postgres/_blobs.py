@@ -1,9 +1,12 @@
-"""Transfers blobs as one row for each chunk, and repeats a chunk that gets no answer.
+"""Uploads and downloads blobs, with one row for each chunk; a step without an answer is repeated.
 
-A promoted standby that lagged may lack chunks, and may give a blob's id to another upload. So an
-upload holds a *claim* until it is complete: an empty row of its id, with a random negative number.
-An upload writes and deletes only on a server that has that row. Readers of every release begin at
-number 0.
+A row has the blob's id and the chunk's number. A promoted standby that lagged may lack chunks, and
+may give a blob's id to another upload. So an upload holds a *claim* until it is complete: an empty
+row with the blob's id and a random negative number. An upload writes and deletes only on a server
+that has its claim. Readers of every release begin at the number 0, so they never read a claim.
+
+In the statements, `{s}` stands for the log's schema, and `{ok}` for a condition that checks the
+server and the log; see `PostgresStore._checked`.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from dengine_sm.log.store import StoreUnavailableError
 from dengine_sm.plugin_support import RetryPolicy
 
 _DELETED_ROWS = 64
-"""The most rows deleted in one transaction, so that a large deletion survives interruptions too."""
+"""The most rows deleted in one transaction, so that an interrupted deletion keeps its progress."""
 
 
 class _Claim(NamedTuple):
@@ -65,7 +68,7 @@ class Blobs:
             return [id, await self._fill(claim, server, chunks)]
         except BaseException as exc:
             self._failed.add(claim)
-            if isinstance(exc, Exception):  # a cancelled call waits for no server
+            if isinstance(exc, Exception):  # a cancelled call must not wait for the server
                 await self._delete_failed()
             raise
 
@@ -75,8 +78,8 @@ class Blobs:
             await self._upload_step(_INSERT, *claim, count, chunk)
             count += 1
 
-        # Without a change of server, only a trim removes chunks, and the log does not publish a
-        # snapshot that a newer one has overtaken.
+        # Missing chunks are an error only if the server has changed. On the same server, only the
+        # trim after a newer snapshot removes chunks, and the log then does not publish this one.
         [(stored, server, _)] = await self._upload_step(_COUNT, *claim)
         if stored != count and server != first_server:
             raise StoreUnavailableError(f"the new primary has only {stored} of {count} chunks")
@@ -85,7 +88,7 @@ class Blobs:
         return count
 
     async def _delete_failed(self) -> None:
-        """Try once to delete the failed uploads, which may leave no room for another."""
+        """Try once to delete the failed uploads, whose rows may leave no room for a new upload."""
         with suppress(DEngineError):
             for claim in [*self._failed]:
                 while await self._checked(_DELETE_CLAIMED, *claim, _DELETED_ROWS):
@@ -111,9 +114,11 @@ SKIP_USED_IDS = """SELECT count(nextval('{s}.blob_ids')) FROM generate_series(
     (SELECT max(id) FROM {s}.blobs)) WHERE {ok}"""
 """Advances the sequence of blob ids past the ids in use.
 
-Logical replication copies no sequence, and `trim_blobs` would take a low id for an old blob.
+Logical replication copies no sequence, so a copied database would give a new blob a low id.
+`trim_blobs` would then take the new blob for an old one, and delete it.
 
-`setval` would need another privilege, and could move the sequence back in a race.
+The statement calls `nextval` repeatedly. `setval` would need another privilege, and could move the
+sequence back in a race.
 """
 _CLAIM = """INSERT INTO {s}.blobs SELECT nextval('{s}.blob_ids'), $1, '' WHERE {ok}
     RETURNING id, extract(epoch FROM pg_postmaster_start_time())::text"""
@@ -122,9 +127,10 @@ _INSERT = """INSERT INTO {s}.blobs SELECT id, $3, $4 FROM {s}.blobs
 _COUNT = """SELECT count(*), extract(epoch FROM pg_postmaster_start_time())::text, {s}.confirm()
     FROM {s}.blobs WHERE id = $1 AND number >= 0 AND {ok}
     AND EXISTS (SELECT FROM {s}.blobs WHERE id = $1 AND number = $2)"""
-"""Counts an upload's chunks, and waits for the standbys.
+"""Counts an upload's chunks, returns the server's start time, and waits for the standbys.
 
-An insert does not wait for them if it finds its chunk already stored.
+The inserts alone do not ensure that the standbys have the chunks, because a repeated insert that
+finds its chunk already stored does not wait for them.
 """
 _RELEASE = "DELETE FROM {s}.blobs WHERE id = $1 AND number = $2 AND {ok}"
 _SELECT = "SELECT data FROM {s}.blobs WHERE id = $1 AND number = $2 AND {ok}"
@@ -136,5 +142,6 @@ _DELETE_OLDER = """DELETE FROM {s}.blobs WHERE {ok} AND (id, number) IN (
     SELECT id, number FROM {s}.blobs WHERE id < $1 ORDER BY id, number LIMIT $2) RETURNING 1"""
 """Deletes some rows of older blobs.
 
-A blob's first chunk is deleted before its others, because the log recognizes a deleted blob by it.
+A blob's first chunk is deleted before its others, because the log recognizes a deleted blob by the
+absence of that chunk.
 """

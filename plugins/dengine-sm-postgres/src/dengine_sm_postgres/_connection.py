@@ -1,8 +1,8 @@
 """One connection on libpq's non-blocking interface, which the event loop drives.
 
-psycopg's cursors and adapters would double the CPU time of a statement, and they wait for the
-server when a call is cancelled. The statements of this plugin need neither. asyncpg has no channel
-binding, and reads connection strings differently from `psql`.
+The plugin does not use psycopg's cursors and adapters, which its statements do not need. They would
+double the CPU time of a statement, and they wait for the server when a call is cancelled. Nor does
+it use asyncpg, which has no channel binding, and reads connection strings differently from `psql`.
 """
 
 from __future__ import annotations
@@ -32,9 +32,10 @@ _CONNECT_STATES = {
     "|alert (unknown ca|access denied|decrypt error)",
     "22023": "unrecognized configuration parameter|invalid .*value|cannot be changed",
 }
-"""The SQLSTATE for each text of a failed connection, for which libpq gives none.
+"""Maps a SQLSTATE to a pattern for the error messages of failed connections that stand for it.
 
-Any other text becomes a `ConnectionError`.
+libpq gives no SQLSTATE if connecting fails, so `connect` infers one from the message. A message
+that matches no pattern becomes a `ConnectionError`.
 
 PgBouncer's "no such database" counts as a refused login, because a reload during a failover may
 omit a database.
@@ -44,7 +45,9 @@ _ABSENT = re.compile(
     "|closed unexpectedly|no connection to|could not (send|receive)|SSL SYSCALL|unexpected eof"
     "|the database system is|terminating connection (due to|because)|is not confirmed"
 )
-"""The texts for a server that is unreachable, starts or stops, or a proxy that only hangs up."""
+"""Matches the error messages that mean that the server is unreachable, is starting or is stopping,
+or that a proxy has hung up without a message.
+"""
 _integer = partial(int.from_bytes, signed=True)
 _DECODERS: dict[int, Callable[[bytes], Any]] = {
     16: any,  # bool
@@ -66,12 +69,15 @@ class ServerError(Exception):
 
 
 def is_unknown_refusal(error: BaseException) -> bool:
-    """Tell whether a server has refused or ended a session, in words that are not listed here."""
+    """Tell whether a server has refused or ended a session for a reason that we do not recognize.
+
+    That is a plain `ConnectionError` whose message does not match `_ABSENT`.
+    """
     return type(error) is ConnectionError and not _ABSENT.search(str(error))
 
 
 class Address(NamedTuple):
-    """libpq's parameters that locate one server without a lookup."""
+    """libpq's parameters that locate one server without a DNS lookup."""
 
     host: str
     hostaddr: str = ""
@@ -88,12 +94,12 @@ class Connection:
         self.version = pgconn.server_version // 10_000
         self.is_closed = False
         self.prepares = False
-        """Whether statements get names, which saves planning them again."""
+        """Whether to use named prepared statements, which saves planning them again."""
         self.on_notification: Callable[[int], None] = lambda pid: None
         self.on_warning: Callable[[str], None] = lambda text: None
         self.on_close: Callable[[], None] = lambda: None
         self.used_s = 0.0
-        """When it last became idle, by the monotonic clock."""
+        """When the connection last became idle, by the monotonic clock; 0 before its first use."""
 
         self._pgconn = pgconn
         self._loop = asyncio.get_running_loop()
@@ -126,7 +132,10 @@ class Connection:
         self.on_close()
 
     async def cancel_and_close(self) -> None:
-        """Cancel a running statement, since a backend that waits does not notice a close."""
+        """Ask the server to cancel the running statement, if any, and close the connection.
+
+        Closing alone is not enough, because a server process that waits does not notice it.
+        """
         try:
             if not self.is_closed and self._answer is not None:
                 request = self._pgconn.cancel_conn()
@@ -205,7 +214,11 @@ class Connection:
                 self.close()
 
     def _last_result(self) -> PGresult:
-        """Return the last result; raise if any is an error, as a commit can fail after its rows."""
+        """Return the last result of the statement that has just ended.
+
+        Raise if any of its results is an error, because a commit can fail after the rows were sent.
+        Also raise if the standbys have not confirmed the commit, or the connection is closed.
+        """
         results, self._results = self._results, []
         for result in results:
             if result.status == _ERROR:
@@ -219,8 +232,9 @@ class Connection:
     def _hear(self, notice: PGresult) -> None:
         if _field(notice, _FIELD.SEVERITY_NONLOCALIZED) != "WARNING":
             return
-        # A commit whose wait for the standby is cancelled succeeds, with only a warning. Its text
-        # is translated and it has no code of its own, so its source file identifies it.
+        # If a commit's wait for the standby is cancelled, the commit succeeds with only a warning.
+        # That warning is translated and has no code of its own, so it is recognized by the server's
+        # source file that reports it. A warning without a source file counts too.
         if "syncrep" in (_field(notice, _FIELD.SOURCE_FILE) or "syncrep"):
             self._is_unconfirmed = True
         self.on_warning(_field(notice, _FIELD.MESSAGE_PRIMARY))
@@ -251,7 +265,10 @@ def _line(message: object) -> str:
 
 
 async def connect(parameters: Mapping[str, str]) -> Connection:
-    """Connect to one address of a server, as from `addresses_of`; the caller limits the time."""
+    """Connect to a server at one of the addresses that `addresses_of` has returned.
+
+    This has no timeout; the caller has to limit the time.
+    """
     with _private_key(parameters) as key:
         pgconn = postgres_dsn.start_connecting({**parameters, **key})
         try:
@@ -269,7 +286,10 @@ async def connect(parameters: Mapping[str, str]) -> Connection:
 
 
 async def addresses_of(parameters: Mapping[str, str]) -> list[Address]:
-    """Find the server's socket or addresses; libpq's own lookup would block the event loop."""
+    """Return the server's Unix socket or IP addresses, looking up its name if necessary.
+
+    libpq's own DNS lookup would block the event loop.
+    """
     host = postgres_dsn.host_of(parameters)
     if parameters["hostaddr"] or host.startswith(("/", "@")):
         return [Address(host, parameters["hostaddr"])]
@@ -278,7 +298,11 @@ async def addresses_of(parameters: Mapping[str, str]) -> list[Address]:
 
 @contextmanager
 def _private_key(parameters: Mapping[str, str]) -> Iterator[dict[str, str]]:
-    """Yield libpq's parameter for the client's key; errors name the user's file, not a copy."""
+    """Yield the parameter `sslkey`, with the path of a file of the client's key that libpq accepts.
+
+    That file may be a copy of the user's file. A `ServerError` in the block is rewritten to name
+    the user's file instead of the copy.
+    """
     with ExitStack() as stack:
         try:
             key = stack.enter_context(postgres_dsn.private_key(parameters))
@@ -292,7 +316,10 @@ def _private_key(parameters: Mapping[str, str]) -> Iterator[dict[str, str]]:
 
 
 async def _establish(pending: PGconn | PGcancelConn, poll: Callable[[], int]) -> bool:
-    """Drive libpq's handshake, in which each step may use another socket; tell if it succeeded."""
+    """Run libpq's non-blocking handshake to its end, and tell whether it has succeeded.
+
+    Each step may use another socket, so the socket is registered with the loop for each step.
+    """
     loop = asyncio.get_running_loop()
     ready = asyncio.Event()
     status: int = pq.PollingStatus.WRITING

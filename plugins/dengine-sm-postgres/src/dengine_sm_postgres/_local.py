@@ -112,7 +112,11 @@ class LocalServer:
         )
 
     def create(self, primary: LocalServer | None = None) -> None:
-        """Make a new database, or a standby of a running one; do nothing if there is one."""
+        """Create this server's data directory, unless it exists.
+
+        With a running `primary`, the data is copied from there for a standby. Otherwise the
+        database is new.
+        """
         if (self.directory / "data" / "PG_VERSION").exists():
             return
 
@@ -127,7 +131,11 @@ class LocalServer:
         (self.directory / "new").rename(self.directory / "data")
 
     def following(self, primary: LocalServer) -> str:
-        """Return the `primary_conninfo` for the present port of a primary; it has no password."""
+        """Return the setting `primary_conninfo` with which this standby follows `primary`.
+
+        The setting has the primary's present port. The password is not in it, but in a file that
+        this method writes.
+        """
         self._write_secret("passfile", f"*:*:*:*:{self.password}")
         return f"host=127.0.0.1 port={primary.port} user=dengine passfile=../passfile"
 
@@ -174,7 +182,7 @@ class LocalServer:
     def send(self, number: signal.Signals) -> None:
         """Send a signal to all of the server's processes, as when its host dies or is frozen.
 
-        After SIGSTOP and SIGKILL, return only when none of them runs.
+        For SIGSTOP and SIGKILL, return only when all these processes have stopped or ended.
         """
         assert self.process is not None
         with suppress(psutil.Error):
@@ -217,7 +225,7 @@ def _wait_for_status(process: psutil.Process, status: str) -> None:
 
 
 class LocalPair:
-    """The `LocalServers` of this log: a primary and its synchronous standby."""
+    """A primary and its synchronous standby, which `cluster up` runs through `LocalServers`."""
 
     def __init__(self, directory: Path, port: int) -> None:
         programs()
@@ -228,7 +236,9 @@ class LocalPair:
     def start(self) -> Iterator[tuple[subprocess.Popen[bytes], Mapping[str, str]]]:
         """Start the primary, then the standby."""
         if os.getuid() == 0 and {path.name for path in self._directory.iterdir()} <= {"LOCK"}:
-            self._directory.chmod(0o711)  # for `nobody`; all that it will hold is private
+            # The servers run as `nobody`, who has to enter the directory. The files in it will have
+            # private permissions of their own.
+            self._directory.chmod(0o711)
 
         for port, name in enumerate(("primary", "standby"), self._port + 10):
             primary = next(iter(self._servers), None)
@@ -255,6 +265,6 @@ class LocalPair:
         return False
 
     def stop(self) -> None:
-        """Stop the primary first, which sends the standby all that it has."""
+        """Stop both servers, the primary first, so that it sends the standby all that it has."""
         for server in self._servers:
             server.stop()

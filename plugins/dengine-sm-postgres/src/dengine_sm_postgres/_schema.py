@@ -1,4 +1,8 @@
-"""The statements that make a log's schema, and bring that of an earlier release up to date."""
+"""The statements that create a log's schema, and that upgrade the schema of an earlier release.
+
+They are templates: `PostgresStore._fetch` replaces `{s}` by the schema's name, and `{heard}` by a
+condition that applies the settings which each transaction needs.
+"""
 
 # ruff: noqa: S608 - only the plugin's own files become part of a statement
 
@@ -9,11 +13,15 @@ from importlib.resources import files
 from dengine_sm_postgres._settings import OF_FUNCTIONS
 
 _REVISION = 3
-"""The revision of `functions.sql`. A comment on `verify` stores it; without a comment, it is 1."""
+"""The revision of `functions.sql`.
+
+A schema stores its revision in the SQL comment on its function `verify`. A schema without that
+comment has the revision 1.
+"""
 
 
 def creation() -> str:
-    """Return the statement that makes the schema, unless another node was faster."""
+    """Return the statement that creates the schema, unless another node has created it first."""
     return f"""DO $create$ BEGIN
     PERFORM pg_advisory_xact_lock(1146309938, 0);
     PERFORM FROM pg_namespace WHERE format('"%s"', nspname) = '{{s}}';  -- not from a cache
@@ -28,7 +36,8 @@ END $create$"""
 def upgrade() -> str:
     """Return the statement that upgrades a schema while nodes use it; it never downgrades.
 
-    A step that fails is a warning: the log is safe without it, and the next start tries again.
+    A step that fails only gives a warning: the log is safe without that step, and the next start
+    tries it again.
     """
     return f"""DO $upgrade$ BEGIN
     PERFORM WHERE {{heard}};

@@ -1,4 +1,9 @@
-"""The `LogStore` on PostgreSQL; `schema.sql` has its tables, `functions.sql` its logic."""
+"""The `LogStore` on PostgreSQL; `schema.sql` has its tables, `functions.sql` its logic.
+
+The statements are templates. `{s}` stands for the log's schema, and `{heard}` for a condition that
+applies the settings which each transaction needs. `{ok}` does the same, and also calls the SQL
+function `verify`, which checks the server's settings and the log's identity.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +36,10 @@ from dengine_sm_postgres._settings import FSYNC_OFF_ALLOWED, HEARD, SYNCED
 
 _FORMAT = "postgres-log/1"
 _STALLED_ANNOUNCE_S = 1.5
-"""Less than the log waits for `announce`, so that the error with the cause comes first."""
+"""The time limit of `announce` while commits are known to wait for a standby.
+
+It is shorter than the log's own limit, so that the caller gets the error that names the cause.
+"""
 _TRIMMED_ROWS = 5000
 
 logger = logging.getLogger("dengine_sm.log")
@@ -49,18 +57,21 @@ class PostgresStore:
         self._servers = servers_of(options.dsn)
         self._primary: Primary | None = None
         self._logins = Logins(LoginBackoff)
-        """The back-offs for the next `open`."""
+        """The back-offs between refused logins, which a failed `open` leaves for the next one."""
         self._poll: tuple[Place, asyncio.Task[None]] | None = None
         """The running poll, and the place after which it reads.
 
-        The poll outlasts a `read` whose records an append has brought.
+        If the answer to an append brings the records first, `read` returns, and the poll runs on.
         """
         self._statements: dict[str, str] = {}
         """The SQL of each statement, by its template."""
 
     @property
     def place(self) -> str:
-        """The URL's `search_path`, which separates an ORM's data but selects no log; or empty."""
+        """The text `search_path=NAME` if the URL sets a search path, and otherwise empty.
+
+        With an ORM, the search path keeps the data of applications apart. It does not select a log.
+        """
         path = search_path_of(self._options.dsn)
         return path and f"search_path={path}"
 
@@ -84,14 +95,19 @@ class PostgresStore:
         return self._connected().fetch(sql, *arguments)
 
     async def _checked(self, sql: str, *arguments: Any) -> list[Any]:
-        """Run a statement whose `{ok}` becomes the condition that log and server are sound."""
+        """Run a statement, and return its rows.
+
+        `{ok}` in `sql` becomes a condition that raises if the server is a standby or has unsafe
+        settings, or if the log was deleted and created again.
+        """
         condition = f"{{heard}} AND (SELECT {{s}}.verify(${len(arguments) + 1}, 0, 0) >= 0)"
         return await self._fetch(sql.replace("{ok}", condition), *arguments, self._identity)
 
     async def _shared(self, sql: str) -> list[Any]:
-        """Run a checked query once for all waiting callers, so that they take one connection.
+        """Run a query as `_checked` does, but let concurrent callers share one answer.
 
-        Status requests use this.
+        A caller gets only the rows of a run that began after its call. Status requests use this, so
+        that many of them need only one connection.
         """
         asked_s = time.monotonic()
         async with self._sharing:
@@ -104,7 +120,10 @@ class PostgresStore:
         options = self._options
         self._changed = asyncio.Event()
         self._ready: dict[Place, Record] = {}
-        """Records that came with other answers, by the place before them."""
+        """The records that polls, `append` and `tail` have fetched and `read` has not returned yet.
+
+        The key of each is the place before it.
+        """
         self._last, self._has_hint = 0, True
         """The highest position that was heard of since the last poll began, and whether there may
         be a later one, as after a notification.
@@ -116,7 +135,8 @@ class PostgresStore:
         """For each query of `_shared`: when it began, and its rows."""
         self._blobs = Blobs(self._checked, options.timeout_s)
 
-        # The functions of every release notify the schema's name with its quotes.
+        # The SQL functions of every release notify a channel whose name is the schema's name in
+        # double quotes. These quotes are part of the name, so they are doubled here.
         listen = f'"""{options.schema}"""', self._hint
         logins, self._logins = self._logins, Logins(LoginBackoff)
         self._primary = Primary(
@@ -185,7 +205,11 @@ class PostgresStore:
     # Records
 
     async def _call(self, call: str, after: Place, *arguments: Any, own: bytes = b"") -> int:
-        """Call an SQL function; return the position that it answers, and keep its records."""
+        """Call the SQL function `append` or `read`, and keep the records that it returns.
+
+        Return the position of the appended record, or the log's last position. The server leaves
+        out the data of the appended record, and `own` supplies it.
+        """
         head, *rows = await self._fetch(call, self._identity, *after, *arguments)
         for position, key, kind, data, stored_ms in rows:
             if position == after.position + 1:
@@ -216,7 +240,11 @@ class PostgresStore:
         return await self._call(_TAIL, after)
 
     async def read(self, after: Place) -> Sequence[Record]:
-        """Return the records that any call brings; ask for some after a notification or a pause."""
+        """Return the records after the place `after`; none if a poll has found nothing.
+
+        The records may come with the answer to `append` or `tail`. Otherwise this polls for them,
+        after a notification or a pause.
+        """
         try:
             await self._wait_for_records(after)
         except asyncio.CancelledError:
@@ -275,7 +303,8 @@ class PostgresStore:
 
     def _wake(self, poll: asyncio.Task[None]) -> None:
         if poll.cancelled() or poll.exception():
-            self._has_hint = True  # restore the hint that this poll was to follow up
+            # `_ask` has cleared the hint that there may be new records, but has fetched none.
+            self._has_hint = True
         self._schedule.end_poll(time.monotonic())
         self._changed.set()
 
@@ -286,12 +315,16 @@ class PostgresStore:
             await asyncio.wait([poll[1]])
 
     def hurry(self) -> None:
-        """Poll without a pause for a moment."""
+        """Poll often for a moment, because the node waits for a record of another node."""
         self._schedule.hurry(time.monotonic())
         self._changed.set()
 
     async def trim(self, position: int) -> None:
-        """Delete records in short transactions; the row at the position holds its place."""
+        """Delete the records before `position`, in short transactions.
+
+        The record at `position` stays, so that the SQL functions can still check a node's place
+        against it. The newest record always stays too.
+        """
         sql = """WITH gone AS (DELETE FROM {s}.records WHERE {ok} AND at < least(
             $1, (SELECT min(at) + $2 FROM {s}.records), (SELECT max(at) FROM {s}.records)
         ) RETURNING 1) SELECT FROM gone LIMIT 1"""
@@ -305,11 +338,11 @@ class PostgresStore:
         return await self._blobs.write(chunks)
 
     def read_blob(self, reference: Any) -> AsyncGenerator[bytes]:
-        """Yield the chunks."""
+        """Yield the chunks of the blob for which `write_blob` has returned `reference`."""
         return self._blobs.read(*reference)
 
     async def trim_blobs(self, reference: Any) -> None:
-        """Delete the blobs that began earlier."""
+        """Delete the blobs whose uploads began before that of the blob `reference`."""
         await self._blobs.trim(reference[0])
 
     async def read_manifest(self) -> tuple[bytes, int]:
@@ -329,7 +362,7 @@ class PostgresStore:
     # Nodes
 
     async def announce(self, member: Member) -> None:
-        """Write the row of this node, and delete those that are a day old."""
+        """Write this node's row in the table `members`, and delete rows more than a day old."""
         primary = self._connected()
         stall = primary.stall
         try:
@@ -338,7 +371,8 @@ class PostgresStore:
         except TimeoutError:
             raise StoreUnavailableError(stall) from None
         primary.stall = ""
-        # This is for nodes of 0.4.0. It is not in `open`, because readers call that too.
+        # Advance the blob ids once for nodes of release 0.4.0, which do not skip the used ids
+        # before an upload. This is not done in `open`, because read-only nodes call `open` too.
         if not self._has_checked_ids:
             await self._checked(SKIP_USED_IDS)
             self._has_checked_ids = True
@@ -372,8 +406,11 @@ _AWAIT = (
     WHEN turn = 49 OR {s}.verify($1, 0, 0) > $2 THEN true
     ELSE pg_sleep(ceil(turn / 16.0) / 1000) IS NULL END)"""
 )
-"""Waits up to 0.1 s for a record, well under what counts as a stall. Only a function sees later
-commits, and `verify` is one that the schemas of all releases have."""
+"""A poll that first waits on the server, for up to 0.1 s, until there is a new record.
+
+That is well under the time after which a statement counts as stalled. Within one statement, only a
+function sees later commits. The loop calls `verify`, because the schemas of all releases have it.
+"""
 _OWN = "log", "records", "blobs", "blob_ids", "members"
 _RELATIONS = """SELECT relname, CASE
     WHEN relpersistence <> 'p' THEN 'is UNLOGGED, so a crash empties it'
