@@ -4,8 +4,8 @@ An append sends a notification unless it follows another within 10 ms. So a node
 a record has to poll, and may rely on notifications again once the log has been quiet.
 
 The schedule is *hurried* shortly after `hurry`, and then polls most often. It is *contended* for a
-longer time after `hurry`, or after a record of another node. A poll is *deferred* while this node
-appends or is about to, because the answer to an append brings the same records.
+longer time after `hurry`, or after a record of another node. In these two states, a poll may be
+*deferred* while this node appends or is about to, because the append's answer brings the records.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 A *probe* connects to one address of a server and asks whether that server is the primary. A server
 is *fenced* if it was made read-only with `default_transaction_read_only`, and not just for one role
 or URL. It is *deposed* if another server of the same system has a higher timeline.
+
+A *login* is the opening of a new connection. Statements *stall* while the oldest of them has run
+for more than `_STALLED_S`, not counting the network's delay. Logins at the primary are then spaced
+out, and probes look for a new primary.
 """
 
 from __future__ import annotations
@@ -36,12 +40,23 @@ from dengine_sm_postgres._dsn import SETTINGS
 from dengine_sm_postgres._settings import for_session, for_transaction
 
 MARK = "/* dengine-sm */ "
-"""The start of each statement of a node; other nodes tell its sessions from an operator's by it."""
+"""A comment at the start of each statement of a node.
+
+It lets other nodes tell a node's sessions from an operator's.
+"""
 _FAILURES = (ServerError, OSError, UnicodeError)
 _TRANSIENT = ("08", "25006", "25P03", "25P04", "40", "53300", "55P03", "57", "23505")
-"""SQLSTATEs: connection, standby, timeouts, conflict, too many clients, lock, shutdown, a race."""
+"""The prefixes of the SQLSTATEs that a retry may overcome.
+
+They stand for a failed connection, a read-only server, two timeouts, a conflict of transactions,
+too many clients, an unavailable lock, a shutdown or cancellation, and a duplicate key from a race.
+"""
 _LASTING = ("0A", "22", "28", "3D", "3F", "42", "54", "DS001")
-"""SQLSTATEs: feature, value, login, database, schema, permission, limit, an unsafe setting."""
+"""The prefixes of the SQLSTATEs that every retry would repeat.
+
+They stand for an unsupported feature, a wrong value, a refused login, a missing database, a missing
+schema, a missing permission or object, an exceeded limit, and an unsafe setting of the server.
+"""
 _MISSING = ("3D000", "3F000", "42P01", "42883")
 """SQLSTATEs: the database, the schema, a table or a function does not exist."""
 _OF_SETTINGS = ("23505", "25P03", "25P04", "40001", "55P03", "57014")
@@ -55,7 +70,10 @@ _SERVER = """SELECT pg_is_in_recovery(), pg_backend_pid(),
         THEN (SELECT source FROM pg_settings WHERE name = 'default_transaction_read_only') END,
     current_setting('default_transaction_isolation') IN ('repeatable read', 'serializable')"""
 _OF_THE_CLIENT = "user", "database user", "client"
-"""The sources of a setting that concern one role or URL, and do not fence the database."""
+"""The values of `pg_settings.source` for a setting that concerns only one role or URL.
+
+If the read-only setting has such a source, the database is not fenced.
+"""
 _READ_ONLY = "default_transaction_read_only is on"
 _TIMELINE = "SELECT ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int"
 _SYSTEM = "SELECT system_identifier FROM pg_control_system()"
@@ -72,7 +90,8 @@ _END_ABANDONED = f"""SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activi
     )"""  # noqa: S608 - a constant
 """Ends the sessions that hold a lock and wait for a node that was cut off in mid-statement.
 
-The server has no timeout for that state. Their transactions are rolled back, and then repeated.
+The server has no timeout for that state. The transactions of these sessions are rolled back, and
+their nodes then repeat them.
 """
 _PROBE_S = 0.1
 _STALLED_S = 0.25
@@ -111,10 +130,11 @@ class Primary:
 
     Args:
         servers: libpq's parameters for each server, by the server's name.
-        listen: a channel, and what to call when another node has notified it, or a notification
-            may have been missed; None through a pooler.
+        listen: a notification channel and a callback; None through a pooler. The callback is called
+            when another node has notified the channel, or a notification may have been missed.
         timeout_s: the log's timeout, which limits the first connection to a server.
-        logins: the back-offs by server and address, which an earlier instance may have begun.
+        logins: the back-off between refused logins, for each server and address. It may come from
+            an earlier instance.
     """
 
     def __init__(
@@ -135,22 +155,30 @@ class Primary:
         self._system = 0
         self.has_found_log = False
         self.stall = ""
-        """Why commits stall, if a probe has seen them wait for a standby; a caller resets it."""
+        """The error message for commits that a probe has seen waiting for a standby; else empty.
+
+        `PostgresStore.announce` clears it after a statement has succeeded.
+        """
         self._problems: dict[str, dict[Address, Exception | None]] = {name: {} for name in servers}
         """The error of the last probe of each address; None after a success, or before a probe."""
         self._addresses: dict[str, Address] = {}
-        """Where a name last led to the primary. Its other addresses may be dead, or standbys."""
+        """For each server's name, the address at which it was last found to be the primary.
+
+        The other addresses of that name may be dead, or belong to standbys.
+        """
 
         self._logins = logins
         self._last_login_s = self._next_login_s = 0.0
-        """When the primary got a login, and when it may get another if its statements stall."""
+        """The time of the last login at the primary, and the earliest time for the next one while
+        statements stall.
+        """
         self._is_probe_next = False
         """Whether a probe gets the next login while statements stall.
 
         Probes and statements take turns then, so that a failover is still noticed.
         """
         self._was_writable = False
-        """Whether any server has let this role write. If so, a server that does not was fenced."""
+        """Whether any server has let this role write. If so, a read-only server was fenced."""
 
         self._unasked = set(servers)
         self._first_connect_s = max(_CONNECT_S, min(timeout_s, _FIRST_CONNECT_S))
@@ -173,14 +201,16 @@ class Primary:
         There, the name of a prepared statement may mean another process's statement.
         """
         self._limits_s: dict[str, float] = {}
-        """The time limits of the statements whose last attempt took too long."""
+        """The time limit of each statement whose last attempt has timed out, by its SQL."""
 
         self._alarm: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        """A future that is set and replaced when a statement takes long or the primary changes."""
+        """A future that wakes the tasks of `_watch` when a statement takes long or the primary
+        changes. It is replaced each time.
+        """
         self._watching = [asyncio.create_task(self._watch(name)) for name in servers]
 
     async def close(self) -> None:
-        """End all statements."""
+        """Stop the probes, interrupt all statements, and close the connections."""
         for task in self._watching:
             task.cancel()
         self._unasked.clear()
@@ -188,7 +218,8 @@ class Primary:
         await asyncio.wait(self._watching)
         while self._busy:  # noqa: ASYNC110 - they end within a few turns of the loop
             await asyncio.sleep(0)
-        while self._ending:  # a probe that ends may leave an attempt to connect
+        # Loop, because a probe that ends may add its unfinished attempt to connect to `_ending`.
+        while self._ending:
             await asyncio.gather(*self._ending, return_exceptions=True)
             await asyncio.sleep(0)
 
@@ -229,7 +260,7 @@ class Primary:
         alarm.set_result(None)
 
     def _report(self, text: str) -> None:
-        """Log a warning, unless a similar one was logged a moment ago."""
+        """Log a warning, unless one that differs only in numbers was logged in the last minute."""
         kind = re.sub(r"[\d, ]+", "", text)
         now_s = time.monotonic()
         self._reported_s = {
@@ -243,14 +274,22 @@ class Primary:
 
     @property
     def has_sessions(self) -> bool:
-        """Whether notifications arrive, and a statement that waits takes no other client's turn."""
+        """Whether each connection keeps a server session to itself, and gets notifications.
+
+        A statement may then wait on the server without delaying other clients. This is False
+        through a pooler in transaction mode, and if the server refuses `LISTEN`.
+        """
         return self._listen is not None
 
     def _is_direct(self, name: str) -> bool:
         return self._listen is not None and name not in self._pooled
 
     async def _connect(self, name: str, address: Address | None = None) -> Connection:
-        """Connect, unless the server has refused a login a moment ago."""
+        """Open a connection to the server `name`.
+
+        A probe passes `address`; a statement uses the address at which the primary was found. If
+        the server has refused a login a moment ago, that error is raised again without an attempt.
+        """
         is_for_statement = address is None
         address = address or self._addresses[name]
         (logins := self._logins[name, address]).check()
@@ -270,7 +309,10 @@ class Primary:
         return connection
 
     def _note_failed_session(self, name: str, address: Address, error: Exception) -> None:
-        """Space out the logins if the server refuses statements; each failure needs a new login."""
+        """Delay the next login if a statement has failed from overload or for an unknown reason.
+
+        Each failed statement ends its connection, so retries would otherwise log in at a high rate.
+        """
         if _is_unknown(error) or _state(error).startswith(_OF_LOAD) or is_unknown_refusal(error):
             self._logins[name, address].note(error, is_known=False)
 
@@ -317,14 +359,18 @@ class Primary:
             attempt.result().close()
 
     def _stalled_s(self) -> float:
-        """Return for how long the oldest statement has run, beyond what the distance explains."""
+        """Return for how long the oldest running statement has run, less the network's delay.
+
+        The shortest time that connecting to the primary has taken stands for that delay.
+        """
         now_s = time.monotonic()
         return now_s - min(self._busy.values(), default=now_s) - self._distances_s.get(self.name, 0)
 
     def _login_wait_s(self, name: str, address: Address) -> float:
-        """Return the time until the next login is due, which is positive only at a slow primary.
+        """Return how long a login at this address has to wait; 0 or less means no wait.
 
-        A primary whose last probe has failed may be gone, so logins there do not wait.
+        Only logins at the primary wait, and only while statements stall. They do not wait if the
+        primary's last probe has failed, because the primary may then be gone.
         """
         is_primary = name == self.name and address == self._addresses[name]
         if not is_primary or self._problems[name].get(address):
@@ -333,7 +379,10 @@ class Primary:
         return self._next_login_s - time.monotonic() if is_slow else -math.inf
 
     async def _wait_for_login(self) -> None:
-        """Wait for a statement's turn to log in, unless a connection becomes idle first."""
+        """Wait until a statement may open a connection, while logins at the primary are spaced out.
+
+        The wait also ends if a connection becomes idle, or if no primary is known any more.
+        """
         while self.name and not self._idle:
             wait_s = self._login_wait_s(self.name, self._addresses[self.name])
             if (wait_s := wait_s + 2 * _PROBE_S * self._is_probe_next) <= 0:
@@ -345,7 +394,11 @@ class Primary:
         return bool(self.name) and not self._busy and len(self._idle) <= _IDLE_CONNECTIONS
 
     async def _watch(self, name: str) -> None:
-        """Keep probing whether a server is the primary; do so often while no primary answers."""
+        """Keep probing whether the server `name` is the primary, and close surplus connections.
+
+        The probes are frequent while no primary is known, or while statements stall. Otherwise the
+        primary is not probed, and any other server only every `_IDLE_PROBE_S`.
+        """
         asked_s = 0.0
         probes: dict[Address, asyncio.Task[None]] = {}
         try:
@@ -385,7 +438,8 @@ class Primary:
         return addresses
 
     async def _ask_address(self, name: str, address: Address) -> None:
-        # Nothing may suspend between this check and the login, or a statement takes the same turn.
+        # Nothing may suspend this task between this check and the login. Otherwise a statement
+        # could pass the same check meanwhile, and both would log in.
         if self._login_wait_s(name, address) > 0:
             return
 
@@ -406,7 +460,8 @@ class Primary:
     def _drop_refused_settings(self, name: str, error: Exception) -> None:
         """Drop the URL's session settings if a pooler refuses them; libpq sends them in `options`.
 
-        0.3.0 sent them one by one, so PgBouncer could be told to ignore each by its name.
+        Release 0.3.0 sent each setting as a parameter of its own, so PgBouncer could be told to
+        ignore each by its name. Such a configuration does not cover `options`.
         """
         if "unsupported startup parameter" in str(error) and (
             settings := self._servers[name].pop(SETTINGS, "")
@@ -455,9 +510,10 @@ class Primary:
             self._system = system
 
     async def _role_of(self, connection: Connection) -> Any:
-        """Return the row of `_SERVER`; while the primary stalls, wait a moment for a promotion.
+        """Ask a server whether it is a standby, and return the row of the query `_SERVER`.
 
-        Asking a standby again in the same session finds a promotion as soon as new logins would.
+        If statements stall at the primary, a standby is asked again for up to `_STALL_LOGIN_S`.
+        That notices its promotion as soon as new probes would, but without their logins.
         """
         due_s = time.monotonic() + _STALL_LOGIN_S
         waits = self._stalled_s() > _STALLED_S
@@ -469,7 +525,11 @@ class Primary:
             await asyncio.sleep(_PROBE_S)
 
     async def _admit_reader(self, name: str) -> None:
-        """Accept a primary on which this role only reads, unless it may write on another."""
+        """Check that a primary may be used although this role can only read there.
+
+        First wait until all other servers have been probed. Then raise `_NotPrimaryError` if any
+        server has let this role write.
+        """
         self._unasked.discard(name)
         while self._unasked:  # noqa: ASYNC110 - once, at the start
             await asyncio.sleep(0.01)
@@ -477,7 +537,11 @@ class Primary:
             raise _NotPrimaryError(_READ_ONLY)
 
     async def _optional(self, name: str, connection: Connection, sql: str) -> int:
-        """Query a number; return 0 if a service withholds it. Safety rests on no such number."""
+        """Run a query for one number; return 0 if the server refuses with a non-transient error.
+
+        A hosted service may withhold the timeline or the system identifier. The log's safety does
+        not depend on these numbers.
+        """
         try:
             return int((await _ask(connection, sql))[0][0])
         except ServerError as exc:
@@ -501,7 +565,11 @@ class Primary:
             self._report(f"{name}: cannot end the sessions of silent nodes: {exc}")
 
     async def _examine_pooler(self, name: str, address: Address, listener: Connection) -> None:
-        """Stop listening unless a notification reaches an idle client, as in session mode."""
+        """Find out whether a pooler delivers notifications, and stop using them if it does not.
+
+        A pooler in session mode delivers them, and one in transaction mode does not. The test sends
+        a notification from a second connection to the idle connection `listener`.
+        """
         channel = f"dengine_{secrets.token_hex(8)}"
         sender = await self._connect(name, address)
         heard = asyncio.Event()
@@ -512,7 +580,8 @@ class Primary:
             is_session |= is_listener
             heard.set()
 
-        # The sender hears itself if it gets the listener's session, which saves the wait.
+        # A pooler in transaction mode may give the sender the listener's session. The sender then
+        # gets its own notification, which ends the wait early.
         listener.on_notification, sender.on_notification = partial(hear, True), partial(hear, False)
         try:
             await _ask(listener, f"LISTEN {channel}")
@@ -538,7 +607,11 @@ class Primary:
             sender.close()
 
     async def _wait(self) -> None:
-        """Wait a moment for a primary."""
+        """Wait half a second for a primary, or longer while a server's first probe is under way.
+
+        If no primary is found, raise an error that gives the reason for each server. The error is
+        lasting only if every server has refused for a lasting reason.
+        """
         while True:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._found.wait(), 0.5)
@@ -557,19 +630,27 @@ class Primary:
         return _is_lasting(error) and not self._may_be_rotation(error)
 
     def _refusal(self, text: str, errors: list[Exception | None]) -> CommitLogError:
-        """Return the error for lasting refusals. It stops a running node if the log is gone."""
+        """Return the exception for server errors that every retry would repeat.
+
+        It is a `MissingLogError`, which stops a running node, if the log was found earlier and all
+        `errors` say that it no longer exists.
+        """
         is_gone = self.has_found_log and all(_state(error) in _MISSING for error in errors)
         return (MissingLogError if is_gone else CommitLogError)(text, is_lasting=True)
 
     def _may_be_rotation(self, error: Exception | None) -> bool:
-        """Tell whether a login that has worked is refused, as when credentials are being rotated.
+        """Tell whether `error` is a refused login, although an earlier login has found the primary.
 
-        libpq reads its files again at each attempt.
+        The credentials may then be in rotation. A retry can succeed, because libpq reads its
+        password and certificate files again at each attempt.
         """
         return _state(error).startswith("28") and bool(self._addresses)
 
     def _explain(self, name: str) -> str:
-        """Return why a server's name leads to no primary; by address, if the reasons differ."""
+        """Return a message that says why the server `name` is not usable as the primary.
+
+        If its addresses have failed for different reasons, the message lists each address.
+        """
         problems = self._problems[name]
         if len(texts := {_text(name, error) for error in problems.values()}) < 2:
             return min(texts, default=f"{name}: the lookup of the name got no answer")
@@ -597,7 +678,9 @@ class Primary:
         try:
             async with limit:
                 self._busy[limit] = began_s
-                if is_repeated:  # only a new connection tells a slow statement from a dead link
+                # The last attempt of this statement has timed out. Only a new connection can show
+                # whether the statement is slow or the old connections are dead.
+                if is_repeated:
                     self._close_idle()
 
                 if (connection := self._take_idle()) is None:
@@ -610,7 +693,8 @@ class Primary:
                     self._listening, connection.on_notification = connection, self._notify
                     channel, connection.on_close = self._listen
                     await connection.execute(f"LISTEN {channel}")
-                    connection.on_close()  # nobody has listened until now
+                    # Run the callback, because notifications before `LISTEN` were missed.
+                    connection.on_close()
 
                 if self._needs_transactions and not self._is_direct(name):
                     await connection.execute(for_transaction(connection.version))
@@ -628,11 +712,13 @@ class Primary:
                 self._condemn(connection, took_s)
                 if limit.expired() and took_s >= limit_s - 0.01:
                     self._limits_s[sql] = min(2 * limit_s, 600) if is_repeated else limit_s
-                    if not is_repeated:  # a NAT forgets all connections at once
+                    # The other connections may be dead too, since a NAT forgets all at once.
+                    if not is_repeated:
                         self._condemn_all()
             if not isinstance(exc, _FAILURES):
                 raise
-            # A session that has worked may end in a failover, so the next login is made at once.
+            # Only the failure of a new connection, or an unknown error, may delay the next login. A
+            # connection that has worked may have been ended by a failover, which needs one at once.
             if connection is not None and (not connection.used_s or _is_unknown(exc)):
                 self._note_failed_session(name, self._addresses[name], exc)
             raise self._failure(name, exc, is_in_doubt=connection is not None) from None
@@ -643,8 +729,9 @@ class Primary:
         if is_repeated:
             self._limits_s.pop(sql, None)
 
-        # The listener is used first, so that its silent death is noticed like any other. Then comes
-        # the connection that was used last, so that the others can be closed as surplus.
+        # `_take_idle` takes from the end of the list. The listening connection stays there, so that
+        # statements use it and notice if it dies silently. Next comes the connection that was used
+        # last, so that the others stay idle and can be closed as surplus.
         is_under_listener = bool(self._idle) and self._idle[-1] is self._listening
         self._idle.insert(len(self._idle) - is_under_listener, connection)
         connection.used_s = time.monotonic()
@@ -654,9 +741,9 @@ class Primary:
         """End a connection whose call has failed or was cancelled; the caller does not wait."""
         if connection is self._listening:
             self._listening = None
-        if took_s > 1:  # the others may be as dead
+        if took_s > 1:  # the connection may be dead, and then the idle ones may be dead too
             self._close_idle()
-        # The request to cancel starts a server process too, so it takes a turn among the logins.
+        # A request to cancel starts a server process, as a login does, so the next login waits.
         if took_s > _STALLED_S:
             self._next_login_s = self._last_login_s + 2 * _STALL_LOGIN_S
         self._end_later(asyncio.create_task(connection.cancel_and_close()))
@@ -668,7 +755,7 @@ class Primary:
         if state in _OWN:
             return _OWN[state](text)
 
-        if self._may_be_rotation(error):  # the connections that this node has still work
+        if self._may_be_rotation(error):  # keep the open connections, which still work
             self._report(text)
             return StoreUnavailableError(text, is_in_doubt=is_in_doubt)
 
@@ -689,10 +776,10 @@ class Primary:
         if isinstance(error, TimeoutError) and not str(error):
             text = self.stall or text
 
-        if state == "53300":  # the connections that this node has still work
+        if state == "53300":  # too many clients; keep the open connections, which still work
             self._report(f"{text}; a node uses up to {_CONNECTIONS + 1}")
         elif not is_in_doubt and is_unknown_refusal(error) and self._has_connections():
-            self._report(text)  # a proxy may limit the connections in words of its own
+            self._report(text)  # a proxy may report its connection limit in words of its own
         elif name == self.name and not isinstance(error, TimeoutError):
             self._use("")
 
@@ -720,7 +807,7 @@ class Primary:
             await connection.execute(for_session(connection.version))
 
     def _notify(self, pid: int) -> None:
-        # This node's own records come with the answers to its appends.
+        # Ignore this node's own notifications; its records come with the answers to its appends.
         if self._listen and all(
             connection.pid != pid or connection.is_closed for connection in self._connections
         ):
@@ -737,12 +824,19 @@ def _state(error: BaseException | None) -> str:
 
 
 def _is_lasting(error: BaseException | None) -> bool:
-    """Tell whether a repetition would fail too. An unknown error of the server may pass."""
-    return _state(error).startswith(_LASTING) or isinstance(error, UnicodeError)  # as in a name
+    """Tell whether every retry would repeat an error.
+
+    That holds for the SQLSTATEs in `_LASTING`, and for text such as a name that cannot be encoded.
+    An unknown error of the server does not count, because it may be temporary.
+    """
+    return _state(error).startswith(_LASTING) or isinstance(error, UnicodeError)
 
 
 def _is_unknown(error: BaseException) -> bool:
-    """Tell whether the server has failed in a way that may pass, as when it is out of memory."""
+    """Tell whether an error has a SQLSTATE that this module does not classify.
+
+    Such an error may be temporary, as when the server is out of memory.
+    """
     state = _state(error)
     return bool(state) and not state.startswith((*_TRANSIENT, *_LASTING, *_OWN, _DISK_FULL))
 
