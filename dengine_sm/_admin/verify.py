@@ -201,7 +201,7 @@ def verify_continuous(
     report: Callable[[int], object],
     installer: Installer | None = None,
 ) -> Verified:
-    """Verify every object of a continuous backup's branch, and of the branches before it.
+    """Verify every object of a continuous backup's branch, and of that branch's ancestors.
 
     `report` is called with the size of each part that was read, to show the progress.
     """

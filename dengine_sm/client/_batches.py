@@ -18,7 +18,7 @@ _MAX_BYTES = 1 << 20
 _OF_ONE_CALLER = {"INVALID_ARGUMENT", "PERMISSION_DENIED", "RESOURCE_EXHAUSTED", "UNIMPLEMENTED"}
 """The error codes with which a shared request may fail because of one caller's items alone.
 
-After such an error, each caller's items are sent again separately.
+After such an error, each caller's items are sent again separately, unless the request was shed.
 """
 
 

@@ -23,8 +23,9 @@ _PREFIX_BYTES, _unpack_prefix = PREFIX.size, PREFIX.unpack_from
 class Stream:
     """An HTTP/2 stream that carries gRPC messages in both directions, with bounded memory.
 
-    A small message gets its memory at once, or its call is refused. A large message waits until
-    there is memory for all of it, so that half-received uploads never wait for each other's memory.
+    A small message gets its memory at once, or its call is refused. A large message is let in only
+    when there is memory for all of it, so that half-received uploads never wait for each other's
+    memory. It waits until then, or is refused if there is no room to wait.
     """
 
     is_received = False
