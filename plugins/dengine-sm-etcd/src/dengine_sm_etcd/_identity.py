@@ -4,8 +4,8 @@ An endpoint may lead to another cluster: a member that came back empty, or a cop
 from a snapshot. A restore of the whole cluster also changes its ID, so a new ID alone is no fault.
 The log has moved when most endpoints show it under the same new ID.
 
-The log's *head key* is the etcd key whose value identifies the log. A *refusal* is an endpoint's
-error that is not retried, which is any error but `StoreUnavailableError`.
+The log's *head key* is the etcd key whose value identifies the log. A *refusal* is any error of an
+endpoint other than `StoreUnavailableError`.
 """
 
 from __future__ import annotations

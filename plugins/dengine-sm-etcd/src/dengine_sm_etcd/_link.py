@@ -249,8 +249,8 @@ class Link:
     async def prefer(self, address: str) -> None:
         """Switch to the member at `address`, if a probe shows the same cluster, log and term.
 
-        Nothing changes if no member is in use, or if that member has just failed. After a switch,
-        calls under way go on, and the watch ends.
+        Nothing changes if no member is in use, or if the member at `address` has just failed. After
+        a switch, calls under way go on, and the watch ends.
         """
         endpoint = self._endpoints[address]
         if self.current in (None, endpoint) or self._has_just_failed(endpoint):

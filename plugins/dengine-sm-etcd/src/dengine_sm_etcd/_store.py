@@ -282,7 +282,7 @@ class EtcdStore:
                 raise CommitLogError(f"{text}; upgrade this plugin", is_lasting=True)
 
     async def _check_right_to_compact(self) -> None:
-        """Log a warning if etcd refuses compactions, because it may then fill up."""
+        """Warn if etcd refuses our compactions: it fills up unless something else compacts it."""
         try:
             # This revision always counts as compacted, so the request changes nothing.
             await self._open_link.call(pb.CompactionRequest(revision=-1))

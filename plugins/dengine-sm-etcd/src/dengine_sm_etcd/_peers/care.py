@@ -84,8 +84,8 @@ class Care:
     async def hand_over(self) -> None:
         """If the member is the leader, try to make another voting member the leader.
 
-        The keeper calls this before it stops the member. At SIGTERM, etcd would hand over only
-        after waiting for its clients to leave.
+        A keeper that is stopping calls this before it ends the member. At SIGTERM, etcd would hand
+        over only after waiting for its clients to leave.
         """
         cluster = self._cluster
         with suppress(RpcError, TimeoutError):

@@ -107,7 +107,7 @@ def next_ip(options: PeersLogOptions, old: str) -> str:
 
 
 def where_listening(options: PeersLogOptions, ip: str) -> str:
-    """Describe where this host listens; add advice if its name has other IP addresses too."""
+    """Describe where this host listens; without `bind`, add advice if its name has other IPs."""
     text = f"its keeper listens on {joined(ip, port_of(options.me))} and the next two ports"
     name = name_of(options.me)
     if not options.bind and (unused := sorted({*resolved(name)} - {ip})):

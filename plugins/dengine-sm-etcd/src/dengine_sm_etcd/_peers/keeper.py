@@ -32,7 +32,7 @@ from dengine_sm_etcd._peers.secret import warning_on_mode
 LINGER_S = 10.0
 """How long a keeper that an application has started stays after the last worker has ended.
 
-At SIGTERM, such a keeper also waits this long for the workers to end.
+At SIGTERM, such a keeper also waits at most this long for the workers to end.
 """
 _LOCK_S = 1.0
 """How long to wait for a lock, because other processes take it for a moment to test it."""
