@@ -16,9 +16,10 @@ variable parts as plain words. The right column says what the row holds.
     03 generation "o" position  a dict's or set's key, in insertion order; or an item of a list
 
 A *generation* is a number that all item rows of one container share. A container gets a new one
-when it is cleared, and the old rows are deleted later. An *identity* is an item's encoded key, and
-a *position* numbers the items in their order. `Column` explains the *stamp*. A table has its item
-rows in a form of its own, see `table.py`.
+when it is cleared, and the old rows are deleted later. An *identity* is an encoding of an item's
+key that is the same for equal keys, or its hash if it is long. A *position* numbers the items in
+their order. `Column` explains the *stamp*. A table has its item rows in a form of its own, see
+`table.py`.
 
 Earlier releases read this format too, and ignore what they do not know:
 

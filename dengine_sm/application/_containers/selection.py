@@ -148,7 +148,7 @@ class Selection(Rows, Generic[K, V]):
         warn(WarningKind.NONE_IN_RANGE, f"the index {order.label!r}" if order.name else "keys")
 
     def _skip(self, reader: Reader, spans: Spans, most: int, reverse: bool) -> tuple[int, Spans]:
-        """Skip up to `most` rows, without reading their values.
+        """Skip up to `most` rows, without decoding their values.
 
         `spans` has the intervals of the index to go through. Return how many rows were skipped, and
         the intervals that hold the remaining rows.

@@ -101,8 +101,8 @@ class _NoStorageError(StoreFullError):
 def translated(*, is_in_doubt: bool = False) -> Iterator[None]:
     """Turn the client library's errors in a `with` block into the errors of a `LogStore`.
 
-    A request that the servers refuse as invalid raises `CommitLogError`. Any other failure raises
-    `StoreUnavailableError`, which gets `is_in_doubt`.
+    A request that the servers refuse as invalid raises `CommitLogError`, unless its error code is
+    in `_TRANSIENT`. Any other failure raises `StoreUnavailableError`, which gets `is_in_doubt`.
     """
     try:
         yield
@@ -381,7 +381,7 @@ class Servers:
         async def find_or_make() -> StreamInfo:
             nonlocal missing_since_s
             # Servers that have just started may not know the stream or its last messages yet. So
-            # this raises `NatsError` if either is missing, which makes `ask` try again.
+            # if they lack what this node has seen, `NatsError` makes `ask` try again.
             try:
                 info = await self.js.stream_info(name)
             except NotFoundError:

@@ -277,7 +277,8 @@ class Primary:
         """Whether each connection keeps a server session to itself, and gets notifications.
 
         A statement may then wait on the server without delaying other clients. This is False
-        through a pooler in transaction mode, and if the server refuses `LISTEN`.
+        with the option `pgbouncer`, and once a probe has found a pooler that is in transaction mode
+        or refuses notifications.
         """
         return self._listen is not None
 

@@ -372,7 +372,7 @@ class PostgresStore:
             raise StoreUnavailableError(stall) from None
         primary.stall = ""
         # Advance the blob ids once for nodes of release 0.4.0, which do not skip the used ids
-        # before an upload. This is not done in `open`, because read-only nodes call `open` too.
+        # before an upload. This is not done in `open`, because readers call `open` too.
         if not self._has_checked_ids:
             await self._checked(SKIP_USED_IDS)
             self._has_checked_ids = True
