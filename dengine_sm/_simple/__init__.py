@@ -226,7 +226,7 @@ class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
         return await Adapter.apply_chunk(_adapter(self), chunk)
 
     def handle_query(self, query: bytes) -> bytes:
-        """Call `query` between two chunks."""
+        """Answer a query by calling the method `self.query` between two chunks."""
         return Adapter.handle_query(_adapter(self), query)
 
     def get(self, key: bytes) -> bytes | None:

@@ -40,8 +40,8 @@ _OBJECT = re.compile(r"""{\s*(["']|$)""")
 _INNER_ARRAY = re.compile(r'\A(.*[^}\n]\n)*.*\[\n(?=.*"op"){.*},\n')
 """Matches the start of a JSON array that has one put or delete on each line.
 
-It does not match if an earlier line ends with `}`, as a line of JSON does. If such a file were read
-as lines, only the array's last item would load, because all others end with a comma.
+It does not match if an earlier line ends with `}`, as a line of JSON does. If a matching file were
+read as lines, only the array's last item would load, because all others end with a comma.
 """
 _IS_OF_APPLICATION = (
     "the file is the dump of an application, and load takes only keys and values. "
@@ -146,10 +146,12 @@ def _array_in(path: Path, head: list[str]) -> _Items | None:
     try:
         return _parse_array(path)
     except (ValueError, RecursionError, StorageError) as exc:
-        # Lines of JSON may follow a stray line, such as `[INFO] exporting`.
-        is_opened = re.fullmatch(r"\[\s*({.*)?", head[0]) and not head[0].endswith("]")
-        has_commas = is_opened and any("," in (text[0], text[-1]) for text in head)
-        if not has_commas and any(map(_may_be_one_object, _texts(path))):
+        # Lines of JSON may follow a stray line, such as `[INFO] exporting`. The file is still an
+        # array if its first line opens one without closing it, and a line of `head` begins or ends
+        # with a comma.
+        opens_array = re.fullmatch(r"\[\s*({.*)?", head[0]) and not head[0].endswith("]")
+        is_multiline_array = opens_array and any("," in (text[0], text[-1]) for text in head)
+        if not is_multiline_array and any(map(_may_be_one_object, _texts(path))):
             return None
         if isinstance(exc, StorageError):
             raise

@@ -48,7 +48,8 @@ def kept_engine(config: NodeConfig, machine: type | None) -> KeptEngine | None:
         machine: the class that `--machine` names.
 
     Raises:
-        StorageError: the engine has all its options, but its database is down.
+        StorageError: `config` sets every option that the directory's last node had set, but the
+            engine's database is down.
     """
     section = _with_stored_engine(config, machine)
     if section is None:

@@ -137,7 +137,10 @@ class StoreSpace:
         return max(0, _USABLE_RATIO * space.limit_bytes - needed_bytes) if space else math.inf
 
     async def watch(self) -> None:
-        """Measure the store periodically; if it is nearly full, delete history or else warn."""
+        """Measure the store periodically, and delete history if the store is nearly full.
+
+        Warn if deleting frees no space, and also if a snapshot is too large for the store.
+        """
         follower = self._follower
         measured_s = -math.inf
         measured_at = None

@@ -226,7 +226,10 @@ class NumberedEngine(Engine):
             return self.written
 
     def _expect(self, get: Get, number: int) -> None:
-        """Raise `CorruptionError` if the rows of `get` lack write `number`, or after any loss."""
+        """Raise `CorruptionError` if write `number` is lost, or if a loss was noticed earlier.
+
+        The write is lost if its row, read with `get`, holds a lower number.
+        """
         if number and _number_in(get(_ROWS[number % 2])) < number:
             self.loss = self.loss or gone_back(f"write {number} is missing")
         self._require_no_loss()

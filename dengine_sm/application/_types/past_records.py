@@ -1,4 +1,4 @@
-"""Keeps the newer fields of records that old code reads from an earlier state, and stores again.
+"""Keeps the newer fields of a record that old code reads from an earlier state and stores again.
 
 An *earlier state* is the state at a past log index. *Newer fields* are stored fields that the
 reader's class lacks. An object has no place for these fields, so the process remembers them for
@@ -12,9 +12,11 @@ context and trace context. It encodes a pair of lists:
 
 The *content* of a record is the result of `copies.content_of`.
 
-A copy of a returned record does not get the newer fields. If the command stores a copy without
-them, the node warns, or a strict machine refuses. An equal record that shares no object with the
-original may be new, so it causes only a warning, also in a strict machine.
+A *copy* is another record that shares a string or a large number, as the same object, with a
+returned record, its *original*. A copy does not get the newer fields. If the command stores a copy
+without them, the node warns, or a strict machine refuses. A record that only equals the original,
+and shares no such object, may have been made from scratch. So it causes only a warning, also in a
+strict machine.
 """
 
 from __future__ import annotations
@@ -42,7 +44,7 @@ An unused record is not forgotten at once, because the program may still store a
 
 
 class PastRecords(Origins):
-    """Remembers the unknown fields of the records that this process read from earlier states.
+    """Remembers the newer fields of the records that this process read from earlier states.
 
     The class holds these records for the whole process. An instance encodes the arguments of one
     command, and adds the remembered fields to them.
@@ -111,25 +113,25 @@ class PastRecords(Origins):
         (data,), shapes = passed_on([type_], [result], [])
         with _noted_by(Origins({})) as origins:
             copy = (_codec_of(type_, shapes[0]) if shapes else call_codec(type_)).decode(data)
-        for key, (record, number, shape) in origins._records.items():
-            cls.returned[key] = record, origins._data[number], shape
+        for key, (record, data_position, shape) in origins._records.items():
+            cls.returned[key] = record, origins._data[data_position], shape
         return copy
 
     def marked(self, record: object, shape: RecordShape, codec: Codec) -> Any:
-        """Encode a record, and add its unknown fields if it was read from an earlier state.
+        """Encode a record, and add its newer fields if it was read from an earlier state.
 
-        If the record only looks like a copy of a record from an earlier state, it gets no such
-        fields. It is listed in `_resembled` instead, so that the node can give a warning.
+        A copy of such a record gets no newer fields, nor does a record that only equals it. Both
+        are listed in `_resembled` instead, so that the node can give a warning.
         """
         data = codec.encode(record)
         if carrier := self.returned.get(id(record)):
             return self._carrying(shape.name, data, carrier[1], carrier[2])
 
         *ids, content = exact_traces(shape, data)
-        copied = next(filter(None, map(self._originals.get, ids)), None)
-        if original := copied or self._originals.get(content):
+        original_of_copy = next(filter(None, map(self._originals.get, ids)), None)
+        if original := original_of_copy or self._originals.get(content):
             newer = {key: value for key, value in original[1].items() if key in original[0].unknown}
-            self._resembled.append((content if copied else only_equal(content), newer))
+            self._resembled.append((content if original_of_copy else only_equal(content), newer))
         return data
 
     def sent(self, types: Sequence[Type], args: Sequence[Any]) -> tuple[list[Any], bytes] | None:

@@ -209,10 +209,10 @@ async def idempotence(trial: StoreTrial) -> None:
 
 
 async def durability(trial: StoreTrial) -> None:
-    """STORE-3: the servers are killed during appends, if the subject can; all nodes reconnect.
+    """STORE-3: check that a log survives a kill of its servers during appends.
 
-    Records, keys, blobs, the manifest and the identity must all remain. Killing the servers needs
-    the fixture `restart_servers`.
+    Records, keys, blobs, the manifest and the identity must all remain after all nodes have
+    reconnected. Without the fixture `restart_servers`, the nodes reconnect but no server is killed.
     """
     first, reader, *writers = connections = await trial.new_log(4)
     written: Written = {}

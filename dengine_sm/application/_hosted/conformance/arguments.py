@@ -204,9 +204,10 @@ class Replacer:
         if hint is None or any(given_type in members for given_type in self._given):
             return value
         # If the user has given a strategy for any type, records and containers are not replaced
-        # as a whole. A stored record may have field values that such a strategy would not draw.
-        is_free = not composites or all(isinstance(key, str) for key in self._given)
-        if is_free and (chosen := choose(name, members, value)) is not value:
+        # as a whole. `choose` may offer a record from the machine's state, with field values that
+        # the user's strategy would not draw.
+        may_replace_whole = not composites or all(isinstance(key, str) for key in self._given)
+        if may_replace_whole and (chosen := choose(name, members, value)) is not value:
             return chosen
 
         cls = type(value)
@@ -217,22 +218,23 @@ class Replacer:
                 old = value if cls is dict else fields_of(value)
                 new = self.replaced(old, choose, type_.annotations, resize)
                 with suppress(Exception):  # the class's validators may refuse the new fields
-                    # A converter must not change the other fields a second time.
+                    # Constructing the record runs the converters of its fields again. So the record
+                    # is replaced only if that leaves the old field values unchanged.
                     if new != old and repr(type_.construct(old)) == repr(value):
                         return type_.construct(new)
-            case [(keys, items)] if cls is dict:
+            case [(key_hint, item_hint)] if cls is dict:
                 pairs = [
-                    (replace_part(keys, key), replace_part(items, item))
+                    (replace_part(key_hint, key), replace_part(item_hint, item))
                     for key, item in value.items()
                 ]
                 return dict(
-                    resize(pairs, lambda chooser, pair: (vary(chooser, keys, pair[0]), pair[1]))
+                    resize(pairs, lambda chooser, pair: (vary(chooser, key_hint, pair[0]), pair[1]))
                 )
             case [hints] if cls is tuple and ... not in hints:
                 return tuple(map(replace_part, hints, value))
-            case [(items, *_)] if cls in (list, tuple, set, frozenset):
-                kept = [replace_part(items, item) for item in in_order(value)]
-                return cls(resize(kept, lambda chooser, item: vary(chooser, items, item)))
+            case [(item_hint, *_)] if cls in (list, tuple, set, frozenset):
+                kept = [replace_part(item_hint, item) for item in in_order(value)]
+                return cls(resize(kept, lambda chooser, item: vary(chooser, item_hint, item)))
         return value
 
     def _composite(self, hint: Any) -> tuple[Any, Any] | None:
@@ -389,7 +391,8 @@ class _Maker:
             type_ = type_of(hint, self._names)
             level += any(type_ in part.reachable() for part in type_.parts)
             if is_alias(hint) and type_.is_recursive and not isinstance(type_, Structure):
-                # A union is rebuilt where it is used, so the search for a cycle above misses it.
+                # The `Type` of a union is built anew wherever the union is used. So a recursive
+                # alias may not be among its own parts, and the search above then misses the cycle.
                 level = key[1] + 1
 
             if level > _MOST_LEVELS:

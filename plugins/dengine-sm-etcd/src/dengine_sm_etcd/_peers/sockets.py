@@ -1,4 +1,4 @@
-"""Reads from the kernel's tables which connections of a process TCP no longer delivers."""
+"""Finds a process's stuck TCP connections, whose data no longer arrives, in the kernel's tables."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Backlog(NamedTuple):
 
     @property
     def is_stuck(self) -> bool:
-        """Whether TCP no longer delivers the connection."""
+        """Whether this end has lost its address, or too many attempts to send went unanswered."""
         return self.has_lost_address or self.attempts >= _STUCK_FROM
 
 
