@@ -115,7 +115,9 @@ async def survey(config: NodeConfig, machine: Any = None) -> Survey:
 
 
 async def go_on(config: NodeConfig, machine: Any = None, *, from_state: bool) -> tuple[LogId, Path]:
-    """Start a new log after the stored state, or after the last entry that can be replayed.
+    """Start a new log after the last entry that can be replayed.
+
+    With `from_state`, the new log starts after the stored state instead.
 
     Returns:
         The last entry that is kept, and the directory to which the old files were moved.

@@ -47,7 +47,7 @@ class _Hook(NamedTuple):
 
     name: str
     noun: str
-    """What messages call such a plug."""
+    """The word that messages use for what this hook provides, such as "commit log"."""
 
 
 HOOKS: Mapping[type, _Hook] = {

@@ -48,7 +48,7 @@ def print_json(value: Any) -> None:
 def print_result(
     as_json: bool, facts: object, shown: str | bytes | Iterable[Sequence[object]]
 ) -> None:
-    """Print `facts` as JSON, or else `shown` as text or as a table.
+    """Print `facts` as JSON if `as_json` is set; otherwise print `shown` as text or as a table.
 
     If `facts` is a list, each item gets its own line of JSON.
     """

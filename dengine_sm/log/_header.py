@@ -98,7 +98,7 @@ def place_of(store: LogStore) -> str:
 async def find_header(
     read: Callable[[Place], Awaitable[Sequence[Record]]], start: int | None, tail: int
 ) -> Found:
-    """Read the records after the position `start`, up to the first header or else to `tail`.
+    """Read the records after the position `start`, up to the first header, but at most to `tail`.
 
     `start` is the position of the newest published snapshot, or None without a snapshot.
     """

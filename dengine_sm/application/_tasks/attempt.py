@@ -53,7 +53,8 @@ class Attempt:
     timeout_s: float = math.inf
     is_past_grace: bool = False
     """Whether a stop or exit has waited out the longest `shutdown_grace` of the running attempts,
-    and this attempt still ran. If it fails after that, the failure does not count.
+    and this attempt still ran. If it fails after that, its task stays pending, and the attempt does
+    not count as failed.
     """
     pending: PendingTask | None = None
     """What `current_task` returns, once the task's row is read."""

@@ -150,7 +150,7 @@ class BackupTargetTests(_LifeTests):
             _expect(f"read({name!r}) returns what was created", data, reader.read(name))
 
     def test_create_overwrites_nothing(self, opened: Open) -> None:
-        """Create a name again, through the same target and through another."""
+        """Create an existing name again, through the same target and through a second target."""
         first = opened("shop")
         second = opened("shop")
         first.create("log/1", b"first")

@@ -99,7 +99,7 @@ class SnapshotChecks:
 
     @check("SNAP-2")
     def test_snap_2_a_snapshot_and_the_rest_give_the_whole(self, trial: Trial) -> None:
-        """Install a snapshot, also of an earlier version; apply more entries, and compare.
+        """Install a snapshot, also of an earlier version; apply more entries; compare the states.
 
         Neither the source nor the machine that installs a snapshot may change its files, and the
         snapshot is deleted after the install. After `reset`, the state must be empty, also after a
