@@ -8,9 +8,10 @@ The manifest is a CBOR array, with this item for each snapshot:
 
     [log id, [checksum, format], position, origin, the store's reference to the blob]
 
-The first four values are the fields of `Published`. If a snapshot includes a table of client
-sessions, its item has `true` as a sixth value, and the array begins with `_WITH_SESSIONS`. While
-`move` or `cluster seed` fills a new log with its first snapshot, the manifest is `_FILLING`.
+The first two values form `Published.metadata`, and the others are the next fields of `Published`.
+If a snapshot includes a table of client sessions, its item has `true` as a sixth value, and the
+array begins with `_WITH_SESSIONS`. While `move` or `cluster seed` fills a new log with its first
+snapshot, the manifest is `_FILLING`.
 """
 
 from __future__ import annotations
@@ -353,9 +354,12 @@ def _unpack(record: bytes) -> list[Published]:
 
         return [
             Published(
-                SnapshotMetadata(LogId(*last), *rest), Position(*position), LogId(*origin), *blob
+                SnapshotMetadata(LogId(*last), *checksum_and_format),
+                Position(*position),
+                LogId(*origin),
+                *blob_and_flag,
             )
-            for last, rest, position, origin, *blob in fields
+            for last, checksum_and_format, position, origin, *blob_and_flag in fields
         ]
     except (ValueError, TypeError) as exc:
         raise UnreadableError(f"the record of published snapshots is not readable: {exc}") from exc
