@@ -343,6 +343,15 @@ def _locked_get(rows: dict[bytes, bytes | None], lock: threading.RLock, key: byt
         return rows.get(key)
 
 
+def clear_rows(engine: MemoryEngine) -> None:
+    """Free the rows of an engine that is about to be closed, unless a view still reads them.
+
+    `close` only replaces the dict of rows, which a state keeps alive through its `get` method.
+    """
+    if not engine._views:
+        engine._rows.clear()
+
+
 def estimated_bytes(values: list[bytes]) -> int:
     """Return what rows with these values add to `MemoryEngine.size_bytes`."""
     return sum(map(len, values)) + _ROW_BYTES * len(values)

@@ -40,7 +40,7 @@ from dengine_sm.log.contract import PurgedError
 from dengine_sm.node._state.data_directory import DataDirectory, is_only_restored
 from dengine_sm.node._state.formats import stored_formats
 from dengine_sm.snapshots import PublishedSnapshot
-from dengine_sm.storage._memory import MemoryEngine, estimated_bytes
+from dengine_sm.storage._memory import MemoryEngine, clear_rows, estimated_bytes
 from dengine_sm.storage._snapshot_file import has_rows, read_rows
 
 _LOADS = 3
@@ -73,10 +73,7 @@ class _LimitedEngine(MemoryEngine):
             raise TooLargeError(f"the state has more than {self._max_bytes} bytes")
 
     def close(self) -> None:
-        # The state keeps a reference to this dict's `get` method. So the dict has to be cleared;
-        # replacing it would not free its rows.
-        if not self._views:
-            self._rows.clear()
+        clear_rows(self)
         super().close()
 
 
