@@ -5,6 +5,7 @@ One process, the primary worker, runs the node of a directory, and the other pro
     connection.py, target.py   `connect` checks its arguments, and finds the directory or servers
     opener.py                  opens a connection at its first call, and again after a fork
     shared_log_opener.py       takes the calls of a task to the service in its own process
+    exit_hook.py               closes an open connection when its process exits
     calls/                     takes a command or query to the node, and has the rules of retries
     election/                  decides which process is the primary worker, and whose code deploys
     primary/                   how the primary worker starts, serves and stops the node

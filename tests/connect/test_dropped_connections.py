@@ -168,3 +168,28 @@ for number in range(6):
 """
 
     assert run(tmp_path, code) == ("", [])
+
+
+def test_a_child_of_multiprocessing_keeps_no_closed_connection(tmp_path):
+    code = """
+import multiprocessing, weakref
+
+def visit_often():
+    openers = []
+    for _ in range(3):
+        with connect(Shop, "data/") as shop:
+            shop.execute(Shop.sell)
+        openers.append(weakref.ref(shop._opener))
+    del shop
+
+    # The first collection drops the token, whose finalizer holds the opener.
+    gc.collect()
+    gc.collect()
+    print([opener() for opener in openers], flush=True)
+
+child = multiprocessing.get_context("fork").Process(target=visit_often)
+child.start()
+child.join()
+"""
+
+    assert run(tmp_path, code) == ("[None, None, None]\n", [])
