@@ -63,10 +63,15 @@ def changes(node: ast.AST) -> Iterator[tuple[str, object, str]]:
             yield "op", SWAPS[type(op)](), f"{SWAPS[type(op)].__name__} in {text}"
         case ast.If(test=test) | ast.While(test=test):
             yield "test", ast.Constant(False), f"never {ast.unparse(test)[:70]}"
-        case ast.Expr(value=ast.Call()):
+        case ast.Expr(value=ast.Call() | ast.Await(value=ast.Call())):
             yield "value", ast.Constant(None), f"without {text}"
         case ast.keyword(value=ast.Constant(value=bool(value))):
             yield "value", ast.Constant(not value), f"not {text}"
+
+
+def functions(tree: ast.AST) -> list[ast.FunctionDef | ast.AsyncFunctionDef]:
+    kinds = ast.FunctionDef, ast.AsyncFunctionDef
+    return [node for node in ast.walk(tree) if isinstance(node, kinds)]
 
 
 def mutants(plugin: str) -> Iterator[Mutant]:
@@ -74,7 +79,7 @@ def mutants(plugin: str) -> Iterator[Mutant]:
     seen: Counter[str] = Counter()
     for file in SOURCES[plugin]:
         tree = ast.parse((package_of(plugin) / file).read_text())
-        for function in [one for one in ast.walk(tree) if isinstance(one, ast.FunctionDef)]:
+        for function in functions(tree):
             for node in ast.walk(function):
                 for field, value, text in changes(node):
                     name = f"{Path(file).stem}.{function.name}: {text}"
