@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import shutil
 import tempfile
@@ -162,8 +163,8 @@ class StateMachineTests(  # pytest runs the tests of the last base first
 
 CHECKS: Mapping[str, Callable[[Any, Trial], None]] = {
     check.clause: check
-    for name in dir(StateMachineTests)
-    if hasattr(check := getattr(StateMachineTests, name), "clause")
+    for _, check in inspect.getmembers(StateMachineTests)
+    if hasattr(check, "clause")
 }
 """The check of each clause."""
 

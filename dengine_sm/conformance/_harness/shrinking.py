@@ -37,7 +37,8 @@ def shortened(
     The search ends when no single step can be removed, or when the attempts have spent `budget`
     without removing a third of the steps. `size_of` returns the number of steps that a list costs.
     """
-    best, size = [*steps], max(len(steps) // 2, 1)
+    best = [*steps]
+    size = max(len(steps) // 2, 1)
     goal = math.inf
     budget_left = 0.0
     while True:

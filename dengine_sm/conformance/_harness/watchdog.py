@@ -72,22 +72,24 @@ def _waits(tops: dict[int, FrameType]) -> Iterator[tuple[object, list[list[Frame
     makes no progress, so a key that persists over several samples means a hang. `calls` then says
     which code to name in the report. Each call is a list of the plugin's frames, outermost first.
     """
-    calls, of_kit, main = [], [], []
+    calls: list[list[FrameType]] = []
+    of_kit: list[list[FrameType]] = []
+    main: list[FrameType] = []
     for thread, top in tops.items():
         stack = [frame for frame, _ in walk_stack(top)]  # the innermost first
         kit = next((depth for depth, frame in enumerate(stack) if _is_kit(frame)), len(stack))
         if call := [*filter(_is_plugin, reversed(stack[:kit]))]:
             calls.append(call)
-            of_kit += [call] * (kit < len(stack))
+            if kit < len(stack):
+                of_kit.append(call)
         if thread == threading.main_thread().ident:
             main = stack[: kit + 1]
 
     for loop in (frame.f_locals["self"] for frame in main if frame.f_code is _RUN_LOOP):
         for task in asyncio.all_tasks(loop):
             call = [*filter(_is_plugin, _awaiting(task.get_coro()))]
-            calls += (
-                [call] if call and all(call[0] not in known_call for known_call in calls) else []
-            )
+            if call and all(call[0] not in known_call for known_call in calls):
+                calls.append(call)
 
     # The threads of the plugin and of pytest-xdist come last, because they may only be idle.
     calls.sort(

@@ -151,7 +151,8 @@ class Agent:
         Return a list of the outcome (see `Attempt.outcome`), the result or the error's text, and
         the names of the I/O operations that the call made.
         """
-        call, has_ended = asyncio.create_task(self.once(*request)), threading.Event()
+        call = asyncio.create_task(self.once(*request))
+        has_ended = threading.Event()
         size_limits = resource.getrlimit(resource.RLIMIT_FSIZE)
         actions: dict[str, Action] = {
             "kill": lambda *_: os.kill(os.getpid(), signal.SIGKILL),

@@ -119,7 +119,8 @@ class Host:
         if not self._pid:
             return await _answer(self._agent, *request)
 
-        answer = self._expected(number := next(self._numbers))
+        number = next(self._numbers)
+        answer = self._expected(number)
         self._writer.write(_framed(number, request))
         await asyncio.wait([answer, self._receiving], return_when=asyncio.FIRST_COMPLETED)
         if not answer.done():
@@ -162,7 +163,9 @@ def _serve(agent: Agent, peer: socket.socket) -> None:
     plugin hangs.
     """
     gc.freeze()  # this process must not finalize the objects that it inherits from the test
-    loop, sending, resumed = asyncio.new_event_loop(), threading.Lock(), threading.Semaphore(0)
+    loop = asyncio.new_event_loop()
+    sending = threading.Lock()
+    resumed = threading.Semaphore(0)
 
     def send(number: int, message: Any) -> None:
         with sending:
@@ -189,5 +192,6 @@ def _serve(agent: Agent, peer: socket.socket) -> None:
         if number == _PAUSE:
             resumed.release()
         else:
-            running.add(task := asyncio.run_coroutine_threadsafe(answer(number, request), loop))
+            task = asyncio.run_coroutine_threadsafe(answer(number, request), loop)
+            running.add(task)
             task.add_done_callback(running.discard)

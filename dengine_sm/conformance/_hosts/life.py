@@ -144,7 +144,8 @@ class Life:
             await self.begin()
             for step in history:
                 self.steps.append(step)
-                self.rng, (name, *arguments) = step.rng(), step.name.split()
+                self.rng = step.rng()
+                name, *arguments = step.name.split()
                 await getattr(self, name)(*arguments)
         finally:
             await asyncio.gather(*(host.kill() for host in self._hosts))
@@ -164,7 +165,8 @@ class Life:
 
         If `can_fork` is false, the agent stays in this process.
         """
-        self._hosts.append(host := Host(agent or self.agent(), self._request_s))
+        host = Host(agent or self.agent(), self._request_s)
+        self._hosts.append(host)
         if self.can_fork:
             await host.fork()
         return host
@@ -300,10 +302,12 @@ class Life:
             await cancel_all(tasks)
 
         if point < 0:
-            operations[:], self._rival_s = attempt.operations, time.monotonic() - began_s
+            self._rival_s = time.monotonic() - began_s
+            operations[:] = attempt.operations
 
         allowed = ["returned", *_REPEATED, may_raise]
-        allowed += [in_a_race] * paused.done()
+        if paused.done():
+            allowed.append(in_a_race)
         is_local = not "".join(attempt.operations[point:]).startswith(NETWORK)
         if fault == "fill" or (fault == "fail" and is_local):
             # A node may stop because its disk fails, but it must retry after a lost connection.
@@ -351,7 +355,8 @@ async def run_life(trial: BaseTrial, new: Callable[[Note], Life], history: Seque
     `new` creates the `Life` that executes the steps, anew for each run. The steps run in this event
     loop. The search for a shorter history blocks, so it runs in another thread.
     """
-    loop, lives = asyncio.get_running_loop(), list[Life]()
+    loop = asyncio.get_running_loop()
+    lives: list[Life] = []
 
     def live(steps: Sequence[Step], note: Note) -> None:
         lives.append(new(note))
@@ -361,7 +366,8 @@ async def run_life(trial: BaseTrial, new: Callable[[Note], Life], history: Seque
         return await asyncio.to_thread(shortest_failure, live, steps, attempts)
 
     findings = await search(history, 0)
-    if findings and len(steps := lives[0].steps) > 1:
+    if findings and len(lives[0].steps) > 1:
+        steps = lives[0].steps
         # A run takes seconds, and most failures need only their last step. So try that step alone
         # before shrinking the whole history.
         attempts = trial.effort(6, 30, 120)

@@ -123,7 +123,8 @@ class Tripwire:
         return self._operations
 
     def _observe(self, frame: FrameType, event: str, function: Any) -> None:
-        if (action := self._action) and (name := self._name_of(frame, event, function)):
+        action = self._action
+        if action and (name := self._name_of(frame, event, function)):
             self._operations.append(name)
             if len(self._operations) == self._point + 1:
                 try:
@@ -149,12 +150,11 @@ def _io_operation(
 
     owner = function.__self__
     name = f"{(function.__module__ or type(owner).__module__).lstrip('_')}.{function.__name__}"
-    if (
-        name not in known
-        or frame.f_code.co_name in _WAKEUPS
-        or (caller := frame.f_globals.get("__name__", "")).startswith(_NOT_THE_PLUGIN)
-        or _is_in_memory(name, owner)
-    ):
+    if name not in known or frame.f_code.co_name in _WAKEUPS:
+        return ""
+
+    caller = frame.f_globals.get("__name__", "")
+    if caller.startswith(_NOT_THE_PLUGIN) or _is_in_memory(name, owner):
         return ""
 
     if name == "posix.scandir" and caller.partition(".")[0] in ("os", "glob", "pathlib"):
@@ -243,7 +243,8 @@ def fail(operation: str, owner: Any, code: int = 0) -> None:
         return
 
     if operation.startswith("sqlite3."):
-        if isinstance(connection := getattr(owner, "connection", owner), sqlite3.Connection):
+        connection = getattr(owner, "connection", owner)
+        if isinstance(connection, sqlite3.Connection):
             connection.rollback()  # as SQLite does after this error
         error = sqlite3.OperationalError("disk I/O error")
         error.sqlite_errorcode = sqlite3.SQLITE_IOERR

@@ -113,7 +113,9 @@ class Script:
 
     def _look(self, *, takes_snapshot: bool = False) -> Action:
         reads = {**key_reads(self._keys), **query_reads(self._queries)}
-        words = "the state is read" + ", and its snapshot is installed elsewhere" * takes_snapshot
+        words = "the state is read"
+        if takes_snapshot:
+            words += ", and its snapshot is installed elsewhere"
         return Action(words, Host.look, (reads, takes_snapshot))
 
     def _ask_for(self, growth: Growth, number: int) -> None:
@@ -181,7 +183,8 @@ class Script:
             words = f"11 times, after 3 commands each, {event.words}"
             for _ in range(11):
                 yield Action(words, Host.propose, (rng.choices(self._trial.commands, k=3),))
-                yield attrs.evolve(event, words=(words := ""))
+                yield attrs.evolve(event, words="")
+                words = ""  # only the first action describes the series
 
     def odd_commands(self, step: Step) -> Iterator[Action]:
         rng = step.rng()

@@ -78,7 +78,8 @@ class Calls:
         observed = [(record.position, record.data) for record in own(records or [])]
         expect("the records that were acknowledged", sorted(self._unread), observed)
         assert records
-        self._unread, self._place = [], place_of(records[-1])
+        self._place = place_of(records[-1])
+        self._unread = []
         return records
 
     async def _fill(self) -> tuple[Place, list[Record]]:
@@ -94,7 +95,10 @@ class Calls:
     async def create(self, disturbed: Disturbed) -> None:
         call = "open", self._trial.new_name(), ""
         attempt = await disturbed(*call, rival=lambda host: host.ask("call", *call))
-        for identity in [await self._call(*call)] + [attempt.value] * attempt.has_returned:
+        identities = [await self._call(*call)]
+        if attempt.has_returned:
+            identities.append(attempt.value)
+        for identity in identities:
             expect("the identity of a log that two nodes create", attempt.rival, identity)
 
     async def open(self, disturbed: Disturbed) -> None:
@@ -165,13 +169,15 @@ class Calls:
             await host.ask("call", "open", self.name, self._identity)
             return await self._blob(host)
 
-        attempt = await disturbed("write_blob", chunks := self._chunks(), rival=rival)
+        chunks = self._chunks()
+        attempt = await disturbed("write_blob", chunks, rival=rival)
         await self._expect_blob(*attempt.rival)
         if attempt.has_returned:
             await self._expect_blob(attempt.value, b"".join(chunks))
 
     async def read_blob(self, disturbed: Disturbed) -> None:
-        (old, data), (new, _) = await self._blob(self._witness), await self._blob(self._witness)
+        old, data = await self._blob(self._witness)
+        new, _ = await self._blob(self._witness)
         attempt = await disturbed(
             "read_blob", old, rival=lambda host: host.ask("call", "trim_blobs", new)
         )
@@ -179,7 +185,8 @@ class Calls:
             expect("what read_blob yields", digest(data), digest(attempt.value))
 
     async def trim_blobs(self, disturbed: Disturbed) -> None:
-        (old, data), kept = await self._blob(self._witness), await self._blob(self._witness)
+        old, data = await self._blob(self._witness)
+        kept = await self._blob(self._witness)
         attempt = await disturbed("trim_blobs", kept[0], rival=self._blob)
         await self._expect_blob(*kept)
         await self._expect_blob(*attempt.rival)

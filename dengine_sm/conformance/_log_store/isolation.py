@@ -41,7 +41,8 @@ class _Log:
             position = await connection.call("append", *call)
             holds = position not in self.written
             require("position for a key that another log has", holds, "an unused one", position)
-            self.calls[position], self.written[position] = call, call[1:3]
+            self.calls[position] = call
+            self.written[position] = call[1:3]
 
         for number in range(3):
             chunks = [data, b"%d" % number]
@@ -55,7 +56,10 @@ class _Log:
         last = (await self.connection.read_to(max(self.written), self.start))[-1]
         await self.connection.call("trim", last.position)
         await self.connection.call("trim_blobs", self.blobs[-1][0])
-        self.start, self.written, self.blobs, self.calls = place_of(last), {}, self.blobs[-1:], {}
+        self.start = place_of(last)
+        self.written = {}
+        self.blobs = self.blobs[-1:]
+        self.calls = {}
 
     async def compare(self, when: str) -> None:
         """Compare the log with its expected contents, on a new connection with empty caches."""

@@ -63,7 +63,8 @@ class _Writer:
 
         The node then cannot know whether that write has reached the log.
         """
-        self._cut = directions, (done := asyncio.get_running_loop().create_future())
+        done = asyncio.get_running_loop().create_future()
+        self._cut = directions, done
         await asyncio.wait([done], timeout=self._trial.timeout_s)
         require("a node without a fault", done.done(), "that it goes on writing", self.problem)
 
@@ -74,7 +75,8 @@ class _Writer:
                 return
 
             if self._cut is not None:
-                (directions, done), self._cut = self._cut, None
+                directions, done = self._cut
+                self._cut = None
                 self.proxy.cut(directions)
                 done.set_result(None)
 
@@ -157,7 +159,8 @@ async def faults(trial: StoreTrial) -> None:
 
         await together(writers[fault].cut(directions) for fault, directions in _CUTS.items())
         writers[_LATE].proxy.cut(Direction.BOTH)
-        running[_LATE], cut_s = asyncio.create_task(writers[_LATE].run()), time.monotonic()
+        running[_LATE] = asyncio.create_task(writers[_LATE].run())
+        cut_s = time.monotonic()
         await asyncio.sleep(trial.cut_s)
 
         is_cut_off = all(writers[fault].worked_s < cut_s for fault in [*_CUTS, _LATE])

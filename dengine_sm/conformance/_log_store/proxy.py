@@ -44,7 +44,8 @@ class Proxy:
             listener = socket.create_server((_HOST, 0))
             listener.setblocking(False)
             self._ports[host, port] = listener.getsockname()[1]
-            self._tasks.append(task := asyncio.create_task(self._accept(listener, host, port)))
+            task = asyncio.create_task(self._accept(listener, host, port))
+            self._tasks.append(task)
             task.add_done_callback(lambda _: listener.close())
         return self._ports[host, port]
 
@@ -78,7 +79,8 @@ class Proxy:
             self._tasks.append(asyncio.create_task(self._connect(node, host, port)))
 
     def _gate(self, direction: Direction) -> asyncio.Event:
-        self._gates.append((direction, gate := asyncio.Event()))
+        gate = asyncio.Event()
+        self._gates.append((direction, gate))
         if direction not in self._cut_for_new:
             gate.set()
         return gate

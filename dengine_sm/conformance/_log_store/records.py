@@ -191,7 +191,8 @@ async def idempotence(trial: StoreTrial) -> None:
         position, *more = await together(connection.call("append", *call) for connection in racing)
         expect("positions from concurrent appends of one key", [position] * len(more), more)
         require("position for a new key", position not in written, "an unused one", position)
-        calls[position], written[position] = call, call[1:3]
+        calls[position] = call
+        written[position] = call[1:3]
         await repeat("at once", first, position)
         await first.read_to(position, first.place)
 
@@ -223,7 +224,8 @@ async def durability(trial: StoreTrial) -> None:
         manifest = b"manifest %d" % turn
         await first.publish(manifest)
         call = trial.key(), "log", b"sent twice", first.place
-        written[position := await first.call("append", *call)] = call[1:3]
+        position = await first.call("append", *call)
+        written[position] = call[1:3]
 
         if trial.subject.restart is None:
             trial.partly_tested(
@@ -255,7 +257,8 @@ async def _restart_during_appends(
             await asyncio.sleep(0)
         # The hook is not called in a separate thread. It starts the servers, and a server that is
         # set to die with its parent would die as soon as that thread ends.
-        if inspect.isawaitable(restarting := hook()):
+        restarting = hook()
+        if inspect.isawaitable(restarting):
             await restarting
 
     await together([_fill(writers, written, 10), restart(len(written) + 3)])
@@ -370,14 +373,16 @@ async def trimming(trial: StoreTrial) -> None:
         for after in Place(), place_of(records[kept.position - 2]):
             has_deleted |= await is_trimmed(await first.another(), after, records)
 
-    await reader.read_to(end := await reader.tail(), reader.place)
+    end = await reader.tail()
+    await reader.read_to(end, reader.place)
     await first.call("trim", end)
     other = await first.another()
     for after in Place(), place_of(records[0]), reader.place:
         position = await other.call("tail", after)
         require("tail of a log that is all trimmed", position >= end, f"at least {end}", position)
 
-    other.place, written = reader.place, {}
+    other.place = reader.place
+    written = {}
     await write_record(other, written, b"after all was trimmed")
     later = await reader.read_to(max(written), reader.place)
     compare_records("after all was trimmed", written, later)

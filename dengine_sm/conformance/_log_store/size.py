@@ -79,7 +79,8 @@ async def _records(
     async def append_from_the_start() -> None:
         call = trial.key(), "log", b"sent twice", Place()
         position = await first.call("append", *call)
-        calls[position], written[position] = call, call[1:3]
+        calls[position] = call
+        written[position] = call[1:3]
 
     async def write(writer: StoreClient) -> None:
         while effort.take():
@@ -153,7 +154,8 @@ async def _blobs(trial: StoreTrial, writer: StoreClient, reader: StoreClient) ->
 
     try:
         writer.attempts = reader.attempts = _ATTEMPTS
-        observed = await reader.read_blob(large := await writer.write_blob(many))
+        large = await writer.write_blob(many)
+        observed = await reader.read_blob(large)
     except StoreUnavailableError:  # each lost answer has made the whole blob start again
         trial.partly_tested("a blob of many chunks", "let the store repeat a chunk that fails")
         writer.attempts = reader.attempts = math.inf

@@ -67,7 +67,8 @@ def installed_log(name: str, options: Sequence[str], scratch: str = "scratch") -
         PluginError: there is no such log, or it breaks the contract.
         ConfigError: the options are wrong.
     """
-    given, secrets = _split(options), _secrets(name, options)
+    given = _split(options)
+    secrets = _secrets(name, options)
     table = parse_options(
         f"{key}={value.replace(PLACEHOLDER, scratch)}" for key, value in given.items()
     )

@@ -69,7 +69,8 @@ class StoreTrial(BaseTrial):
 
     def __init__(self, subject: StoreSubject, profile: str, root: Path, seed: Any = 0) -> None:
         super().__init__(profile, root, seed)
-        self.subject, self.scale = subject, self.effort(1, 10, 100)
+        self.subject = subject
+        self.scale = self.effort(1, 10, 100)
         self.refusal_s = 1.0 * self.scale
         """How long the kit waits for a store to refuse to open a log that does not exist. A store
         may first wait for its servers, so the error need not come at once.
@@ -87,7 +88,8 @@ class StoreTrial(BaseTrial):
         try:
             asyncio.run(self._run(check))
         except Exception as exc:
-            is_mismatch, hide = isinstance(exc, MismatchError), self.subject.redacted
+            is_mismatch = isinstance(exc, MismatchError)
+            hide = self.subject.redacted
             fields = exc.args if is_mismatch else ("a call", "no error", describe_error(exc))
             # Hide secrets first: `shown` could cut one in half.
             what, expected, observed = (
@@ -335,7 +337,8 @@ def probe(subject: StoreSubject) -> list[str]:
 
     async def check(trial: StoreTrial) -> None:
         with suppress(DataLossError):  # a fault of the store, for the checks to report
-            (first,), (second,) = await trial.new_log(1), await trial.new_log(1)
+            (first,) = await trial.new_log(1)
+            (second,) = await trial.new_log(1)
             if first.identity == second.identity:
                 trial.refuse(f"two scratch names select {first.store.name}")
 

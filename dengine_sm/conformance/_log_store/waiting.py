@@ -73,9 +73,13 @@ async def _idle(trial: StoreTrial, reader: StoreClient) -> None:
     began_s = time.monotonic()
     cpu_s = time.process_time()
     try:
-        while (idle_s := time.monotonic() - began_s) < min(0.5 * trial.scale, 12) or (
-            len(reads_s) < _READS and idle_s < 4 and min(reads_s) < _POLL_S
-        ):
+        least_idle_s = min(0.5 * trial.scale, 12)
+        while True:
+            idle_s = time.monotonic() - began_s
+            if idle_s >= least_idle_s:
+                needs_more_reads = len(reads_s) < _READS and idle_s < 4 and min(reads_s) < _POLL_S
+                if not needs_more_reads:
+                    break
             reads_s.append(await _seconds(reader.read(reader.place)))
     finally:
         counting.cancel()
@@ -102,7 +106,8 @@ async def _delay(
     trial: StoreTrial, reader: StoreClient, writer: StoreClient, pause_s: float | None
 ) -> float:
     """Return the time from the call of an append until the reader has its record."""
-    data, began_s = trial.rng.randbytes(8), time.monotonic()
+    data = trial.rng.randbytes(8)
+    began_s = time.monotonic()
 
     async def append() -> None:
         nonlocal began_s

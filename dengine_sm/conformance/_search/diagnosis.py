@@ -124,7 +124,8 @@ class Diagnosis:
 
         trial.clause = "READ-5" if trial.workload.queries else "APPLY-5"
         self._state = driver.state(self._reads)
-        if not differ(now := bystander.state(self._reads), self._state):
+        now = bystander.state(self._reads)
+        if not differ(now, self._state):
             trial.clause = "START-2"
             case.expect_same("another instance gets no command, but shares the state", empty, now)
 
@@ -172,10 +173,12 @@ class Diagnosis:
 
     def with_reads(self, case: Case) -> None:
         """Test that neither reads between the entries nor rejected commands change the state."""
-        self._trial.clause, driver = self._clause_of_reads, case.open()
+        driver = case.open()
+        self._trial.clause = self._clause_of_reads
         case.history.append(f"another run also reads before each entry: {self._names(driver)}")
         unread = len(self.log) - _MOST_READS
-        self.states, results = [driver.state(self._reads) if unread <= 0 else {}], []
+        self.states = [driver.state(self._reads) if unread <= 0 else {}]
+        results: list[ApplyResult] = []
         for entry in self.log:
             results += driver.apply(EntryBlock.of([entry]))
             self.states.append(driver.state(self._reads) if entry.index >= unread else {})
@@ -186,7 +189,8 @@ class Diagnosis:
 
         for position in () if case.findings or driver.has_deadlines else self.still_rejections():
             if self.states[position] and differ(*self.states[position : position + 2]):
-                self._trial.clause, case.history = "APPLY-5", []
+                self._trial.clause = "APPLY-5"
+                case.history = []
                 case.note_log([self.log[: position + 1]])
                 case.history.append(f"  which is rejected: {reason_of(results[position])}")
                 what = "a rejected command changes the state"
@@ -204,7 +208,8 @@ class Diagnosis:
         accepted_at = None
         for position, (entry, result) in enumerate(zip(self.log, self.results, strict=True)):
             times = entry.time_ms, entry.elapsed_ms
-            positions += [position] * (accepted_at == times and not result.succeeded)
+            if accepted_at == times and not result.succeeded:
+                positions.append(position)
             accepted_at = times if result.succeeded and entry.data else accepted_at
         return positions
 
@@ -219,9 +224,9 @@ class Diagnosis:
 
         driver = case.open()
         results = driver.apply_all(self._chunks)
-        if (indices := [item.index for item in results]) != (
-            expected := [item.index for item in self.log]
-        ):
+        indices = [item.index for item in results]
+        expected = [item.index for item in self.log]
+        if indices != expected:
             self._trial.clause = "APPLY-1"
             case.expect("indices of the results", expected, indices)
             return
@@ -278,7 +283,7 @@ def repeats(
 
     It does so if the same `test` fails on `history`, under the same clause.
     """
-    tests = [Diagnosis.plain_run] * (test in _NEED_PLAIN_RUN) + [test]
+    tests: list[_Test] = [Diagnosis.plain_run, test] if test in _NEED_PLAIN_RUN else [test]
     found = Diagnosis(trial, history, clauses).run(tests)
     return found[1] if found and (found[0], found[1].clause) == (test, finding.clause) else None
 
@@ -304,16 +309,16 @@ def shortest(
 
     # Try to give all entries the same time, so that the finding shows times only if they matter.
     for time_of in filter(None, [_PLAIN_TIME, *steps[:1]]):
-        if fails(at_one_time := [step and attrs.evolve(time_of, data=step.data) for step in steps]):
+        at_one_time = [step and attrs.evolve(time_of, data=step.data) for step in steps]
+        if fails(at_one_time):
             steps = shortened(at_one_time, fails, trial.shrinking_steps // 4)
             break
 
     # The tests that precede `test` are run on the short history too. On the longer history, one of
     # them may have been left out, or have passed by chance.
     history = attrs.evolve(history, steps=steps)
-    if earlier := Diagnosis(trial, history, clauses).run(
-        [*takewhile(lambda other: other is not test, TESTS)]
-    ):
+    preceding = [*takewhile(lambda other: other is not test, TESTS)]
+    if earlier := Diagnosis(trial, history, clauses).run(preceding):
         return shortest(trial, history, clauses, *earlier)
 
     if test is Diagnosis.with_reloads:

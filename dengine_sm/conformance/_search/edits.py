@@ -138,17 +138,20 @@ class Editor:
             share = 0
 
         for field in message.fields[:12]:
-            if isinstance(old := field.value, Reference):
+            old = field.value
+            if isinstance(old, Reference):
                 new_back = rng.choice((old.back, old.back + back, back, rng.randrange(4)))
                 moved = run.reference(old.kind, old.position, new_back, old.example)
                 message = message.holding(field.path, moved)
-                places += [field] * (rng.random() < 0.1)
+                if rng.random() < 0.1:
+                    places.append(field)
             elif rng.random() < share * self._weight(field):
                 places.append(field)
 
         sources: list[tuple[int, int]] = []
         for path, field in {place.path: place for place in places}.items():
-            if self._is_verb(old := field.value):
+            old = field.value
+            if self._is_verb(old):
                 continue
 
             old = old.example if isinstance(old, Reference) else old
@@ -222,7 +225,8 @@ class Editor:
         sample = self._some(names, rng.choice((1, len(names) // 2 + 1)))
         # If references are varied too, each repetition of a single step acts on another of the
         # items that earlier answers have named.
-        references = steps[0].message.references * (len(steps) == 1 and rng.random() < 0.4)
+        varies_references = len(steps) == 1 and rng.random() < 0.4
+        references = steps[0].message.references if varies_references else []
         return [*rng.choice([[], sample, sample, texts, names, names]), *references]
 
     def repeated(self, steps: Sequence[Step], count: int, run: Run) -> Iterator[Step]:
@@ -240,7 +244,8 @@ class Editor:
             if run.done[-1].is_accepted:
                 rounds += 1
             else:
-                names, refusals = self._names_in(steps), refusals + 1
+                names = self._names_in(steps)
+                refusals += 1
 
     def count(self, most: int) -> int:
         """Return a random length or number of repetitions, mostly within 1 of a constant.
@@ -303,7 +308,7 @@ class Editor:
         near = rng.choice((constant, constant, constant, used, used, old, rng.randrange(10)))
         if rng.random() < 0.25:
             scale = rng.choice((1, 1000))
-            now = [run.time_ms // scale + constant] * (old > 10**9)
+            now = [run.time_ms // scale + constant] if old > 10**9 else []
             near = rng.choice(
                 [old + constant * scale, used + constant, old + used, old * 10, used // 2, *now]
             )
@@ -359,7 +364,8 @@ class Editor:
         old = place.value
         words = self._word_list
         number = self._number(1, run)
-        word = words[position := rng.randrange(len(words))]
+        position = rng.randrange(len(words))
+        word = words[position]
         # The next constant in the code is often the value for this key: `get("tier") == "gold"`.
         following = words[(position + 1) % len(words)]
         extra = rng.choice([following, following, rng.choice(words), number, number, True])
@@ -422,13 +428,12 @@ def _lengthened(old: Any, count: int, *, is_words: bool, is_same: bool) -> Any:
         key = [*old][-1]
         return old | {_numbered(key, number): old[key] for number in range(1, count - len(old) + 1)}
     if not is_words:
-        return old + [
-            _numbered(old[-1], number * (not is_same)) for number in range(1, count - len(old) + 1)
-        ]
+        numbers = range(1, count - len(old) + 1)
+        return old + [_numbered(old[-1], 0 if is_same else number) for number in numbers]
     # It is not known how many of the words precede the command's list, so `len(old)` is ignored.
     gap, *word = old[-1]
     return old + [
-        [gap or " ", *_numbered(word, number * (not is_same))] for number in range(1, count)
+        [gap or " ", *_numbered(word, 0 if is_same else number)] for number in range(1, count)
     ]
 
 
@@ -478,7 +483,8 @@ def _likeness(name: object, value: Any, other_name: object, other: Any) -> float
     The score is higher if the values look alike, and if their fields have similar names.
     """
     other = other.example if isinstance(other, Reference) else other
-    (pattern, length), (other_pattern, other_length) = _outline(value), _outline(other)
+    pattern, length = _outline(value)
+    other_pattern, other_length = _outline(other)
     likeness = (4 if pattern == other_pattern else 1) * (2 if length == other_length else 1)
     if isinstance(name, str) and isinstance(other_name, str):
         likeness *= 3 if name in other_name or other_name in name else 1

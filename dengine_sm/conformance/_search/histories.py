@@ -72,7 +72,8 @@ class Histories:
 
     def __init__(self, trial: Trial, tally: Tally) -> None:
         self._tally = tally
-        self._trial, self._rng = trial, Random(trial.seed)  # noqa: S311 - no secret
+        self._trial = trial
+        self._rng = Random(trial.seed)  # noqa: S311 - no secret
         self._commands = trial.single_commands
         self._examples = trial.given_examples or [*dict.fromkeys(self._commands)][:_MOST_EXAMPLES]
 
@@ -95,7 +96,9 @@ class Histories:
                 self._steps(at_one_time, rng.choices(examples, k=4) + self._drawn(8), time_ms)
             )
 
-        for size in (6, 6, 12, 12, 60)[-trial.if_fast(5) :]:
+        sizes = (6, 6, 12, 12, 60)
+        count = trial.if_fast(len(sizes))
+        for size in sizes[-count:]:
             steps = self._steps(self._drawn(size), self._drawn(size))
             yield History(steps, uses_processes=size > 50)
 
@@ -121,7 +124,9 @@ class Histories:
             ]
             steps = self._steps([])
             for group in groups:
-                steps += self._entries(group, FIRST_TIME_MS) + [None] * (len(group) > 1)
+                steps += self._entries(group, FIRST_TIME_MS)
+                if len(group) > 1:
+                    steps.append(None)
             asked = {renamed(query, old, new): None for query in queries[:4] for new in names[:5]}
             steps += self._entries(examples, FIRST_TIME_MS)
             yield History(steps, [*asked], uses_processes=True)
@@ -188,7 +193,9 @@ class Histories:
             rest = examples[place + 1 :]
             related = [example for example in rest if value in values_in([example])][:_MOST_RELATED]
             for later in rest:
-                steps += self._entries([later], FIRST_TIME_MS) + [None] * (later in related)
+                steps += self._entries([later], FIRST_TIME_MS)
+                if later in related:
+                    steps.append(None)
 
             steps += [*self._entries([*examples, command], FIRST_TIME_MS), None]
             yield History(steps)
@@ -229,7 +236,8 @@ class Histories:
         where replicas restart or install a snapshot.
         """
         settings = [command for chunk in self._trial.with_settings([]) for command, _ in chunk]
-        steps, waited_ms = self._entries([*settings, *still], time_ms), 0
+        steps = self._entries([*settings, *still], time_ms)
+        waited_ms = 0
         for command in later:
             waited_ms += self._rng.choice(GAPS_MS)
             steps.append(Entry(0, 1, time_ms + waited_ms, 1 + waited_ms, command))

@@ -72,7 +72,8 @@ def lines(figures: Mapping[str, int], profile: str, *, is_command: bool) -> list
     if longer := _NEXT_PROFILE.get(profile):
         further = f"--profile {longer}" if is_command else f"--dengine-sm-profile={longer}"
     else:
-        further = "-- " * is_command + "--dengine-sm-seed=random, for other histories"
+        separator = "-- " if is_command else ""
+        further = f"{separator}--dengine-sm-seed=random, for other histories"
 
     if words is _OF_A_MACHINE:
         further += "; for other arguments, MachineTests.strategies"

@@ -188,11 +188,13 @@ class Run:
         return case.open(*directory, name=name)
 
     def _installed(self, case: Case, driver: Driver) -> Driver:
-        (replica := self._open(case)).install(*case.snapshot(driver))
+        replica = self._open(case)
+        replica.install(*case.snapshot(driver))
         return replica
 
     def _restarted(self, case: Case) -> Driver:
-        first = self._open(case, directory := self._trial.directory())
+        directory = self._trial.directory()
+        first = self._open(case, directory)
         if self._log:
             first.apply_unnoted(EntryBlock.of(self._log))
         case.close(first)
@@ -218,7 +220,8 @@ class Run:
         self.is_suspicious |= results != self._results or differ(self._state(driver), state)
 
     def _state(self, driver: Driver) -> dict[str, Any]:
-        self.cost += (len(driver.reads) + len(asked := self._asked())) / 4
+        asked = self._asked()
+        self.cost += (len(driver.reads) + len(asked)) / 4
         return driver.state(query_reads(asked))
 
     def _until_reload(self, driver: Driver, plan: Plan) -> bool:
@@ -248,7 +251,8 @@ class Run:
 
         take()
         is_accepted, answer = (self._ask if step.is_query else self._apply)(driver, data)
-        counts, answer = take(), bytes(answer or b"")  # a bytearray is not hashable
+        counts = take()
+        answer = bytes(answer or b"")  # a bytearray is not hashable
         self.done.append(Done(step, is_accepted, counts, answer))
 
         self.cost += 1 + sum(counts.values()) / _STATEMENTS_IN_A_STEP

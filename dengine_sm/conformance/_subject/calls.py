@@ -39,7 +39,7 @@ def spelled_out(history: Iterable[str], describe: Callable[[bytes], str]) -> Ite
     For a machine with the four methods, the time is shown whenever it changes. For other machines,
     each entry shows its elapsed time, and the term and wall-clock time appear when either jumps.
     """
-    now = None
+    now: tuple[int, int] | None = None
     for line in history:
         if not isinstance(line, ChunkCall):
             yield line
@@ -52,11 +52,14 @@ def spelled_out(history: Iterable[str], describe: Callable[[bytes], str]) -> Ite
             time = shown_time(entry.time_ms)
             elapsed_ms = entry.elapsed_ms
             if line.has_four_methods:
-                if now != (now := (entry.time_ms, elapsed_ms)):
+                if now != (entry.time_ms, elapsed_ms):
+                    now = entry.time_ms, elapsed_ms
                     yield f"at {time}, elapsed_ms {elapsed_ms}:"
                 call = f"apply({describe(entry.data)})" if entry.data else "an entry without data"
                 yield line.prefix + call
             else:
-                has_jumped = now != (now := (entry.time_ms - elapsed_ms, entry.term))
-                when = f"  (term {entry.term}, {time})" * has_jumped
+                offset_and_term = entry.time_ms - elapsed_ms, entry.term
+                has_jumped = offset_and_term != now
+                now = offset_and_term
+                when = f"  (term {entry.term}, {time})" if has_jumped else ""
                 yield f"  {entry.index} at {elapsed_ms} ms: {describe(entry.data)}{when}"

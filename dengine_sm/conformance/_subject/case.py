@@ -102,7 +102,8 @@ class Case:
                 for command in chunk:
                     words = self.trial.describe(command.data)
                     self.history.append(f"  at {command.elapsed_ms} ms: {words}")
-                    count, result = len(reference.entries), reference.evaluate(command)
+                    count = len(reference.entries)
+                    result = reference.evaluate(command)
                     *others, last = (entry.data for entry in reference.entries[count:])
                     self._commands |= {**dict.fromkeys(others), last: command.data}
                     if model is not None and result:
@@ -110,7 +111,8 @@ class Case:
                         self.expect("result of a command", model.apply(command), observed)
 
                 if model is not None:
-                    due, state = model.state(), driver.state()
+                    due = model.state()
+                    state = driver.state()
                     self.expect("the state", due, {name: state.get(name) for name in due})
 
                 self.chunks.append(EntryBlock.of(reference.entries[start:]))

@@ -73,11 +73,8 @@ def explained(trial: Trial, steps: Steps, reads: Reads | None) -> Finding | None
     if len(steps) > _MOST_SHRUNK[trial.profile]:
         return blame(trial, steps, reads)
 
-    if rejected and fails(
-        without_rejected := [
-            step for position, step in enumerate(steps) if position not in rejected
-        ]
-    ):
+    without_rejected = [step for position, step in enumerate(steps) if position not in rejected]
+    if rejected and fails(without_rejected):
         steps = without_rejected
     return blame(trial, shortened(steps, fails, trial.shrinking_steps), reads)
 

@@ -244,7 +244,7 @@ class Driver:
     ) -> SnapshotMetadata:
         last = self.last_applied()
         call = "save(path)" if self.has_four_methods else f"generate_snapshot_data(at {last})"
-        self.note(call + " begins" * bool(meanwhile))
+        self.note(f"{call} begins" if meanwhile else call)
         method = "generate_snapshot_data"
         writing = asyncio.ensure_future(coroutine_of(self.machine, method, directory, last))
 

@@ -54,7 +54,8 @@ _EXPIRE_PER_ENTRY = 128
 _SEARCHED_RANGES = 16
 _ROW_BYTES = 32
 _RECORD_BYTES = 128
-_ANSWER_BYTES, _KEPT_ANSWER_BYTES = 32 << 20, 256 << 10
+_ANSWER_BYTES = 32 << 20
+_KEPT_ANSWER_BYTES = 256 << 10
 _MOST_ROWS = 1 << 20
 _ATTRIBUTES = {"create": "create_revision", "mod": "mod_revision"}
 
@@ -113,11 +114,12 @@ class KeyValueModel:
         revision = request.revision or self.revision
         keys: Mapping[bytes, KeyValue] = self.live()
         if revision < self.revision:
-            keys = {
-                key: entry
-                for key, versions in sorted(self._past.items())
-                if (entry := [None, *(row for begun, row in versions if begun <= revision)][-1])
-            }
+            past_keys: dict[bytes, KeyValue] = {}
+            for key, versions in sorted(self._past.items()):
+                rows = [row for begun, row in versions if begun <= revision]
+                if rows and (latest := rows[-1]):
+                    past_keys[key] = latest
+            keys = past_keys
 
         matches = [
             entry for key, entry in keys.items() if is_in_range(key, request.key, request.end)
@@ -274,7 +276,8 @@ class KeyValueModel:
         An empty `end` selects only `key`. Once a command has used more than `_SEARCHED_RANGES`
         ranges, all overdue leases expire.
         """
-        self._ranges += bool(end)
+        if end:
+            self._ranges += 1
         if self._ranges > _SEARCHED_RANGES:
             self._expire(self._due())
         names = sorted(name for name in self.keys if is_in_range(name, key, end)) if end else [key]
@@ -340,7 +343,8 @@ class KeyValueModel:
                 deleted = [entry for entry in deleted if is_in_range(entry.key, key, end)]
                 for entry in deleted:
                     self._set(entry.key, None)
-                self._spend(returned := deleted if wants_previous else [])
+                returned = deleted if wants_previous else []
+                self._spend(returned)
                 return DeleteAnswer(self.revision, len(deleted), tuple(returned))
             case Range(revision=revision):
                 answer = self.range(operation)
@@ -367,7 +371,7 @@ class KeyValueModel:
 
     def _put(self, key: bytes, value: bytes | None, lease: int | None) -> None:
         old = self.keys.get(key)
-        revision = self.revision + (not self._has_changed)
+        revision = self.revision if self._has_changed else self.revision + 1
         if old is None:
             self._set(key, KeyValue(key, value or b"", revision, revision, 1, lease or 0))
             return
@@ -461,4 +465,6 @@ def _size(key: bytes, value: bytes | None) -> int:
 
     A value includes a fixed overhead for its row. If `value` is None, only the key counts.
     """
-    return len(key) + (key < b"\2") + (0 if value is None else _ROW_BYTES + len(value))
+    prefix_bytes = 1 if key < b"\2" else 0
+    value_bytes = 0 if value is None else _ROW_BYTES + len(value)
+    return prefix_bytes + len(key) + value_bytes

@@ -70,8 +70,9 @@ class _Model(KeyValueModel):
     def state(self) -> Mapping[str, Any]:
         """Return the expected answer of each read of the machine, by the name of that read."""
         live = self.live()
+        gets = {f"get({key!r})": live[key].value if key in live else None for key in KEYS}
         return {
-            **{f"get({key!r})": live[key].value if key in live else None for key in KEYS},
+            **gets,
             "scan_prefix(b'')": tuple((key, entry.value) for key, entry in live.items()),
             "range()": tuple(live.values()),
             "events()": (self.revision, list(self.events)),

@@ -129,7 +129,8 @@ def measure(trial: Trial, growth: Growth, text: str = "") -> tuple[int, int]:
         # The first dozen may replace a value by a longer one, which is no growth.
         chunks = at_once([*growth.earlier, *commands[:PROBES]], commands[PROBES:])
         *first, second = Case(trial, trial.with_settings(chunks)).chunks
-        driver, sizes = outer.open(), []
+        driver = outer.open()
+        sizes: list[tuple[int, int]] = []
         for part in (first, [second]):
             results = driver.apply_all(part)
             _, directory = outer.snapshot(driver)

@@ -27,8 +27,8 @@ def objects_of(machine: object, most_items: int = 200) -> dict[str, str]:
     `self.jobs.keys()[0]`, so that a changed order is a difference. `most_items` is the limit for
     one container.
     """
-    objects = dict[str, str]()
-    seen = dict[int, str]()
+    objects: dict[str, str] = {}
+    seen: dict[int, str] = {}
     with suppress(Exception):  # a thread of the machine may change a container meanwhile
         queue = deque(
             (f"self.{name}", value)
@@ -40,7 +40,8 @@ def objects_of(machine: object, most_items: int = 200) -> dict[str, str]:
                 objects[path] = repr(value)
                 continue
 
-            package, kind = type(value).__module__.partition(".")[0], type(value).__name__
+            package = type(value).__module__.partition(".")[0]
+            kind = type(value).__name__
             objects[path] = repr(value) if package in _SCALARS else f"of type {kind}"
             if package in _NO_STATE | _SCALARS or callable(value) or isinstance(value, ModuleType):
                 continue
@@ -55,7 +56,8 @@ def objects_of(machine: object, most_items: int = 200) -> dict[str, str]:
                     (f"{container}[{position}]", item)
                     for position, item in enumerate(islice(value, most_items))
                 ]
-                queue += [(f"len({path})", len(value))] * (len(value) > most_items)
+                if len(value) > most_items:
+                    queue.append((f"len({path})", len(value)))
 
             if isinstance(value, dict):
                 queue += [

@@ -79,7 +79,8 @@ def in_threads(
     with ThreadPoolExecutor(len(loops)) as pool:
         sys.setswitchinterval(switch_interval_s or usual_s)
         try:
-            yield (running := [pool.submit(loop, has_ended) for loop in loops])
+            running = [pool.submit(loop, has_ended) for loop in loops]
+            yield running
         finally:
             has_ended.set()
             sys.setswitchinterval(usual_s)
@@ -148,7 +149,8 @@ def observe(case: Case, reads: Reads | None = None) -> list[Observation]:
     driver = case.open()
     reads = reads or driver.reads
     seen: list[Observation] = []
-    has_read, latest = threading.Event(), dict[str, Observation]()
+    latest: dict[str, Observation] = {}
+    has_read = threading.Event()
 
     def look(driver: Driver, *names: str) -> None:
         for name in names or reads:
@@ -203,7 +205,8 @@ def _overtake_reads(case: Case, thread: Executor, names: list[str], look: _Look)
         if number % 2:
             driver.apply(chunk)
             continue
-        read = partial(look, driver, name := next(turns))
+        name = next(turns)
+        read = partial(look, driver, name)
         # Choose the step at which the read pauses. The fractional parts of multiples of the golden
         # ratio spread evenly over the read's steps, however few chunks there are.
         step = 1 + int(steps[name] * (number * 0.309017 % 1))
@@ -226,7 +229,8 @@ def _pause_at_each_step(case: Case, thread: Executor, names: list[str], look: _L
         overlap(thread, call, None, partial(look, driver, *sample_names()), pauses_here=True)
 
     for name in sample_names():
-        applies = map((driver := case.open()).apply, case.chunks[: 5 * most])
+        driver = case.open()
+        applies = map(driver.apply, case.chunks[: 5 * most])
         for _ in applies:
             overlap(thread, partial(look, driver, name), None, partial(next, applies, None))
         case.close(driver)
@@ -258,7 +262,8 @@ def _add_torn_read(case: Case, seen: Observation) -> None:
     The finding shows the most similar correct answer, and only the chunks next to that answer. The
     history is not shrunk, because a race may not recur.
     """
-    what, observed = f"{seen.name} in another thread", repr(seen.value)
+    what = f"{seen.name} in another thread"
+    observed = repr(seen.value)
     if any(finding.what == what for finding in case.findings):
         return
 

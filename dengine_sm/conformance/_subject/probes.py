@@ -62,7 +62,8 @@ class _Counters(list[int]):
     """A list of counters that is hashable, as the constants of a code object must be."""
 
     __hash__ = object.__hash__  # type: ignore[assignment]  # by its identity
-    __eq__, __repr__ = object.__eq__, object.__repr__
+    __eq__ = object.__eq__
+    __repr__ = object.__repr__
 
 
 class Probes:
@@ -132,7 +133,8 @@ class Probes:
 
     def _probes_in(self, code: CodeType) -> tuple[int, ...]:
         """Return the probes of a function's statements, also of those in its inner functions."""
-        first, last = code.co_firstlineno, max(end or 0 for _, end, _, _ in code.co_positions())
+        first = code.co_firstlineno
+        last = max(end or 0 for _, end, _, _ in code.co_positions())
         return tuple(
             probe
             for probe, (file, statement) in enumerate(self._places)
@@ -152,7 +154,8 @@ class Probes:
             probed |= _functions_in(_bound(code, self._counters))
 
         for function in _all_functions() if probed else ():
-            if _key(old := function.__code__) not in probed:
+            old = function.__code__
+            if _key(old) not in probed:
                 continue
             new = probed[_key(old)]
             is_of_test = "@pytest_ar" in old.co_names and old.co_freevars == new.co_freevars
@@ -220,7 +223,8 @@ class Probes:
         This concerns the statements that have run since the previous call. Without `faults`, those
         statements are credited to no fault.
         """
-        before, self._noted = self._noted, self._counts_elsewhere()
+        before = self._noted
+        self._noted = self._counts_elsewhere()
         ran = [
             probe for probe, count in enumerate(before) if count % _IMPORTED != self._noted[probe]
         ]
@@ -307,7 +311,8 @@ class _Inserter(ast.NodeTransformer):
         if isinstance(node, ast.BoolOp):
             node.values[1:] = map(self._marked, node.values[1:])
         elif isinstance(node, ast.IfExp):
-            node.body, node.orelse = self._marked(node.body), self._marked(node.orelse)
+            node.body = self._marked(node.body)
+            node.orelse = self._marked(node.orelse)
         elif isinstance(node, ast.ListComp | ast.SetComp | ast.GeneratorExp):
             node.elt = node.elt if isinstance(node.elt, ast.Starred) else self._marked(node.elt)
 
@@ -447,7 +452,8 @@ class _Imports:
 
         array = _COUNTER * (len(memory) // ctypes.sizeof(_COUNTER))
         hashable: Any = type("Counters", (array,), {"__hash__": object.__hash__})
-        counters, get_code = hashable.from_buffer(memory), SourceFileLoader.get_code
+        counters = hashable.from_buffer(memory)
+        get_code = SourceFileLoader.get_code
 
         def with_probes(loader: SourceFileLoader, name: str) -> CodeType | None:
             if module := self.modules.get(os.path.realpath(loader.path)):

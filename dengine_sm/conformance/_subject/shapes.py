@@ -152,7 +152,8 @@ def results_of(machine: object, entries: Sequence[Entry], results: Any) -> list[
     """
     if type(results) is not Results:  # The library builds a `Results`, so its types need no test.
         returned(machine, "apply_chunk", results)
-    if len(listed := [*results]) != len(entries):
+    listed = [*results]
+    if len(listed) != len(entries):
         clause, expected, _ = _RESULTS["apply_chunk"]
         observed = f"{len(listed)} results for a chunk of {len(entries)}"
         raise _error(machine, "apply_chunk", clause, expected, observed)
@@ -161,7 +162,8 @@ def results_of(machine: object, entries: Sequence[Entry], results: Any) -> list[
 
 def coroutine_of(machine: object, method: str, *arguments: object) -> Awaitable[Any]:
     """Call a method that must be a coroutine; raise `ShapeError` if its result is not awaitable."""
-    if not inspect.isawaitable(call := getattr(machine, method)(*arguments)):
+    call = getattr(machine, method)(*arguments)
+    if not inspect.isawaitable(call):
         expected = "a coroutine; use async def, not def"
         raise _error(machine, method, _COROUTINES[method], expected, brief(call))
     return call

@@ -89,7 +89,8 @@ def changes(trial: Trial, rng: Random, items: int, count: int) -> list[bytes]:
     commands = rng.choices(trial.commands, k=count)
     fields = name_fields(trial)
     for position in range(count):
-        if (growth := trial.growth) is None or (choice := rng.random()) < 0.3:
+        growth = trial.growth
+        if growth is None or (choice := rng.random()) < 0.3:
             continue
         number = rng.randrange(items)
         if choice > 0.5 and trial.is_key_value and growth.key:
@@ -119,9 +120,9 @@ def long_fields(trial: Trial, sizes: Sequence[int] = TEXT_SIZES) -> Iterator[tup
 
     examples = () if trial.is_key_value or trial.logs_effects else trial.examples[:_MOST_EXAMPLES]
     texts = (example for example in examples if example.is_accepted and example.field.takes_text)
-    return islice(
-        ((example, size) for example in texts if (size := longest(example))), trial.effort(2, 6, 32)
-    )
+    sized = ((example, longest(example)) for example in texts)
+    accepting = ((example, size) for example, size in sized if size)
+    return islice(accepting, trial.effort(2, 6, 32))
 
 
 def long_texts(trial: Trial) -> Iterator[tuple[Sequence[bytes], list[bytes]]]:
@@ -171,7 +172,8 @@ class NamePool:
         The first commands follow the order of the examples, so that they create the items which the
         later commands use.
         """
-        rng, examples = self._rng, [*dict.fromkeys(self._examples)]
+        rng = self._rng
+        examples = [*dict.fromkeys(self._examples)]
         first = [example for example in examples for _ in range(rng.choice((0, 3, 6, 9)))][
             : count // 2
         ]

@@ -37,7 +37,8 @@ def size_limits(code: AuthorsCode) -> list[SizeLimit]:
 
     Other constants, such as the largest amount or the longest command, are left out.
     """
-    nodes = {node: file for file in code.files for top in file.reached for node in ast.walk(top)}
+    statements = ((statement, file) for file in code.files for statement in file.reached)
+    nodes = {node: file for statement, file in statements for node in ast.walk(statement)}
     collections = {name for node in nodes for name in _collections_in(node)} - {""}
 
     integers = code.named_integers()

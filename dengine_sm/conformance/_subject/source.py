@@ -76,11 +76,14 @@ def source_of(finding: Finding, clause: str, machine: object) -> str:
         _METHODS[prefix] for prefix in _METHODS if clause.startswith(prefix)
     )
     if isinstance(machine, Adapter):
-        owner, names = machine.runner.cls, of_simple.split()
+        owner = machine.runner.cls
+        names = of_simple.split()
     elif type(machine) is KeyValueStateMachine:
-        owner, names = engine_of(machine), of_engine.split()
+        owner = engine_of(machine)
+        names = of_engine.split()
     else:
-        owner, names = type(machine), of_full.split()
+        owner = type(machine)
+        names = of_full.split()
 
     if (call := re.match(r"(\w+)\(", finding.what)) and hasattr(owner, call[1]):
         names.insert(0, call[1])

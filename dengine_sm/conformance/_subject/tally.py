@@ -32,8 +32,10 @@ class Tally:
         """Count a command as rejected for `reason`, or as accepted if `reason` is None."""
         if reason is None:
             self.note_answer(answer)
-        self.accepted += reason is None
-        self.rejected += reason is not None
+            self.accepted += 1
+        else:
+            self.rejected += 1
+
         if reason is None or command not in self.commands:
             self.commands[command] = reason
 

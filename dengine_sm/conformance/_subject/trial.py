@@ -502,10 +502,8 @@ def entries_in(chunks: Chunks) -> int:
 
 def _in_chunks(numbered: Sequence[tuple[int, tuple[bytes, int]]]) -> Chunks:
     """Group entries into chunks again, by the chunk number that each is paired with."""
-    return [
-        [entry for _, entry in group]
-        for _, group in itertools.groupby(numbered, lambda pair: pair[0])
-    ]
+    groups = itertools.groupby(numbered, lambda pair: pair[0])
+    return [[entry for _, entry in group] for _, group in groups]
 
 
 @functools.lru_cache(maxsize=16)

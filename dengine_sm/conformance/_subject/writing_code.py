@@ -31,14 +31,18 @@ def writing_statements(modules: Iterable[ast.Module]) -> set[ast.AST]:
     )
 
     names = _WRITING | unreferenced_names
-    reached = list[ast.AST]()
-    while new := [
-        function
-        for function in functions
-        if function.name in names - _OTHERS and function not in reached
-    ]:
+    reached: list[ast.AST] = []
+    while True:
+        new = [
+            function
+            for function in functions
+            if function.name in names - _OTHERS and function not in reached
+        ]
+        if not new:
+            break
         reached += new
         names = _names_in(new)
+
     return {
         node for function in reached for node in ast.walk(function) if isinstance(node, _EFFECTS)
     }
