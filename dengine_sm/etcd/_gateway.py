@@ -190,7 +190,8 @@ class Gateway:
 
         def convert(data: bytes) -> bytes:
             nonlocal is_converted
-            is_converted, text = True, io.BytesIO()
+            is_converted = True
+            text = io.BytesIO()
             text.writelines(_json_parts(called.output_type, memoryview(data)))
             return text.getvalue()
 
@@ -308,11 +309,18 @@ def _json_parts(kind: Any, data: memoryview) -> Iterator[bytes]:
     for count, (number, spans) in enumerate(sorted(nested_spans.items())):
         field = kind.fields_by_number[number]
         is_list = not field.has_presence
-        yield b"," * bool(members or count) + f'"{field.name}":'.encode() + b"[" * is_list
+        if members or count:
+            yield b","
+        yield f'"{field.name}":'.encode()
+
+        if is_list:
+            yield b"["
         for index, (start, end) in enumerate(spans):
-            yield b"," * (index > 0)
+            if index > 0:
+                yield b","
             yield from _json_parts(field.message_type, data[start:end])
-        yield b"]" * is_list
+        if is_list:
+            yield b"]"
 
     yield b"}"
 

@@ -110,7 +110,8 @@ class LongAnswers:
 
         async def run() -> bytes | None:
             try:
-                answer, convert = await make(most_bytes), convert_answer.get()
+                answer = await make(most_bytes)
+                convert = convert_answer.get()
                 if answer is None or convert is None:
                     return answer
                 return await asyncio.to_thread(convert, answer)
@@ -138,16 +139,12 @@ def repeats_keys(transaction: Transaction) -> bool:
     Such a transaction returns some keys several times, so its answer can be larger than all the
     stored data.
     """
-    return any(
-        is_in_range(second.key, first.key, first.end)
-        for branch in (transaction.success, transaction.failure)
-        for first, second in pairwise(
-            sorted(
-                (read for read in _reads(branch) if is_in_range(read.key, read.key, read.end)),
-                key=lambda read: read.key,
-            )
-        )
-    )
+    for branch in (transaction.success, transaction.failure):
+        nonempty = (read for read in _reads(branch) if is_in_range(read.key, read.key, read.end))
+        for first, second in pairwise(sorted(nonempty, key=lambda read: read.key)):
+            if is_in_range(second.key, first.key, first.end):
+                return True
+    return False
 
 
 async def transact_and_read(

@@ -66,7 +66,8 @@ class Recipes:
                     older = await self._store.first_created(name + b"/", mine.create_revision)
                     if not older.entries:
                         break
-                    key, since = older.entries[0].key, older.revision + 1
+                    key = older.entries[0].key
+                    since = older.revision + 1
                     await self._wait_changed(key, b"", since, woken, puts=False)
 
             if (checking := check_again.get()()) is not None:
@@ -163,7 +164,8 @@ class Recipes:
                             header = self._store.header(oldest.revision)
                             await call.send(pb.LeaderResponse(header=header, kv=key_value(entry)))
                             sent_revision = entry.mod_revision
-                    end, since = end_of_prefix(prefix), oldest.revision + 1
+                    end = end_of_prefix(prefix)
+                    since = oldest.revision + 1
                     await self._wait_changed(prefix, end, since, woken, puts=True)
 
     async def Resign(self, request: Any) -> Any:

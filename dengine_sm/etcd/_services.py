@@ -123,7 +123,8 @@ class Etcd(Recipes, Auth):
         key = request.key
         is_eventual = request.serializable
         consistency = consistency_for(is_eventual)
-        if key and len(request.ListFields()) == 1 + is_eventual:
+        fields_without_options = 2 if is_eventual else 1  # `key`, and perhaps `serializable`
+        if key and len(request.ListFields()) == fields_without_options:
             found = self._node.entry_at_once(key, consistency)
             if found is not None:
                 revision, entry = found
@@ -381,7 +382,8 @@ class Etcd(Recipes, Auth):
         async for request in call:
             try:
                 answer = await self._change_lease(KeepAlive(request.ID))
-                header, ttl_s = self._store.header(answer.revision), answer.ttl_ms // 1000
+                header = self._store.header(answer.revision)
+                ttl_s = answer.ttl_ms // 1000
             except RpcError as exc:
                 if exc.status is not Status.NOT_FOUND:
                     raise
@@ -493,7 +495,8 @@ class Etcd(Recipes, Auth):
         everything = Range(b"\0", b"\0", revision=max(0, request.revision))
         async with self._hashing:
             answer = await self._node.range(everything)
-            revision, entries = answer.revision, [*answer.entries]
+            revision = answer.revision
+            entries = [*answer.entries]
             del answer  # `encode_range` frees the entries in parts, unless another reference stays
             data = await asyncio.to_thread(encode_range, pb.RangeResponse(), entries)
 
